@@ -265,7 +265,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         assert nextNodeIdx is not None
         self._owner.matched(int(node), nextNodeIdx - 1)
 
-    _SyncObj__generateRaftTimeout = partial(float, FAR)
+    _SyncObj__generateRaftTimeout = staticmethod(partial(float, FAR))  # Python 3.14 would bind a bare partial
     _SyncObj__applyLogEntries = _IDLE
     _SyncObj__sendAppendEntries = _IDLE
     _SyncObj__tryLogCompaction = _IDLE
