@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -50,6 +50,13 @@ _SHOWN: Final = [
 _PAGE_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
 
 
+@cache
+def _descriptions() -> tuple[bytes, str]:
+    """The OpenAPI document and the page about it. They take 30 ms to make, and are the same for every listener."""
+    document = openapi.document()
+    return openapi.encoded(document), docs_page.page(document)
+
+
 class Application:
     def __init__(
         self,
@@ -74,9 +81,7 @@ class Application:
         """Requests in flight, with the ids of their API keys."""
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
         """Requests that end because their API key is no longer valid, with the reason."""
-        document = openapi.document()
-        self._openapi = openapi.encoded(document)
-        self._page = docs_page.page(document)
+        self._openapi, self._page = _descriptions()
         self._paths = Paths()
         for one in ENDPOINTS:
             self._paths.add(one.method, one.path, partial(self._serve, one, self._caller))
