@@ -53,7 +53,7 @@ class Process:
 
     def clock_s(self) -> float:
         """CLOCK_MONOTONIC, which stands still while the machine is suspended."""
-        return self.boottime_s() - self._asleep_s
+        return self._shown_s + (self.world.now - self._since) * self._rate - self._frozen_s - self._asleep_s
 
     def boottime_s(self) -> float:
         """CLOCK_BOOTTIME."""
@@ -75,17 +75,13 @@ class Process:
         """Seconds of real time until CLOCK_MONOTONIC shows that, unless something happens to it."""
         return (clock_s - self.clock_s()) / self._rate
 
-    @property
-    def dead(self) -> bool:
-        """What has just run may have ended it."""
-        return not self.alive
-
     def post(self, handle: asyncio.Handle) -> None:
         """Run in the next turn."""
         if self.alive:
             self._ready.append(handle)
             if not self._scheduled:
-                self._wake(self.world.now)
+                self._scheduled = True
+                self.world.at(self.world.now, self._turn)
 
     def call(self, callback: Callable[..., object], *arguments: object) -> None:
         self.post(asyncio.Handle(callback, arguments, self.loop))
@@ -143,9 +139,9 @@ class Process:
         try:
             for _ in range(len(ready)):
                 handle = ready.popleft()
-                if not handle.cancelled():
+                if not handle._cancelled:
                     handle._run()
-                if self.dead:
+                if not self.alive:  # what has just run may have ended it
                     return
         finally:
             asyncio._set_running_loop(None)
@@ -162,12 +158,10 @@ class SimLoop(asyncio.AbstractEventLoop):
     def __init__(self, process: Process) -> None:
         self._process = process
         self.signals: dict[int, Callable[[], object]] = {}
+        self.time = process.clock_s
 
-    def time(self) -> float:
-        return self._process.clock_s()
-
-    def get_debug(self) -> bool:
-        return False
+    get_debug = bool
+    """False, without a frame: every handle and future asks."""
 
     def is_running(self) -> bool:
         return self._process.alive

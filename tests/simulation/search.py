@@ -135,8 +135,13 @@ def search(seeds: range, jobs: int) -> Iterator[Verdict]:
     if jobs == 1:
         yield from map(_run, seeds)
         return
-    with multiprocessing.get_context("spawn").Pool(jobs) as pool:
+    with multiprocessing.get_context("spawn").Pool(jobs, _spare_collections) as pool:
         yield from pool.imap(_run, seeds, chunksize=4)
+
+
+def _spare_collections() -> None:
+    """Modules stay for good; without this every collection would look at them."""
+    gc.freeze()
 
 
 def _run(seed: int) -> Verdict:
