@@ -111,8 +111,10 @@ def test_a_replica_that_still_applies_much_lets_another_be_elected(seed: int, mo
     leader = cluster.elect()
     behind, abreast = others(cluster, leader)
     monkeypatch.setattr(replica_of(behind).durability, "appliable", lambda commit: 1)
+    behind.sync_delay_s = cluster.config.apply_budget_s  # what applying takes of each of its turns
     for n in range(LAGGING_ENTRIES + 10):
         cluster.put(b"%d" % n)
+    cluster.run_until(lambda: replica_of(behind).last_index == replica_of(leader).last_index)
     cluster.crash(leader.number)
     assert cluster.elect(limit_s=0.6) is abreast
 

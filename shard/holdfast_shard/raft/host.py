@@ -9,6 +9,7 @@ import heapq
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -210,6 +211,7 @@ class Replica(Member):
         if not self.engine.leading:
             raise NotLeader(self.group, self.leader)
         self.elections.hand_over(target, now)
+        self.replication.need_all()
         self.note_change()
         self._host.wake(self.group)
 
@@ -323,7 +325,9 @@ class Replica(Member):
             if self.elections.handover is not None:
                 self.elections.hand_over_if_ready(self.replication.match(self.elections.handover[0]))
             if self.replication.progress:
-                self.replication.pump()
+                due = self.replication.pump(now)
+                if due < inf:
+                    self._host.wake_at(self.group, due)
         return left
 
     # What log and core report.
@@ -420,6 +424,10 @@ class MultiRaftHost:
         self._answering: dict[int, Replica] = {}
         """Followers that may owe their leader an acknowledgement."""
         self._timers: list[tuple[float, int]] = []
+        self._sleeping: dict[int, float] = {}
+        """By group: when a leader has to send what it keeps back from spare followers."""
+        self._sleeps_until = inf
+        """The earliest of these."""
         self._phase = rng.random() * config.heartbeat_s
         """So that the nodes of one machine do not all beat at the same moment."""
         self._beat_at = now
@@ -585,6 +593,8 @@ class MultiRaftHost:
                 self._check_disk(now)
             if self._timers and self._timers[0][0] <= now:
                 self._ring(now)
+            if now >= self._sleeps_until:
+                self._wake_sleeping(now)
             if self._awake:
                 self._work(now)
             if now >= self._beat_at:
@@ -611,6 +621,14 @@ class MultiRaftHost:
             replica.timer(now)
             self._armed[group] = self._look_at(replica.elections.deadline, now)
             heapq.heappush(self._timers, (self._armed[group], group))
+
+    def _wake_sleeping(self, now: float) -> None:
+        sleeping, self._sleeping, self._sleeps_until = self._sleeping, {}, inf
+        for group, at in sleeping.items():
+            if at <= now:
+                self.wake(group)
+            else:
+                self.wake_at(group, at)
 
     def _work(self, now: float) -> None:
         awake, self._awake = self._awake, {}
@@ -696,7 +714,7 @@ class MultiRaftHost:
         this is asked again, and it may not be needed."""
         if self._awake:
             return self._turn_at
-        times = [self._beat_at]
+        times = [self._beat_at, self._sleeps_until]
         if self._timers:
             times.append(self._timers[0][0])
         if self._led:
@@ -719,6 +737,10 @@ class MultiRaftHost:
         self._awake[group] = self._writing[group] = replica
         if not replica.engine.leading:
             self._answering[group] = replica
+
+    def wake_at(self, group: int, at: float) -> None:
+        self._sleeping[group] = at
+        self._sleeps_until = min(self._sleeps_until, at)
 
     def leading(self, change: int) -> None:
         self._led += change

@@ -85,6 +85,8 @@ class ReplicaConfig:
     election_max_s: float = 1.2
     broken_link_s: float = 0.05
     """Longest random delay between losing the connection to the leader and asking for pre-votes."""
+    spare_lag_s: float = 0.010
+    """A follower that the majority does without gets entries at most this often, and at most this late."""
     inflight_bytes: int = 8 << 20
     """Unacknowledged entry bytes per follower; one entry may always be under way."""
     append_bytes: int = 1 << 20
@@ -116,6 +118,8 @@ class ReplicaConfig:
             raise ValueError(f"election_max_s {self.election_max_s} must exceed election_min_s {self.election_min_s}")
         if not 0 < self.broken_link_s < self.election_min_s:
             raise ValueError(f"broken_link_s {self.broken_link_s} must lie between 0 and election_min_s")
+        if not 0 < self.spare_lag_s <= self.heartbeat_s:
+            raise ValueError(f"spare_lag_s {self.spare_lag_s} must lie between 0 and heartbeat_s")
         for name in ("inflight_bytes", "append_bytes", "entry_bytes_max", "kept_tail_bytes", "snapshot_log_bytes",
                      "snapshot_chunk_bytes", "snapshot_window_bytes", "apply_bytes"):  # fmt: skip
             if getattr(self, name) <= 0:

@@ -3,6 +3,9 @@
 A leader has a window in bytes per follower; the commit index rides on what goes next, or on the heartbeat. A follower
 compares first, then lets the library append what is new.
 
+The fastest followers that make a majority get each entry at once. The others are *spare*: they get several entries in
+one message, and sync once for them (``docs/adr/0010-spare-followers.md``).
+
 Replaces the library's sending loop, its unconditional truncation, and its raising of the commit index over what was
 never matched.
 """
@@ -11,6 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
+from math import inf
 from typing import Final
 
 from .compaction import SnapshotTransfer
@@ -46,7 +50,7 @@ class Progress:
     `in_flight` holds (last index, bytes) of appends between match and next, `in_flight_bytes` their sum.
     """
 
-    __slots__ = ("counted", "in_flight", "in_flight_bytes", "match", "next", "probing", "state")
+    __slots__ = ("counted", "in_flight", "in_flight_bytes", "match", "next", "probing", "rests_until", "spare", "state")
 
     def __init__(self, following: int) -> None:
         self.match = 0
@@ -55,6 +59,10 @@ class Progress:
         self.next = following
         self.state = Sending.PROBE
         self.probing = False
+        self.spare = False
+        """What it acknowledged last, a majority had before."""
+        self.rests_until = 0.0
+        """While it is spare, it is sent nothing before."""
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
 
@@ -106,18 +114,31 @@ class Replication:
         progress = self.progress.get(peer)
         if progress:
             progress.restart(progress.match + 1 if progress.match else progress.next)
+            self.need_all()
+
+    def need_all(self) -> None:
+        """No follower is spare until its next acknowledgement shows that it is."""
+        for progress in self.progress.values():
+            progress.spare = False
 
     # Sending.
 
-    def pump(self) -> None:
-        replica = self._replica
-        last = replica.log.last_index
+    def pump(self, now: float) -> float:
+        """Send what is due. Returns when entries that were kept back from spare followers are; inf for none."""
+        last = self._replica.log.last_index
+        due = inf
         for peer, progress in self.progress.items():
             if progress.state is Sending.STREAM:
-                if progress.next <= last and self.window_open(progress):
+                if progress.next > last:
+                    continue
+                if progress.spare and now < progress.rests_until:
+                    due = min(due, progress.rests_until)
+                elif self.window_open(progress):
+                    progress.rests_until = now + self._config.spare_lag_s
                     self._stream(peer, progress, last)
             elif progress.state is Sending.PROBE and not progress.probing and self._may_send(peer):
                 self._probe(peer, progress)
+        return due
 
     def window_open(self, progress: Progress) -> bool:
         """Whether more may be under way to a follower: it and the network decide the pace, not the log's length."""
@@ -184,6 +205,8 @@ class Replication:
         if index > self._replica.log.last_index:
             self._replica.refused += 1
             return
+        if index > progress.match:
+            progress.spare = self._majority_has(index)
         if index > 0:
             progress.acknowledged(index)
             self._agreed(peer, progress)
@@ -192,6 +215,14 @@ class Replication:
         elif progress.state is Sending.SNAPSHOT:
             self._snapshot_transfer.nudge(peer, progress.match)
         self.count(peer, progress, now)
+
+    def _majority_has(self, index: int) -> bool:
+        """Spare followers do not count here, so those that are not spare always make a majority with the leader."""
+        count = 1
+        for progress in self.progress.values():
+            if progress.match >= index and not progress.spare:
+                count += 1
+        return self._replica.is_majority(count)
 
     def _agreed(self, peer: int, progress: Progress) -> None:
         """The follower's log is known to be this one up to `match`: stream what follows, if it is still in the log."""
