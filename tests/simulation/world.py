@@ -62,7 +62,7 @@ class World:
             events_since += 1
             if events_since > BUSY_EVENTS_MAX:
                 raise Violation("nothing goes round and round", f"{events_since} events since {since:.3f}")
-            if when > self.now:  # noqa: PLR1730 - max() here is a hundredth of a run
+            if when > self.now:  # max() here is a hundredth of a run
                 self.now = when
             call(*arguments)
             if self.violation is not None:
