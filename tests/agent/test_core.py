@@ -11,9 +11,8 @@ from holdfast.agent.core import Agent, Process
 from holdfast.agent.idle import IDLE_MS, RECALLED_MS
 from holdfast.agent.locks import DEFAULTS, DETACHED_MS, Settings, Upstream
 from holdfast.agent.refusals import error_of
-from holdfast.agent.saved import SavedProcess
+from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.core.call import Call
-from holdfast.core.saved import SavedHold
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotHeld, Rejected
 from holdfast.protocol.agent import (
     Acquire,
@@ -30,8 +29,9 @@ from holdfast.protocol.agent import (
     decode_lock_refusal,
     decode_lost,
 )
+from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, Status, encode
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import Msg, Refusal
 from tests.sdk.world import Peer, Promise, World, name_in
 
 A, B, C = name_in(1, "a"), name_in(1, "b"), name_in(2, "c")
@@ -782,12 +782,62 @@ def test_a_delegated_lock_is_claimed_under_the_token_that_its_process_has(machin
     assert not other.got
 
 
+def reloaded(machine: Machine) -> Machine:
+    """As soon as it can be; without its processes."""
+    until_ms = machine.world.now_ms + 5_000
+    while not machine.upstream.is_settled:
+        assert machine.world.now_ms < until_ms
+        machine.pass_time(20)
+    saved = encode(machine.upstream.save("", None))
+    again = after_a_crash(machine)
+    again.upstream.resume(msgspec.msgpack.decode(saved, type=SavedKey))
+    return again
+
+
+def refuse_once(machine: Machine, code: Code) -> None:
+    """What is on its way now."""
+    refusals = [Refusal(code, "not now")]
+    machine.world.refuse = lambda group, kinds: refusals.pop() if refusals else None
+    machine.settle()
+    assert not refusals
+
+
+@pytest.mark.parametrize("code", [Code.MOVED, Code.FORBIDDEN])
+def test_a_reload_waits_for_a_release_that_is_to_be_repeated(machine: Machine, code: Code) -> None:
+    wire = machine.process()
+    wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=600_000).token))
+    refuse_once(machine, code)
+    reloaded(machine).pass_time(2_000)
+    assert machine.world.counts()["held"] == 0
+    assert len(wire.got) == 2
+
+
+def test_a_reload_does_not_wait_for_what_is_repeated_under_a_refused_key(machine: Machine) -> None:
+    came_back(machine)
+    machine.upstream.idle.close()
+    refuse_once(machine, Code.FORBIDDEN)
+    assert machine.upstream.is_settled
+
+
+def test_the_lock_delay_of_a_claimed_lock_outlasts_a_reload(machine: Machine) -> None:
+    lock = held(machine.process(), ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
+    machine.process().process.leave()
+    machine.settle()
+    second = after_a_crash(machine)
+    claim(second.process(), ClaimedHold(A, lock.token, 600_000, lock_delay_ms=5_000))
+    second.settle()
+    second.process().process.ended()
+    second.pass_time(3_000)
+    again = reloaded(second)
+    again.pass_time(1_900)
+    assert machine.world.counts()["held"] == 1
+    again.pass_time(200)
+    assert held(again.process()).token > lock.token
+
+
 def test_after_a_reload_idle_locks_are_still_there(machine: Machine) -> None:
     token = came_back(machine)
-    state = machine.peer.core.save(), encode(machine.upstream.idle.save()), machine.upstream.counts()
-    again = after_a_crash(machine)
-    again.peer.core.resume(state[0])
-    again.upstream.resume(msgspec.msgpack.decode(state[1], type=list[SavedHold]), state[2])
+    again = reloaded(machine)
     wire = again.process("q")
     wire.acquire(A, ttl_ms=30_000)
     assert wire.answer().token == token + 1
@@ -798,10 +848,7 @@ def test_after_a_reload_idle_locks_are_still_there(machine: Machine) -> None:
 
 def test_after_a_reload_idle_locks_go_back_in_time(machine: Machine) -> None:
     came_back(machine, ttl_ms=60_000)
-    state = machine.peer.core.save(), machine.upstream.idle.save(), machine.upstream.counts()
-    again = after_a_crash(machine)
-    again.peer.core.resume(state[0])
-    again.upstream.resume(*state[1:])
+    again = reloaded(machine)
     again.pass_time(IDLE_MS + 2_000)
     assert machine.world.counts()["held"] == 0
 
@@ -810,10 +857,7 @@ def test_a_lock_delay_outlasts_a_reload(machine: Machine) -> None:
     held(machine.process(), ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
     machine.process().process.ended()
     machine.pass_time(3_000)
-    state = machine.peer.core.save(), encode(machine.upstream.idle.save()), machine.upstream.counts()
-    again = after_a_crash(machine)
-    again.peer.core.resume(state[0])
-    again.upstream.resume(msgspec.msgpack.decode(state[1], type=list[SavedHold]), state[2])
+    again = reloaded(machine)
     again.pass_time(1_900)
     assert machine.world.counts()["held"] == 1
     again.pass_time(4_000)

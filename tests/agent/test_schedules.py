@@ -14,8 +14,7 @@ from msgspec.msgpack import decode
 
 from holdfast.agent.core import SWEEP_MS, Agent
 from holdfast.agent.locks import Upstream
-from holdfast.agent.saved import SavedProcess
-from holdfast.core.saved import SavedClient, SavedHold
+from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.protocol.agent import (
     Acquire,
     AgentMsg,
@@ -78,20 +77,17 @@ class Machine:
         """It goes on as another program, which knows what was written down."""
         processes = [*self.agent.processes.values()]
         self.wake()
-        if not self.peer.core.is_settled or not all(process.is_settled for process in processes):
+        if not self.upstream.is_settled or not all(process.is_settled for process in processes):
             return
-        client = decode(encode(self.peer.core.save()), type=SavedClient)
-        idle = decode(encode(self.upstream.idle.save()), type=list[SavedHold])
-        counts = self.upstream.counts()
+        key = decode(encode(self.upstream.save("", None)), type=SavedKey)
         saved = [decode(encode(process.save()), type=SavedProcess) for process in processes]
         self.peer.cut()
         self.world.peers.remove(self.peer)
         self.agent = Agent(self.agent.instance)
         self.peer = Peer(self.world, self.runs, 2_000)
         self.world.peers.append(self.peer)
-        self.peer.core.resume(client)
         self.upstream = Upstream(self.peer.core)
-        self.upstream.resume(idle, counts)
+        self.upstream.resume(key)
         for before, state in zip(processes, saved, strict=True):
             after = self.agent.process(before.key, self.upstream, end_is_seen=True)
             after.resume(state, [*before.outlets])

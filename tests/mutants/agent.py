@@ -5,10 +5,11 @@ from __future__ import annotations
 from holdfast.agent import idle
 from holdfast.agent.core import Agent, Process
 from holdfast.agent.idle import IdleLocks
-from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply
-from holdfast.agent.saved import SavedProcess
+from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
+from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lock import HELD
+from holdfast.core.runtime import Runtime
 from holdfast.protocol.agent import Claim, ClaimedHold
 from holdfast.protocol.frames import Reason
 
@@ -19,6 +20,7 @@ _SCHEDULES = Selection(("tests/agent/test_schedules.py",))
 
 _TOLD, _DISCONNECTED, _SAVED = Reply.held, Process.disconnected, Process.save
 _ADOPTED, _ASKS = AdoptedLock.__init__, IdleLocks.asks
+_RESUMED = Upstream.resume
 
 
 def _counts_from_the_answer(self: Reply, token: int, until_ms: float) -> float:
@@ -111,6 +113,11 @@ def _keeps_delays_to_itself(self: IdleLocks, hold: DelegatedHold, delay_ms: int)
     self._core.after(delay_ms, hold.give_up)
 
 
+def _forgets_delayed_releases(self: Upstream, saved: SavedKey) -> None:
+    saved.releases = ()
+    _RESUMED(self, saved)
+
+
 MUTANTS = (
     Mutant(
         "an agent that counts a lease from its own answer", Promise.FULL_TIME,
@@ -187,5 +194,13 @@ MUTANTS = (
     Mutant(
         "an agent that never gives idle locks back", Promise.NOTHING_LEFT,
         patch(IdleLocks, "_look_at_time", _keeps_for_ever), (_RULES,),
+    ),
+    Mutant(
+        "a reload that forgets a release which is to be repeated", Promise.NOTHING_LEFT,
+        patch(Runtime, "repeat_after", Runtime.after), (_RULES,),
+    ),
+    Mutant(
+        "a reload that forgets the lock delay of a claimed lock", Promise.NOTHING_LEFT,
+        patch(Upstream, "resume", _forgets_delayed_releases), (_RULES,),
     ),
 )  # fmt: skip

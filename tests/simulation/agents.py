@@ -13,10 +13,9 @@ import holdfast
 from holdfast.address import Address
 from holdfast.agent.core import SWEEP_MS, Agent, Process
 from holdfast.agent.refusals import error_of
-from holdfast.agent.saved import SavedProcess
+from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.upstream import TIMEOUT_S, KeyLink
 from holdfast.core.client import ClientCore
-from holdfast.core.saved import SavedClient, SavedHold
 from holdfast.errors import (
     AlreadyHeld,
     CapacityMismatch,
@@ -153,19 +152,17 @@ class Machine:
         for _ in range(SETTLE_LOOKS):
             await asyncio.sleep(SETTLE_S)
             processes = [*self.agent.processes.values()]
-            if self.link.core.is_settled and all(process.is_settled for process in processes):
+            if self.link.upstream.is_settled and all(process.is_settled for process in processes):
                 break
         else:
             self.is_up.set()
             return
-        client, idle = encode(self.link.core.save()), encode(self.link.upstream.idle.save())
-        counts = self.link.upstream.counts()
+        key = encode(self.link.upstream.save("", None))
         saved = [encode(process.save()) for process in processes]
         self._drop_link()
         self.link = self._make_link()
         self.link.start()
-        self.link.core.resume(decode(client, type=SavedClient))
-        self.link.upstream.resume(decode(idle, type=list[SavedHold]), counts)
+        self.link.upstream.resume(decode(key, type=SavedKey))
         self.agent = Agent(self.agent.instance)
         for before, state in zip(processes, saved, strict=True):
             after = self.agent.process(before.key, self.link.upstream, end_is_seen=True)

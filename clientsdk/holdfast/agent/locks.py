@@ -18,17 +18,16 @@ from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.lock import HELD, LOST
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
-from holdfast.core.saved import SavedHold
 from holdfast.errors import HoldfastError, LockLost
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, Acquire, AgentMsg, ClaimedHold, Held, Lost
 from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Options, Reason, Status, encode
 from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import Msg, Welcome
 
 from .idle import UNRENEWED_SHARE, IdleLocks
 from .refusals import lock_refusal_of
-from .saved import SavedAdoptedLock, SavedOwnLock, SavedReply
+from .saved import SavedAdoptedLock, SavedKey, SavedOwnLock, SavedRelease, SavedReply
 
 DETACHED_MS: Final = 600_000.0
 """How long locks are renewed for a process that lives and has closed all its connections, as a daemon does that closes
@@ -65,6 +64,7 @@ class Upstream:
         self.idle = IdleLocks(core, settings.idle_locks)
         self.adopted: dict[tuple[str, int], AdoptedLock] = {}
         """What processes held through an agent that is gone."""
+        self._releases: dict[SavedRelease, None] = {}
         self.granted = 0
         self.granted_here = 0
         """Without asking the service."""
@@ -83,9 +83,29 @@ class Upstream:
             "granted_here": self.granted_here,
         }
 
-    def resume(self, idle: list[SavedHold], counts: dict[str, int]) -> None:
-        """What an earlier run had."""
-        self.idle.resume(idle)
+    def release_when_due(self, release: SavedRelease) -> None:
+        self._releases[release] = None
+        self.core.after(release.due_ms - self.core.clock(), partial(self._release, release))
+
+    def _release(self, release: SavedRelease) -> None:
+        self._releases.pop(release, None)
+        Call(self.core, Nobody(), int(Kind.RELEASE), release.name, release.token)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it can be saved. What is repeated under a key that the service refuses would never end."""
+        return self.core.is_settled and not (self.core.repeats and self.idle.is_open)
+
+    def save(self, key: str, welcome: Welcome | None) -> SavedKey:
+        return SavedKey(key, welcome, self.core.save(), self.idle.save(), self.counts(), tuple(self._releases))
+
+    def resume(self, saved: SavedKey) -> None:
+        """What an earlier run had; before its processes are resumed."""
+        self.core.resume(saved.client)
+        self.idle.resume(saved.idle)
+        for release in saved.releases:
+            self.release_when_due(release)
+        counts = saved.counts
         self.operations, self.merged = counts["operations"], counts["merged"]
         self.granted, self.granted_here = counts["granted"], counts["granted_here"]
 
@@ -598,19 +618,17 @@ class AdoptedLock(HeldLock):
     def release(self, reply: Reply) -> None:
         if self.until_ms:
             self._end()
-            self._give_back(_Returning(self, reply))
+            Call(self.process.upstream.core, _Returning(self, reply), int(Kind.RELEASE), self.name, self.token)
         else:
             reply.set_exception(self.loss())
-
-    def _give_back(self, waiter: Waiter) -> None:
-        Call(self.process.upstream.core, waiter, int(Kind.RELEASE), self.name, self.token)
 
     def abandon(self) -> None:
         if self._is_over:
             return
         self._end()
         if self._renews:
-            self.process.upstream.core.after(self._lock_delay_ms, partial(self._give_back, Nobody()))
+            upstream = self.process.upstream
+            upstream.release_when_due(SavedRelease(self.name, self.token, upstream.core.clock() + self._lock_delay_ms))
 
 
 class _Extending(Nobody):

@@ -37,6 +37,14 @@ class SavedAdoptedLock(Struct, array_like=True):
     asked_ms: float
 
 
+class SavedRelease(Struct, array_like=True, frozen=True):
+    """Of an adopted lock whose process has ended. It is due when the lock delay is over."""
+
+    name: str
+    token: int
+    due_ms: float
+
+
 class SavedProcess(Struct, array_like=True):
     own: list[SavedOwnLock]
     adopted: list[SavedAdoptedLock]
@@ -72,6 +80,7 @@ class SavedKey(Struct, array_like=True):
     idle: list[SavedHold]
     """Locks that no process uses."""
     counts: dict[str, int]
+    releases: tuple[SavedRelease, ...] = ()
 
 
 class SavedAgent(Struct, array_like=True):

@@ -48,7 +48,7 @@ from .callers import Caller, CallerEnded, caller_of, pidfd_of
 from .core import SWEEP_MS, Agent, Process
 from .locks import DEFAULTS, Settings
 from .refusals import lock_refusal_of
-from .saved import SavedAgent, SavedCaller, SavedConnection, SavedKey
+from .saved import SavedAgent, SavedCaller, SavedConnection
 from .tunnel import End, Routers
 from .upstream import KeyLink
 
@@ -144,7 +144,7 @@ class AgentServer:
     @property
     def _is_settled(self) -> bool:
         return (
-            all(link.core.is_settled for link in self._links.values())
+            all(link.upstream.is_settled for link in self._links.values())
             and all(process.is_settled for process in self.agent.processes.values())
             and not any(connection.stream.has_unsent for connection in self._connections)
         )
@@ -158,10 +158,7 @@ class AgentServer:
     def save(self) -> SavedAgent:
         """Once it is settled. The descriptors in it are still used here."""
         keys = [*self._links]
-        saved = [
-            SavedKey(key, link.welcome, link.core.save(), link.upstream.idle.save(), link.upstream.counts())
-            for key, link in self._links.items()
-        ]
+        saved = [link.upstream.save(key, link.welcome) for key, link in self._links.items()]
         callers = []
         for process, known in self._known.items():
             connections = [cast(ProcessConnection, outlet).save() for outlet in process.outlets]
@@ -185,9 +182,8 @@ class AgentServer:
         for known, link in zip(saved.keys, links, strict=True):
             self._links[known.key] = link
             link.start()
-            link.core.resume(known.client)
             link.welcome = known.welcome
-            link.upstream.resume(known.idle, known.counts)
+            link.upstream.resume(known)
         for caller, theirs in zip(saved.callers, connections, strict=True):
             key, link = saved.keys[caller.key].key, links[caller.key]
             process = self.agent.process(

@@ -203,10 +203,10 @@ class _Settling:
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if status == MOVED:
-            self._core.after(ELSEWHERE_MS, self._issue)
+            self._core.repeat_after(ELSEWHERE_MS, self._issue)
         else:
             self._hold.settled(self, status, detail)
 
     def failed(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, Rejected):
-            self._core.after(RETRY_MS_MAX, self._issue)
+            self._core.repeat_after(RETRY_MS_MAX, self._issue)

@@ -634,4 +634,4 @@ class _Errand:
 
     def failed(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, Rejected):
-            self._group.runtime.after(RETRY_MS_MAX, self._issue)
+            self._group.runtime.repeat_after(RETRY_MS_MAX, self._issue)

@@ -657,7 +657,7 @@ class Hold(AbstractHold):
 
     def _release_answered(self, status: int) -> None:
         if status == MOVED:
-            self.core.after(ELSEWHERE_MS, self._release_again)
+            self.core.repeat_after(ELSEWHERE_MS, self._release_again)
         else:
             self._released()
 
@@ -665,7 +665,7 @@ class Hold(AbstractHold):
         waiter, self._waiter = self._waiter, None
         fail(waiter, error)
         if isinstance(error, Rejected):
-            self.core.after(RETRY_MS_MAX, self._release_again)
+            self.core.repeat_after(RETRY_MS_MAX, self._release_again)
 
     def _release_again(self) -> None:
         if self.core.closed or self.core.clock() >= self._until_ms:

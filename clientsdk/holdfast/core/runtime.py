@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
@@ -87,6 +88,8 @@ class Runtime:
         self._wake_ms = inf
         self._later: list[tuple[float, int, Callable[[], None]]] = []
         self._tiebreak = 0
+        self.repeats = 0
+        """Operations that pause before they are sent again. No channel knows of them meanwhile."""
 
     def check_open(self) -> None:
         """Raise :class:`ClientClosed` when this client does nothing any more."""
@@ -116,6 +119,15 @@ class Runtime:
         due_ms = self.clock() + delay_ms
         heappush(self._later, (due_ms, self._tiebreak, callback))
         self.wake(due_ms)
+
+    def repeat_after(self, delay_ms: float, send: Callable[[], None]) -> None:
+        """As :meth:`after`, for an operation of which nothing is saved: another run of the program would forget it."""
+        self.repeats += 1
+        self.after(delay_ms, partial(self._repeat, send))
+
+    def _repeat(self, send: Callable[[], None]) -> None:
+        self.repeats -= 1
+        send()
 
 
 # Timers that cost next to nothing when they never fire. Nearly every lock is released long before its lease wants
