@@ -20,6 +20,7 @@ _ELECTIONS = Selection(("tests/raft/test_elections.py",))
 _RECOVERY = Selection(("tests/raft/test_recovery.py",))
 _REPLICATION = Selection(("tests/raft/test_replication.py",))
 _SCHEDULES = Selection(("tests/raft/test_random_schedules.py",))
+_SPARE = Selection(("tests/raft/test_spare_followers.py",))
 _SIMULATION = Simulation()
 
 
@@ -275,6 +276,14 @@ MUTANTS = (
     Mutant(
         "entries let go before their snapshot is on disk", Promise.KEPT,
         patch(Compaction, "begin", _lets_go_of_the_log_at_once), (_RECOVERY, _SCHEDULES, _SIMULATION),
+    ),
+    Mutant(
+        "a spare follower waits for the next entry", Promise.ANSWERED,
+        patch(MultiRaftHost, "wake_at", lambda self, group, at: None), (_SPARE,),
+    ),
+    Mutant(
+        "every follower is spare", Promise.ANSWERED,
+        patch(Replication, "_majority_has", lambda self, index: True), (_SPARE,),
     ),
     Mutant(
         "a foreign tail kept behind an installed snapshot", Promise.ALIKE, patch(Log, "restart_at", _keeps_any_tail),
