@@ -1,0 +1,198 @@
+"""Two builds of Holdfast against each other: ratios of their figures, with 95 % intervals.
+
+``python -m loadtests.pairs OLD NEW``, each the PYTHONPATH of a build. Both run a cluster and a client of their own.
+They take turns many times a minute, so that what else the machine does falls on both alike; the one that waits is
+stopped. Each round starts all processes anew, because no two are equally fast. So a round is one sample.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import itertools
+import json
+import math
+import os
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+
+import uvloop
+
+import holdfast
+from holdfast.address import parse_url
+from holdfast.cluster import LocalCluster, fetch_status
+
+TURN_S = 0.3
+"""Well below the election timeout: a cluster that is stopped for so long keeps its leaders."""
+WARM_UP_TURNS = 2
+ROUNDS_MIN = 5
+STARTS_MAX = 20
+END_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    cycles: int
+    seconds: float
+    cpu_s: float
+    """Of client, router and nodes."""
+    acquire_p50_s: float
+    acquire_p99_s: float
+
+
+# In the process of a build. It may be as old as the first release, so only what that offers is used.
+
+
+def cpu_s(pids: list[int]) -> float:
+    """By the clocks of clock_getcpuclockid(3), which count nanoseconds where /proc counts hundredths of a second."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+
+async def take_turn(client: holdfast.Client, callers: int, names: Iterator[int], pids: list[int]) -> Turn:
+    acquires: list[float] = []
+    used, began = cpu_s(pids), time.monotonic()
+
+    async def call() -> None:
+        while (asked := time.monotonic()) < began + TURN_S:
+            lock = client.lock(f"bench/{next(names)}", ttl=30)
+            await lock.acquire()
+            acquires.append(time.monotonic() - asked)
+            await lock.release()
+
+    await asyncio.gather(*(call() for _ in range(callers)))
+    seconds, used = time.monotonic() - began, cpu_s(pids) - used
+    acquires.sort()
+    count = len(acquires)
+    return Turn(count, seconds, used, acquires[count // 2], acquires[count * 99 // 100])
+
+
+async def serve(cluster: LocalCluster) -> None:
+    """A turn for each line of standard input, which says with how many callers."""
+    servers, names = list(cluster.pids.values()), itertools.count()
+    async with holdfast.connect(cluster.url, cluster.api_key) as client:
+        print("ready", flush=True)
+        line = sys.stdin.readline()
+        while line:
+            turn = await take_turn(client, int(line), names, [os.getpid(), *servers])
+            with stopped(servers):
+                print(json.dumps(asdict(turn)), flush=True)
+                line = sys.stdin.readline()
+
+
+def serve_with_two_leaders() -> None:
+    """A node that leads both groups shares messages and syncs between them. Chance must not give that to one build."""
+    for _ in range(STARTS_MAX):
+        with LocalCluster() as cluster:
+            nodes = fetch_status(parse_url(cluster.url), cluster.operator_key).nodes
+            if sum(any(group.group and group.ready for group in node.groups) for node in nodes) == 2:
+                uvloop.run(serve(cluster))
+                return
+    sys.exit(f"in {STARTS_MAX} clusters one node led both groups")
+
+
+@contextlib.contextmanager
+def stopped(pids: list[int]) -> Iterator[None]:
+    try:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+# In the process that compares.
+
+
+class Build:
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "loadtests.pairs", "--serve"],
+            env={**os.environ, "PYTHONPATH": path},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+
+    def answer(self) -> str:
+        assert self._process.stdout is not None
+        return self._process.stdout.readline() or sys.exit(f"the build at {self._path} has failed; see above")
+
+    def turn(self, callers: int) -> Turn:
+        print(callers, file=self._process.stdin, flush=True)
+        return Turn(**json.loads(self.answer()))
+
+    def close(self) -> None:
+        self._process.communicate(timeout=END_S)
+
+
+def figures(turns: list[Turn]) -> dict[str, float]:
+    cycles = sum(turn.cycles for turn in turns)
+    return {
+        "cycles/s": cycles / sum(turn.seconds for turn in turns),
+        "CPU µs per cycle": 1e6 * sum(turn.cpu_s for turn in turns) / cycles,
+        "acquire p50 µs": 1e6 * statistics.median(turn.acquire_p50_s for turn in turns),
+        "acquire p99 µs": 1e6 * statistics.median(turn.acquire_p99_s for turn in turns),
+    }
+
+
+def one_round(paths: list[str], concurrency: list[int], pairs: int) -> dict[tuple[int, str], list[float]]:
+    """By callers and figure, what each build came to."""
+    found: dict[tuple[int, str], list[float]] = {}
+    with contextlib.ExitStack() as stack:
+        builds = [stack.enter_context(contextlib.closing(Build(path))) for path in paths]
+        for build in builds:
+            build.answer()
+        for callers in concurrency:
+            turns = [[build.turn(callers) for build in builds] for _ in range(WARM_UP_TURNS + pairs)]
+            for own in zip(*turns[WARM_UP_TURNS:], strict=True):
+                for name, value in figures(list(own)).items():
+                    found.setdefault((callers, name), []).append(value)
+    return found
+
+
+def interval(ratios: list[float]) -> tuple[float, float, float]:
+    """The geometric mean, and the ends of its 95 % interval."""
+    logs, freedom = [math.log(ratio) for ratio in ratios], len(ratios) - 1
+    student = 1.96 + 2.37 / freedom + 3.6 / freedom**2  # within 0.3 % of the t quantile from four degrees on
+    mean, half = statistics.fmean(logs), student * statistics.stdev(logs) / math.sqrt(len(logs))
+    return math.exp(mean), math.exp(mean - half), math.exp(mean + half)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("old", help="PYTHONPATH of the build to compare with")
+    parser.add_argument("new", help="PYTHONPATH of the build in question")
+    parser.add_argument("--concurrency", nargs="+", type=int, default=[1, 8, 64, 1024], help="locks cycled at once")
+    parser.add_argument("--rounds", type=int, default=10, help="each with new clusters")
+    parser.add_argument("--pairs", type=int, default=8, help="of turns, in each round and for each concurrency")
+    options = parser.parse_args()
+    if options.rounds < ROUNDS_MIN or min(options.pairs, *options.concurrency) < 1:
+        parser.error(f"--rounds is {ROUNDS_MIN} or more, --pairs and --concurrency are 1 or more")
+    for path in (options.old, options.new):
+        # Python would take the installed package without a word.
+        if not any(os.path.isdir(f"{folder}/holdfast") for folder in path.split(os.pathsep)):
+            parser.error(f"{path} has no package holdfast; make one with pip install --no-deps --target")
+    samples: dict[tuple[int, str], list[list[float]]] = {}
+    for _, order in zip(range(options.rounds), itertools.cycle((1, -1))):
+        for key, values in one_round([options.old, options.new][::order], options.concurrency, options.pairs).items():
+            samples.setdefault(key, []).append(values[::order])
+    print("| callers | figure | old | new | new / old | 95 % interval |\n|---:|---|---:|---:|---:|---|")
+    for (callers, name), rounds in samples.items():
+        old, new = map(statistics.geometric_mean, zip(*rounds, strict=True))
+        ratio, low, high = interval([after / before for before, after in rounds])
+        print(f"| {callers:,} | {name} | {old:,.1f} | {new:,.1f} | {ratio:.3f} | {low:.3f} to {high:.3f} |")
+
+
+if __name__ == "__main__":
+    if sys.argv[1:] == ["--serve"]:
+        serve_with_two_leaders()
+    else:
+        main()

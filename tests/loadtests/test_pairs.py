@@ -1,0 +1,29 @@
+"""Two builds against each other."""
+
+import math
+import subprocess
+import sys
+
+import pytest
+
+from loadtests.pairs import interval, one_round
+
+
+def test_the_interval_is_students_around_the_geometric_mean():
+    ratio, low, high = interval([math.exp(x) for x in (-1, 0, 1, 2, 3)])
+    half = 2.776 * math.sqrt(2.5 / 5)
+    assert list(map(math.log, (ratio, low, high))) == pytest.approx([1, 1 - half, 1 + half], abs=0.005)
+
+
+def test_a_path_without_a_build_is_refused(tmp_path):
+    command = [sys.executable, "-m", "loadtests.pairs", "clientsdk", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 2
+    assert f"{tmp_path} has no package holdfast" in done.stderr
+
+
+@pytest.mark.long
+def test_a_round_has_every_figure_of_both_builds():
+    found = one_round(["clientsdk", "clientsdk"], [2], 1)
+    assert len(found) == 4
+    assert all(len(values) == 2 and min(values) > 0 for values in found.values())
