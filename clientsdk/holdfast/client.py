@@ -89,7 +89,7 @@ class Client:
     def __init__(self, link: Connector) -> None:
         self._link = link
         self._core = link.core
-        self._negative_cache = NegativeCache(link)
+        self._negative_cache = NegativeCache(link.core)
 
     # Life.
 
@@ -336,15 +336,21 @@ class Client:
         that has been answered: whoever wants the name waits until the cachers have let go.
         """
         check_name(name)
-        if cache:
-            await self._ready()
-            self._core.check_permission(Kind.ACQUIRE, name, None)
-        if cache and (self._negative_cache.knows(name) or await self._negative_cache.learn(name)):
+        if cache and await self._is_cached(name):
             return LockInfo(name, 0, 0, (), 0.0, 0)
         status, _, detail = await self._link.ask(Kind.GET, name)
         if status != Status.OK:
             raise refusal(status, detail, name, None)
         return lock_info(msgspec.convert(detail, LockView))
+
+    async def _is_cached(self, name: str) -> bool:
+        await self._ready()
+        self._core.check_permission(Kind.ACQUIRE, name, None)
+        if not self._negative_cache.knows(name):
+            waiter = self._link.waiter()
+            self._negative_cache.learn(name, waiter)
+            await waiter
+        return self._negative_cache.knows(name)
 
     async def check(self, lock: str, token: int | None = None) -> bool:
         """Whether ``token`` still holds the lock of that name; or whether a LockID, given alone, still does."""

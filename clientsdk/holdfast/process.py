@@ -16,6 +16,7 @@ from holdfast.clock import boottime_ms
 from holdfast.connector import Connector
 from holdfast.errors import HoldfastError
 from holdfast.exit_handlers import at_end
+from holdfast.info import LockInfo
 from holdfast.lock import Lock
 from holdfast.protocol.frames import Kind, Options
 
@@ -115,6 +116,10 @@ class ProcessClient:
         except BaseException:
             link.surely(link.end)  # interrupted before it began: nobody will close it again
             raise
+
+    def get_cached(self, name: str) -> LockInfo:
+        """Who holds the name; "not held" may come from a cache."""
+        return self.run(self.client.get(name, cache=True))
 
     def release(self, lock_id: str) -> bool:
         """Whether the lock of that id was held here, and its release was no matter for the service."""

@@ -563,7 +563,7 @@ class Client:
         return Lock(holder, lambda: holder.client.lock(name, **_unwrapped(cast(_Lock, terms))), held=held)
 
     def get(self, name: str, *, cache: bool = False) -> LockInfo:
-        return self._process.run(self._client.get(name, cache=cache))
+        return self._holder.get_cached(name) if cache else self._process.run(self._client.get(name))
 
     def check(self, lock: str, token: int | None = None) -> bool:
         return self._process.run(self._client.check(lock, token))

@@ -28,6 +28,7 @@ from holdfast.protocol.agent import (
     decode_held,
     decode_lock_refusal,
     decode_lost,
+    decode_seen,
 )
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, Status, encode
@@ -64,7 +65,12 @@ class Wire:
         kind, body = found[0]
         if kind == Msg.REFUSED:
             raise error_of(decode_lock_refusal(body))
-        decoders = {AgentMsg.HELD: decode_held, AgentMsg.CLAIMED: decode_claimed, AgentMsg.DONE: lambda _: None}
+        decoders = {
+            AgentMsg.HELD: decode_held,
+            AgentMsg.CLAIMED: decode_claimed,
+            AgentMsg.DONE: lambda _: None,
+            AgentMsg.SEEN: decode_seen,
+        }
         return decoders[AgentMsg(kind)](body)  # type: ignore[operator]
 
     @property

@@ -93,6 +93,28 @@ def test_all_else_goes_to_a_router(client: holdfast.sync.Client, operator: holdf
     assert client.status()
 
 
+def test_a_cached_get_is_answered_by_the_agent(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
+    with holdfast.sync.connect(url_of(agent), agent.key) as client:
+        assert client.get("cached/1", cache=True) == operator.get("cached/1")
+        with operator.lock("cached/1", metadata="me") as lock:
+            (holder,) = client.get("cached/1", cache=True).holders
+            assert (holder.token, holder.metadata) == (lock.token, b"me")
+        done = command("agent", "status", "--listen", str(agent.path), "--json", environment=agent.environment)
+        assert json.loads(done.stdout)["tunnels"] == 0
+
+
+def test_a_router_answers_a_get_that_the_agent_does_not_know(
+    client: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unknown = max(AgentMsg) + 1
+    monkeypatch.setattr(
+        "holdfast.agent.blocking.pack", lambda kind, *rest: pack(unknown if kind == AgentMsg.GET else kind, *rest)
+    )
+    assert not client.get("cached/2", cache=True).held
+    with client.lock("cached/2"):
+        assert client.get("cached/2", cache=True).held
+
+
 def test_losses_are_told_and_seen(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     silent, told = client.lock("jobs/3"), client.lock("jobs/4")
     silent.acquire()

@@ -25,7 +25,7 @@ from holdfast.protocol.agent import (
     Release,
     decode_lock_refusal,
 )
-from holdfast.protocol.frames import Reason, encode
+from holdfast.protocol.frames import LockView, Reason, encode
 from holdfast.protocol.messages import Hello, Msg
 from holdfast.protocol.stream import pack
 
@@ -43,6 +43,8 @@ def test_the_vectors_of_the_page() -> None:
         encode(Lost("orders/7", 42, Reason.STOLEN, "deploy")),
         encode(Claim("a1", [ClaimedHold("orders/7", 42, 10_000)])),
         encode([Claimed(9_898)]),
+        encode("orders/7"),
+        encode(LockView("orders/7", 0, 0, [])),
         encode(lock_refusal_of(LockTimeout("orders/7", 5))),
     ]
     assert re.findall(r"^\| .* \| `([0-9a-f]+)` \|$", PAGE, re.MULTILINE) == [data.hex() for data in made]

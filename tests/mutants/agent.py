@@ -16,6 +16,7 @@ from holdfast.protocol.frames import Reason
 from .mutant import Mutant, Promise, Selection, patch, patches
 
 _RULES = Selection(("tests/agent/test_core.py",))
+_READS = Selection(("tests/agent/test_reads.py",))
 _SCHEDULES = Selection(("tests/agent/test_schedules.py",))
 
 _TOLD, _DISCONNECTED, _SAVED = Reply.held, Process.disconnected, Process.save
@@ -202,5 +203,9 @@ MUTANTS = (
     Mutant(
         "a reload that forgets the lock delay of a claimed lock", Promise.NOTHING_LEFT,
         patch(Upstream, "resume", _forgets_delayed_releases), (_RULES,),
+    ),
+    Mutant(
+        "an agent that says \"not held\" without a look at the entry's lease", Promise.FRESH_READS,
+        patch(Upstream, "knows_free", lambda self, name: self.idle.is_open and name in self.cache._entries), (_READS,),
     ),
 )  # fmt: skip

@@ -24,6 +24,7 @@ from holdfast.errors import (
     QuotaExceeded,
     Unavailable,
 )
+from holdfast.info import lock_info
 from holdfast.protocol.agent import (
     Acquire,
     AgentMsg,
@@ -35,6 +36,7 @@ from holdfast.protocol.agent import (
     decode_held,
     decode_lock_refusal,
     decode_lost,
+    decode_seen,
 )
 from holdfast.protocol.frames import EventKind, Mode, Options, decode_events, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
@@ -43,7 +45,7 @@ from holdfast.protocol.messages import Msg
 from tests.simulation.callers import Clocks, Grant, clocks
 from tests.simulation.processes import ROUTER_PORT, known_by_name
 from tests.simulation.watch import LATE_S, TENANT, Terms
-from tests.simulation.workload import POOL_CAPACITY, Worker
+from tests.simulation.workload import POOL_CAPACITY, Worker, judged_get
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -358,9 +360,22 @@ class Program:
         await self._stay(step, grant)
         await self._release(grant)
 
+    async def _read(self, name: str) -> None:
+        for _ in range(3):
+            if self._machine.link.upstream.knows_free(name):
+                self._watch.world.count("state: known absent by an agent")
+            await judged_get(self._watch, name, self._get(name))
+            await asyncio.sleep(0 if self._application.hurry else 0.05)
+
+    async def _get(self, name: str) -> holdfast.LockInfo:
+        body, _ = await self._ask(AgentMsg.GET, name)
+        return lock_info(decode_seen(body))
+
     # Steps.
 
     async def hold(self, step: Step) -> None:
+        if step.number == 0:
+            await self._read(step.name)
         await self._hold(step)
 
     async def hold_again(self, step: Step) -> None:
@@ -369,6 +384,8 @@ class Program:
         step = replace(step, name=f"{step.name} of {owner}", hold=step.hold / 4)
         for _ in range(4 + step.number):
             await self._hold(step)
+        if step.number == 0:
+            await self._read(step.name)
 
     async def hold_shared(self, step: Step) -> None:
         await self._hold(step, "shared")

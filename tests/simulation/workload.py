@@ -465,18 +465,22 @@ class SdkWorker:
             await asyncio.sleep(0 if self._application.hurry else 0.05)
 
     async def _get(self, step: Step, *, cache: bool) -> holdfast.LockInfo:
-        """What is held from before the call until after its answer is seen, also by who remembers what is absent."""
-        self._watch.call()
-        before = self._watch.surely_held(step.name)
-        gone = self._watch.released.copy()
-        info = await self._client.get(step.name, cache=cache)
-        for holder in info.holders:
-            if (step.name, holder.token) in gone:
-                text = f"{step.name} was seen held with token {holder.token}, which had been released"
-                self._watch.violate("what is seen is true", text)
-        if before is not None and before.believed:
-            token = before.lock.token
-            if all(holder.token != token for holder in info.holders):
-                text = f"{step.name} is held by {before.who} with token {token}, and was seen with {info.holders}"
-                self._watch.unless_excused(step.name, token, "what is seen is true", text)
-        return info
+        return await judged_get(self._watch, step.name, self._client.get(step.name, cache=cache))
+
+
+async def judged_get(watch: Watch, name: str, getting: Awaitable[holdfast.LockInfo]) -> holdfast.LockInfo:
+    """What is held from before the call until after its answer is seen, also by who remembers what is absent."""
+    watch.call()
+    before = watch.surely_held(name)
+    gone = watch.released.copy()
+    info = await getting
+    for holder in info.holders:
+        if (name, holder.token) in gone:
+            text = f"{name} was seen held with token {holder.token}, which had been released"
+            watch.violate("what is seen is true", text)
+    if before is not None and before.believed:
+        token = before.lock.token
+        if all(holder.token != token for holder in info.holders):
+            text = f"{name} is held by {before.who} with token {token}, and was seen with {info.holders}"
+            watch.unless_excused(name, token, "what is seen is true", text)
+    return info

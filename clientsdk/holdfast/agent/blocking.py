@@ -32,6 +32,7 @@ from holdfast.core.clocks import Clocks
 from holdfast.core.lock import HELD
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import (
+    BadMessage,
     ClientClosed,
     Forbidden,
     HoldfastError,
@@ -41,6 +42,7 @@ from holdfast.errors import (
     Unauthenticated,
     Unavailable,
 )
+from holdfast.info import LockInfo, lock_info
 from holdfast.lock import Lock
 from holdfast.process import ProcessClient, ThreadLink
 from holdfast.protocol.agent import (
@@ -51,11 +53,13 @@ from holdfast.protocol.agent import (
     decode_claimed,
     decode_lock_refusal,
     decode_lost,
+    decode_seen,
 )
 from holdfast.protocol.frames import Kind, Options, Reason, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.messages import Hello, Msg, Role, decode_welcome
+from holdfast.protocol.names import check_name
 from holdfast.protocol.stream import Splitter, open_socket, pack
 from holdfast.threads import Teller, start_thread
 
@@ -662,6 +666,19 @@ class AgentProcess(ProcessClient):
     def look_after(self, link: ThreadLink, lock: Lock, taker: threading.Thread | None) -> None:
         if not sys.is_finalizing():  # else the agent sees the end
             link.core.after(0.0, partial(self._look_after, link, lock, taker))
+
+    def get_cached(self, name: str) -> LockInfo:
+        """From the machine's cache. This process's own serves when the agent ends, or is too old to know GET."""
+        check_name(name)
+        link = self.link
+        if isinstance(link, AgentLink):
+            answer = link.ask_agent(AgentMsg.GET, encode(name), link.timeout_ms)
+            if not isinstance(answer, HoldfastError):
+                return lock_info(decode_seen(answer))
+            if not isinstance(answer, BadMessage | ClientClosed | ConnectionLost) and not link.is_broken:
+                # A read changes nothing, whatever has become of it.
+                raise Unavailable(str(answer)) if isinstance(answer, OutcomeUnknown) else answer
+        return self._service.get_cached(name)
 
     def release(self, lock_id: str) -> bool:
         link = self._agent

@@ -34,6 +34,7 @@ from holdfast.protocol.agent import (
     decode_acquire,
     decode_cancel,
     decode_claim,
+    decode_get,
     decode_look,
     decode_release,
 )
@@ -52,6 +53,7 @@ from holdfast.protocol.messages import Msg
 from holdfast.protocol.names import check_name
 
 from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
+from .reads import get
 from .saved import SavedProcess
 
 REQUESTS_MAX: Final = 10_000
@@ -120,6 +122,7 @@ class Process(Holder):
             AgentMsg.LOOK: self._look,
             AgentMsg.LISTEN: self._listen,
             AgentMsg.CLAIM: self._claim,
+            AgentMsg.GET: self._get,
         }
 
     # Connections.
@@ -280,6 +283,11 @@ class Process(Holder):
         if asked.ttl_ms:
             _check_range("ttl_ms", asked.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
         self._held(asked).look(reply, renew=asked.renew, ttl_ms=asked.ttl_ms)
+
+    def _get(self, reply: Reply, body: bytes) -> None:
+        name = decode_get(body)
+        check_name(name)
+        get(name, reply)
 
     def _listen(self, reply: Reply, body: bytes) -> None:
         reply.outlet.send(_DONE, 0, reply.number, b"")

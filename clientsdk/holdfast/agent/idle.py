@@ -124,7 +124,7 @@ class IdleLocks:
         idle = self._holds[name] = IdleHold(self, hold)
         hold.listen(idle)
         if len(self._holds) > self.limit:
-            self._give_back(int(self.limit * GIVEN_BACK) + 1)
+            self._give_back_oldest(int(self.limit * GIVEN_BACK) + 1)
         self._look_later()
 
     def take(self, asked: Acquire) -> DelegatedHold | None:
@@ -154,15 +154,20 @@ class IdleLocks:
         if self._holds.get(idle.hold.name) is idle:
             del self._holds[idle.hold.name]
 
-    def _give_back(self, number: int) -> None:
+    def give_back(self, name: str) -> None:
+        """If it is idle."""
+        if name in self._holds:
+            self._holds.pop(name).hold.release(None)
+
+    def _give_back_oldest(self, number: int) -> None:
         """Those that have been idle for longest. What goes back in one turn leaves together."""
         for name in [*self._holds][:number]:
-            self._holds.pop(name).hold.release(None)
+            self.give_back(name)
 
     def close(self) -> None:
         """The service does not take the key any more, or the agent ends."""
         self.is_open = False
-        self._give_back(len(self._holds))
+        self._give_back_oldest(len(self._holds))
         delayed, self._delayed = self._delayed, set()
         for hold in delayed:
             if hold.state is HELD:

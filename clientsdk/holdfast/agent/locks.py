@@ -19,6 +19,7 @@ from holdfast.core.lock import HELD, LOST
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.errors import HoldfastError, LockLost
+from holdfast.negative_cache import NegativeCache
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, Acquire, AgentMsg, ClaimedHold, Held, Lost
 from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Options, Reason, Status, encode
 from holdfast.protocol.levels import DELEGATING
@@ -62,6 +63,9 @@ class Upstream:
         self.core = core
         self.settings = settings
         self.idle = IdleLocks(core, settings.idle_locks)
+        self.cache = NegativeCache(core)
+        self.reads: set[Reply] = set()
+        """Those that wait for the service."""
         self.adopted: dict[tuple[str, int], AdoptedLock] = {}
         """What processes held through an agent that is gone."""
         self._releases: dict[SavedRelease, None] = {}
@@ -83,6 +87,10 @@ class Upstream:
             "granted_here": self.granted_here,
         }
 
+    def knows_free(self, name: str) -> bool:
+        """Nothing is told under a key that the service refuses."""
+        return self.idle.is_open and self.cache.knows(name)
+
     def release_when_due(self, release: SavedRelease) -> None:
         self._releases[release] = None
         self.core.after(release.due_ms - self.core.clock(), partial(self._release, release))
@@ -94,7 +102,7 @@ class Upstream:
     @property
     def is_settled(self) -> bool:
         """Whether it can be saved. What is repeated under a key that the service refuses would never end."""
-        return self.core.is_settled and not (self.core.repeats and self.idle.is_open)
+        return self.core.is_settled and not self.reads and not (self.core.repeats and self.idle.is_open)
 
     def save(self, key: str, welcome: Welcome | None) -> SavedKey:
         return SavedKey(key, welcome, self.core.save(), self.idle.save(), self.counts(), tuple(self._releases))
@@ -326,6 +334,7 @@ class OwnLock(HeldLock):
         if hold is not None:
             OwnLock(process, asked, reply, hold)._take_over(asked)
             return
+        upstream.cache.give_back(asked.name)  # or the service would have to recall it first
         hold = DelegatedHold(
             upstream.core, asked.name, asked.ttl_ms, asked.wait_ms, asked.options, asked.renews,
             upstream.idle.asks(asked.name),

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.frames import Options, decoder
+from holdfast.protocol.frames import LockView, Options, decoder
 from holdfast.protocol.messages import Refusal
 
 Struct = msgspec.Struct
@@ -48,6 +48,10 @@ class AgentMsg(enum.IntEnum):
     """Process to agent: :class:`Claim`. Answered with CLAIMED or REFUSED."""
     CLAIMED = 41
     """Agent to process: ``list[Claimed]``, one for each hold that was claimed."""
+    GET = 42
+    """Process to agent: a name. Answered with SEEN or REFUSED; "not held" may come from the agent's cache."""
+    SEEN = 43
+    """Agent to process: :class:`holdfast.protocol.frames.LockView`."""
 
 
 class Acquire(Struct, array_like=True, gc=False):
@@ -142,4 +146,6 @@ decode_look = decoder(Look)
 decode_lost = decoder(Lost)
 decode_claim = decoder(Claim)
 decode_claimed = decoder(list[Claimed])
+decode_get = decoder(str)
+decode_seen = decoder(LockView)
 decode_lock_refusal = decoder(LockRefusal)
