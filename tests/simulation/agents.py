@@ -16,6 +16,7 @@ from holdfast.agent.refusals import error_of
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.upstream import TIMEOUT_S, KeyLink
 from holdfast.core.client import ClientCore
+from holdfast.core.lease import _Errand
 from holdfast.errors import (
     AlreadyHeld,
     CapacityMismatch,
@@ -137,11 +138,22 @@ class Machine:
         if link._task is not None:
             link._task.cancel()
 
+    def _excuse_errands(self) -> None:
+        """What the agent was still taking back is left behind, as by any client that dies."""
+        core = self.link.core
+        sent = [caller for group in core.groups.values() for caller in group.writes.callers()]
+        paused = [call.args[0].__self__ for _, _, call in core._later if getattr(call, "func", None) == core._repeat]
+        names = {errand._name for errand in (*sent, *paused) if isinstance(errand, _Errand)}
+        for (name, who), ask in self.watch.asked.items():
+            if name in names and ask.process is self.process and self.watch.left.pop((name, who), None) is not None:
+                ask.runs_out = True
+
     async def kill(self) -> None:
         if not self.is_up.is_set():
             return
         self.is_up.clear()
         self.watch.world.count("state: agent killed")
+        self._excuse_errands()
         self._drop_link()
         for program in self.programs:
             program.agent_died()
