@@ -59,6 +59,8 @@ if TYPE_CHECKING:
 MORE_MS = (TIMEOUT_S + LATE_S) * 1000
 """How much longer than an SDK's an acquire may take: the agent is more patient with the service."""
 RECALLS_LOST = 0.1
+STOP_S = 0.6
+"""An agent is stopped for up to four times as long: beyond short leases, and the time to answer a recall."""
 SETTLE_S = 0.001
 SETTLE_LOOKS = 200
 
@@ -158,6 +160,23 @@ class Machine:
         for program in self.programs:
             program.agent_died()
         await self.start()
+
+    async def stop(self, seconds: float) -> None:
+        """The agent alone: it hears nothing and its timers stand still, while its programs go on."""
+        link, connection = self.link, self.link._connection
+        if not self.is_up.is_set() or connection is None or connection.transport is None:
+            return
+        self.is_up.clear()
+        self.watch.world.count("state: agent stopped")
+        transport = connection.transport
+        transport.pause_reading()
+        link.core.advance = lambda: None  # type: ignore[method-assign]
+        await asyncio.sleep(seconds)
+        del link.core.advance
+        # Programs are heard first, before it knows what it has missed.
+        self.is_up.set()
+        self.process.loop.call_soon(transport.resume_reading)
+        self.process.loop.call_soon(link.advance)
 
     async def reload(self) -> None:
         if not self.is_up.is_set():
@@ -436,15 +455,20 @@ class Program:
         await self._release(grant)
 
     async def die(self, step: Step) -> None:
-        """The program ends in the middle of its work."""
+        """The program ends in the middle of its work. ``flag``: a child that it has forked keeps its socket open."""
         grant = await self._acquire(step)
         await self._stay(step, grant)
         for held, _, _ in self._valid.values():
             held.lost = True
-        process = self.process
+        key = (self._who, self._key)
         self._begin()
         await self._machine.is_up.wait()
-        if process is not None and self._machine.agent.processes.get(process.key) is process:
+        process = self._machine.agent.processes.get(key)
+        if process is not None:
+            if step.flag:
+                self._watch.world.count("state: a forked child outlived a program of an agent")
+            else:
+                process.disconnected(self)
             process.ended()
             self._watch.world.count("state: a program of an agent ended")
 
@@ -457,7 +481,11 @@ class Program:
         await self._release(grant)
 
     async def reload_agent(self, step: Step) -> None:
+        """``flag``: when it has been stopped for a while."""
         grant = await self._acquire(step)
+        if step.flag and not self._application.hurry:
+            await self._machine.stop(STOP_S * (1 + step.number))
+            await self._look(grant)
         await self._machine.reload()
         await self._stay(step, grant)
         await self._release(grant)
