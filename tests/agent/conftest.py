@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Self
 
@@ -65,8 +65,11 @@ class RunningAgent:
         wait_until(lambda: self.said().count(said) == self._starts or self.process.poll() is not None, "an agent")
         assert self.process.poll() is None, self.said()
 
-    def reload(self) -> None:
+    def reload(self, meanwhile: Callable[[], object] | None = None) -> None:
+        """``meanwhile`` is called again and again until it is over."""
         self.process.send_signal(signal.SIGHUP)
+        while meanwhile is not None and self.said().count('"the agent listens"') == self._starts:
+            meanwhile()
         self._await_start()
 
     def client(self, identity: str = "", key: str | None = None) -> AgentClient:

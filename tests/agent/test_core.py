@@ -228,6 +228,7 @@ def test_a_closed_connection_ends_only_what_was_asked_for_there(machine: Machine
     assert again.answer().remaining_ms > 6_000
     other.ask(AgentMsg.RELEASE, Release(B, taken.token))
     machine.settle()
+    other.answer()
     assert machine.world.counts()["held"] == 1
 
 

@@ -168,7 +168,7 @@ def test_a_reload_loses_no_lock_and_no_place(agent_that_reloads: RunningAgent, n
     token, _ = client.acquire(name)
     asked = waiting.send(AgentMsg.ACQUIRE, Acquire(1, name, LONG_MS, LONG_MS))
     waiting.ask(Msg.PING)
-    agent.reload()
+    agent.reload(meanwhile=lambda: client.look(name, token))
     asked_later = later.send(AgentMsg.ACQUIRE, Acquire(1, name, LONG_MS, LONG_MS))
     assert agent.client().welcome.identity == client.welcome.identity
     assert client.look(name, token)

@@ -29,7 +29,7 @@ from holdfast.errors import (
     Unauthenticated,
     Unavailable,
 )
-from holdfast.protocol.agent import AgentMsg
+from holdfast.protocol.agent import AgentMsg, Held, decode_held
 from holdfast.protocol.frames import Reason, encode
 from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Splitter, pack
@@ -232,6 +232,25 @@ def test_who_waits_for_a_lock_goes_on_when_the_agent_slept(
             agent.process.send_signal(signal.SIGCONT)
         thread.join(LOST_S)
         assert had == [True]
+
+
+def test_a_grant_that_is_read_late_is_not_believed(
+    agent: RunningAgent, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_late(body: bytes) -> Held:
+        agent.process.send_signal(signal.SIGSTOP)
+        with operator.lock("late/1", wait=LONG_S):
+            return decode_held(body)
+
+    monkeypatch.setattr("holdfast.agent.hold.decode_held", read_late)
+    with holdfast.sync.connect(url_of(agent), agent.key) as client:
+        lock = client.lock("late/1", ttl=0.3)
+        try:
+            with pytest.raises(LockLost):
+                lock.acquire()
+        finally:
+            monkeypatch.undo()
+            agent.process.send_signal(signal.SIGCONT)
 
 
 def test_a_try_ends_though_the_agent_hangs_up_each_time(tmp_path: Path) -> None:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from holdfast.agent import idle
 from holdfast.agent.core import Agent, Process
+from holdfast.agent.hold import AgentHold
 from holdfast.agent.idle import IdleLocks
 from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
 from holdfast.agent.saved import SavedKey, SavedProcess
+from holdfast.agent.server import ProcessConnection
+from holdfast.core.call import Call, Nobody
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lock import HELD
 from holdfast.core.runtime import Runtime
 from holdfast.protocol.agent import Claim, ClaimedHold
-from holdfast.protocol.frames import Reason
+from holdfast.protocol.frames import Kind, Reason
 
 from .mutant import Mutant, Promise, Selection, patch, patches
 
@@ -21,7 +26,7 @@ _SCHEDULES = Selection(("tests/agent/test_schedules.py",))
 
 _TOLD, _DISCONNECTED, _SAVED = Reply.held, Process.disconnected, Process.save
 _ADOPTED, _ASKS = AdoptedLock.__init__, IdleLocks.asks
-_RESUMED = Upstream.resume
+_RESUMED, _BELIEVE, _CONNECTION = Upstream.resume, AgentHold.believe, ProcessConnection.__init__
 
 
 def _counts_from_the_answer(self: Reply, token: int, until_ms: float) -> float:
@@ -119,6 +124,28 @@ def _forgets_delayed_releases(self: Upstream, saved: SavedKey) -> None:
     _RESUMED(self, saved)
 
 
+def _counts_from_reading(self: AgentHold, asked_ms: float, remaining_ms: int) -> None:
+    _BELIEVE(self, self.core.clock(), remaining_ms)
+
+
+def _clears_up_after_the_dead(self: AdoptedLock, process: Holder, claimed: ClaimedHold) -> None:
+    _ADOPTED(self, process, claimed)
+    core = process.upstream.core
+    core.after(0.0, lambda: Call(core, Nobody(), int(Kind.RELEASE), self.name, self.token))
+
+
+def _holds_nothing_back(self: ProcessConnection, *arguments: Any) -> None:
+    _CONNECTION(self, *arguments)
+    self._held_back = None
+
+
+def _frees_what_others_hold(self: Process, outlet: Outlet, *, unread: bool = False) -> None:
+    _DISCONNECTED(self, outlet, unread=unread)
+    for other in [*self._agent.processes.values()]:
+        if other is not self:
+            other.ended()
+
+
 MUTANTS = (
     Mutant(
         "an agent that counts a lease from its own answer", Promise.FULL_TIME,
@@ -207,5 +234,22 @@ MUTANTS = (
     Mutant(
         "an agent that says \"not held\" without a look at the entry's lease", Promise.FRESH_READS,
         patch(Upstream, "knows_free", lambda self, name: self.idle.is_open and name in self.cache._entries), (_READS,),
+    ),
+    Mutant(
+        "a process that believes a late grant", Promise.ONE_HOLDER, patch(AgentHold, "believe", _counts_from_reading),
+        (Selection(("tests/agent/test_threads.py::test_a_grant_that_is_read_late_is_not_believed",)),),
+    ),
+    Mutant(
+        "a new agent that releases what the dead one had", Promise.FULL_TIME,
+        patch(AdoptedLock, "__init__", _clears_up_after_the_dead), (_RULES,),
+    ),
+    Mutant(
+        "a restored connection that is read before the locks are there", Promise.ANSWERED,
+        patch(ProcessConnection, "__init__", _holds_nothing_back),
+        (Selection(("tests/agent/test_processes.py::test_a_reload_loses_no_lock_and_no_place",), children=True),),
+    ),
+    Mutant(
+        "a closed connection that frees the locks of other processes", Promise.ONE_HOLDER,
+        patch(Process, "disconnected", _frees_what_others_hold), (_RULES,),
     ),
 )  # fmt: skip
