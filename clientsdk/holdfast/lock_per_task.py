@@ -88,6 +88,9 @@ class Shared(Generic[Taker]):
     def _entrance(self, taker: Taker) -> Self:
         """What ``taker`` enters: what it has, or what is there for anybody; else where it acquires."""
         others = self._others
+        if others is None and self.idle and not self._is_entered:  # as nearly always: nobody uses it
+            self._taker = taker
+            return self
         if not self._is_of(taker) and not (others and taker in others):
             if self._may_be_entered:
                 self._taker = taker

@@ -405,7 +405,7 @@ class Lock(Shared[threading.Thread]):
                 # First: what is lost after this is let go at the end of the block, what is lost before acquired anew.
                 entered = place._lock.in_block = True
             place.handed_out = False
-            if not place._lock.held:
+            if place._lock.idle or not place._lock.held:
                 asks = place._asks = True
                 place._obtain(None)
         except BaseException:
@@ -429,8 +429,9 @@ class Lock(Shared[threading.Thread]):
             raise
         finally:
             place._lock.in_block = False
-        with self._sharing:
-            self._tidy()
+        if self._others:
+            with self._sharing:
+                self._tidy()
         if lost is not None and error is None:
             raise lost
 
@@ -617,9 +618,8 @@ def _max_hold_ms(options: _Lock | _Try | _Permits) -> int:
 
 def _unwrapped(options: _Lock | _Try | _Permits | _Steal) -> Any:
     """The same for the asyncio client, whose session is within ours."""
-    found = cast("dict[str, Any]", options)
-    session = found.get("session")
-    return {**found, "session": session.wrapped} if session is not None else found
+    session = options.get("session")
+    return {**options, "session": session.wrapped} if session is not None else options
 
 
 def connect(

@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from itertools import count
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.address import Address
 from holdfast.blocking import call_program
@@ -225,6 +225,7 @@ class AgentLink:
 
     def __init__(self, address: Address, api_key: str, timeout_s: float, service: ProcessClient) -> None:
         """``service``: for all that is no lock."""
+        self.core = self
         self._path = address.agent
         self._has_routers = bool(address.hosts)
         self._service = service
@@ -260,10 +261,6 @@ class AgentLink:
         self._looked_ms = boottime_ms()
         self.jumped_ms = 0.0
         """When the machine was last found to have stood still, perhaps."""
-
-    @property
-    def core(self) -> AgentLink:
-        return self
 
     @property
     def closed(self) -> bool:
@@ -303,7 +300,8 @@ class AgentLink:
         try:
             work.send(None)
         except StopIteration as end:
-            return cast(T, end.value)
+            result: T = end.value
+            return result
         raise AssertionError("a call through the agent ends at once")
 
     def soon(self, callback: Callable[[], object]) -> None:
@@ -451,7 +449,7 @@ class AgentLink:
     ) -> bytes | HoldfastError:
         now_ms = self.clock()
         until_ms = now_ms + limit_ms
-        if now_ms > self._looked_ms + LOOK_MS or self.has_jumped:
+        if now_ms > self._looked_ms + LOOK_MS or self._clocks.has_jumped:
             self._look_at_clocks()
         try:
             connection = self._free.pop()
@@ -695,6 +693,9 @@ class AgentProcess(ProcessClient):
 
     @property
     def link(self) -> ThreadLink:
-        if self._return_ms != inf and boottime_ms() >= self._return_ms:
+        agent = self._agent
+        if agent is not None and agent is self._link and not agent.is_broken:  # as nearly always
+            return agent
+        if boottime_ms() >= self._return_ms:
             self._link = None  # what is held through it stays there
         return super().link

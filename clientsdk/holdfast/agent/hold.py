@@ -6,7 +6,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from holdfast.core.lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
-from holdfast.core.runtime import Waiter, fail, settle
+from holdfast.core.runtime import Waiter, fail
 from holdfast.errors import ClientClosed, HoldfastError, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Unavailable
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Release, decode_held
 from holdfast.protocol.frames import Options, Reason, encode
@@ -86,7 +86,7 @@ class AgentHold:
         error = self._ask()
         self.core.asked.discard(self)
         if error is None:
-            settle(waiter)
+            waiter.set_result(None)
         else:
             self.state = IDLE
             self._listener = None
@@ -221,7 +221,7 @@ class AgentHold:
     def renew(self, waiter: Waiter) -> None:
         error = self._look(renew=True, limit_ms=self.core.timeout_ms)
         if error is None:
-            settle(waiter)
+            waiter.set_result(None)
         else:
             fail(waiter, error)
 
@@ -249,7 +249,7 @@ class AgentHold:
         if error is not None:
             fail(waiter, error)
         else:
-            settle(waiter)
+            waiter.set_result(None)
 
     def _let_loss_go(self) -> None:
         if self.state is not LOST:
