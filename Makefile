@@ -85,8 +85,8 @@ chaos: .venv/installed .venv/compiled  ## Processes, links, disks and clocks fai
 mutants: .venv/installed  ## Seed every known bug in turn; show which test or seed catches it
 	$(BIN)/python -m tests.mutants
 
-extent: .venv/load-installed .venv/compiled  ## How far a cluster goes: waiters, sessions, expiry, locks held, groups
-	for what in names waiters sessions expiring rows million locks groups "groups --levels 16 --nodes 6"; do $(COMPILED) $(BIN)/python -m loadtests.extent $$what || exit 1; done
+extent: .venv/load-installed .venv/compiled  ## How far a cluster goes: waiters, sessions, expiry, an agent, locks held, groups
+	for what in names waiters sessions expiring agent rows million locks groups "groups --levels 16 --nodes 6"; do $(COMPILED) $(BIN)/python -m loadtests.extent $$what || exit 1; done
 
 SEEDS ?= 10000
 sim: .venv/installed  ## Simulate the whole system, SEEDS=10000 times, on from where it stopped; replay one: .venv/bin/python -m tests.simulation replay SEED

@@ -15,6 +15,7 @@ import uvloop
 
 from holdfast.cluster import LocalCluster
 
+from .agent import behind_agent
 from .expiring import expiring
 from .flat import by_groups, by_locks
 from .million import million
@@ -50,6 +51,10 @@ def options_of(words: Sequence[str] | None) -> argparse.Namespace:
     )  # fmt: skip
     what("sessions", "sessions that are only kept alive", count=100_000, processes=4, ttl=30.0, seconds=60.0)
     what("expiring", "leases that run out within one second, beside others who cycle", count=10_000, rounds=5)
+    what(
+        "agent", "idle processes that hold locks through an agent, and holders that are killed",
+        processes=64, locks=20, ttl=30.0, seconds=30.0, kills=30,
+    )  # fmt: skip
     what("rows", "memory of a held lock in a replica, compiled and pure", count=200_000)
     what("million", "many locks held, and snapshots of them: the longest pauses", count=1_000_000)
     levels = what("locks", "what a cycle costs beside ever more locks held", repetitions=3, seconds=4.0)
@@ -81,6 +86,7 @@ IN_ONE_CLUSTER: dict[str, Callable[[LocalCluster, argparse.Namespace], Figures]]
     "waiters": _waiters,
     "sessions": lambda cluster, of: sessions(cluster, of.count, of.processes, of.ttl, of.seconds),
     "expiring": lambda cluster, of: expiring(cluster, of.count, of.rounds),
+    "agent": lambda cluster, of: behind_agent(cluster, of.processes, of.locks, of.ttl, of.seconds, of.kills),
     "million": lambda cluster, of: million(cluster, of.count),
     "locks": lambda cluster, of: by_locks(cluster, sorted(of.levels), of.repetitions, of.seconds),
 }

@@ -8,9 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from holdfast.cluster import LocalCluster
+from holdfast.cluster import LocalCluster, Shape
 from loadtests.extent import __main__ as extent
 from loadtests.extent import million
+from loadtests.extent.agent import behind_agent
 from loadtests.extent.expiring import expiring
 from loadtests.extent.flat import Flat, Level, by_locks
 from loadtests.extent.holders import Holders, HoldersFailed
@@ -61,6 +62,16 @@ def test_sessions_are_kept_alive(cluster: LocalCluster) -> None:
     assert seen.cores.total > 0
     assert comes_to_hold(cluster, 0)
     assert "20 still held after 3.5 s" in seen.line
+
+
+def test_an_agent_keeps_the_locks_of_idle_processes_and_passes_on_those_of_killed_ones() -> None:
+    with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+        seen = behind_agent(cluster, processes=3, locks=2, ttl_s=2.0, seconds=0.7, kills=2)
+    assert seen.still_held == 6
+    assert all(seen.holding[part] > 0 for part in ("router", "nodes", "agent")), "though it is less than a tick"
+    assert len(seen.next_ms) == 2
+    assert all(0 < took_ms < 1300 for took_ms in seen.next_ms), "sooner than a lease can run out"
+    assert "6 still held; from kill -9" in seen.line
 
 
 def test_all_leases_of_who_is_killed_run_out_within_the_second_that_is_looked_at(
