@@ -35,6 +35,7 @@ def options_of(words: list[str] | None) -> tuple[Options, argparse.Namespace]:
     parser.add_argument("--processes", nargs="+", type=int, default=usual.processes, help="client processes")
     alone = "client processes with one caller each"
     parser.add_argument("--alone", nargs="*", type=int, default=usual.alone, metavar="PROCESSES", help=alone)
+    parser.add_argument("--only-alone", action="store_true", help="measure nothing but those processes")
     parser.add_argument("--seconds", type=float, default=usual.seconds, help="of each measurement")
     parser.add_argument("--warm-up", type=float, default=usual.warm_up_s, help="seconds of the same load before")
     parser.add_argument("--cold", action="store_true", help="do not warm servers up; figures then mean little")
@@ -57,6 +58,7 @@ def options_of(words: list[str] | None) -> tuple[Options, argparse.Namespace]:
         concurrency=tuple(sorted(chosen.concurrency)),
         processes=tuple(sorted(chosen.processes)),
         alone=tuple(sorted(chosen.alone)),
+        only_alone=chosen.only_alone,
         seconds=chosen.seconds,
         warm_up_s=chosen.warm_up,
         warm_servers=not chosen.cold,

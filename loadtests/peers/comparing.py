@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from importlib.metadata import version
+from itertools import product
 from pathlib import Path
 
 import msgspec
@@ -23,18 +24,20 @@ from .servers import PeerFailed
 
 WORKERS_OF_A_PROCESS_MIN = 32
 APART = 64
+WORK_MS = 10.0
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     """``alone``: numbers of client processes with one caller each. ``seconds``: of each measurement, after
     ``warm_up_s`` of the same load. ``warm_servers``: load each service as
     long as it needs before anything counts. ``hold_ms``: of hand-offs, each measured. ``kills``, ``stops``: of leaders,
-    in each repetition."""
+    in each repetition. ``only_alone``: nothing but the processes with one caller each."""
 
     peers: tuple[str, ...] = tuple(PEERS)
     concurrency: tuple[int, ...] = (1, 16, 64, 256, 1024)
     processes: tuple[int, ...] = (1, 2)
     alone: tuple[int, ...] = (1, 8, 64)
+    only_alone: bool = False
     seconds: float = 4.0
     warm_up_s: float = 1.0
     warm_servers: bool = True
@@ -47,7 +50,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
     """A program is one process. Others get a second where each has enough to do; and once no connection is shared."""
     if kind.alone:
-        yield from (Cell(number, number, alone=True) for number in options.alone)
+        for once, work_ms, number in product((False, True), (0.0, WORK_MS), options.alone):
+            yield Cell(number, number, alone=True, once=once, work_ms=work_ms)
         return
     for concurrency in options.concurrency:
         if concurrency > kind.workers_max:
@@ -66,14 +70,19 @@ class Run:
 
     def __init__(self, options: Options, rawload: Path) -> None:
         self._options = options
-        self._rawload = compiled(rawload)
+        self._rawload = None if options.only_alone else compiled(rawload)
         self.found = Comparison(report.machine(), report.commit(), report.now(), options.seconds, options.repetitions)
         self._present = [peer for name in options.peers if self._is_there(peer := PEERS[name])]
 
+    def _kinds(self, peer: type[Peer]) -> list[Kind]:
+        return [kind for kind in peer.kinds if kind.alone or not self._options.only_alone]
+
     def _is_there(self, peer: type[Peer]) -> bool:
+        if not self._kinds(peer):
+            return False
         if missing := peer.missing():
             self._leave_out(f"{peer.title}: {missing}")
-        for kind in peer.kinds:
+        for kind in self._kinds(peer):
             if not missing and (lacks := kind.missing()):
                 self._leave_out(f"{peer.title}, {kind.name}: {lacks}")
         return not missing
@@ -91,7 +100,7 @@ class Run:
     def _measure(self, peer: Peer, number: int) -> None:
         options = self._options
         self.found.servers[peer.name] = peer.version()
-        kinds = [kind for kind in peer.kinds if not kind.missing()]
+        kinds = [kind for kind in self._kinds(type(peer)) if not kind.missing()]
         bench = Bench(peer, self._rawload, options.warm_up_s)
         warm_up_s = peer.warm_up_s / max(1, len(kinds)) if options.warm_servers else 0.0
         for kind in kinds:
@@ -105,7 +114,7 @@ class Run:
                 continue
             self._cycles(bench, peer, kind, number)
             self._hand_offs(bench, peer, kind, number)
-        if peer.fails_over and not peer.fails_over.missing():
+        if peer.fails_over and not peer.fails_over.missing() and not options.only_alone:
             self._fail_overs(bench, peer, peer.fails_over, number)
 
     def _cycles(self, bench: Bench, peer: Peer, kind: Kind, number: int) -> None:

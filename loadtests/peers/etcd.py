@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 import urllib.request
+from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
 
-from .peer import Fault, Kind, Peer, PeerFailed, Target
+from .peer import Fault, Kind, Peer, PeerFailed, Shape, Target
 from .servers import Server, free_ports
 
 MEMBERS = 3
@@ -17,13 +18,14 @@ FAIL_OVER_CALL_TIMEOUT_S = 0.2
 """So that a gap is known to a fifth of a second when a call was sent into it."""
 NEEDS = ("grpc", "grpc_tools")
 TRANSACTION = Kind("transaction", "etcd_transaction", needs=NEEDS, waits=False, library="grpcio")
+ALONE = replace(TRANSACTION, name="transaction, a process each", module="etcd_sync", shape=Shape.THREADS, alone=True)
 LOCK_SERVICE = Kind("lock service", "etcd_lock_service", needs=NEEDS, workers_max=256, library="grpcio")
 
 
 class Etcd(Peer):
     name = "etcd"
     title = "etcd, 3 members"
-    kinds = (TRANSACTION, LOCK_SERVICE)
+    kinds = (TRANSACTION, LOCK_SERVICE, ALONE)
     needs: ClassVar = {"etcd": "etcd-server"}
     fails_over = Kind("transaction, any member", "etcd_transaction", needs=NEEDS, waits=False)
 

@@ -11,6 +11,7 @@ from holdfast.bench.report import Machine, Quantiles, quantiles
 from loadtests.spread import Spread
 
 from .measuring import Cell, Gap, Sample
+from .redis_alone import RedisInMemory
 from .servers import Fault
 
 OURS = "holdfast"
@@ -123,16 +124,22 @@ def acquire_p50_ms(sample: Sample) -> float | None:
 
 
 def ratios(found: Comparison) -> list[Ratio]:
-    """Of every kind of client of every other peer; empty when Holdfast was not measured."""
-    ours = [cycles for cycles in found.cycles if cycles.peer == OURS]
-    kinds = dict.fromkeys((cycles.peer, cycles.kind) for cycles in found.cycles if cycles.peer != OURS)
+    """Of every kind of client of every other peer; empty when Holdfast was not measured. Processes with one caller each
+    are compared by :func:`by_redis_py`."""
+    cells = [cycles for cycles in found.cycles if not cycles.cell.alone]
+    ours = [cycles for cycles in cells if cycles.peer == OURS]
+    kinds = dict.fromkeys((cycles.peer, cycles.kind) for cycles in cells if cycles.peer != OURS)
     return [_ratio(found, ours, peer, kind) for peer, kind in kinds] if ours else []
+
+
+def by_redis_py(found: Comparison, cycles: Cycles, figure: Callable[[Sample], float]) -> Spread | None:
+    """A figure of processes with one caller each by that of redis-py, in memory, under the same load."""
+    theirs = [each for each in found.cycles if (each.peer, each.cell) == (RedisInMemory.name, cycles.cell)]
+    return Spread.of(_divided(best_of([cycles], figure), best_of(theirs, figure)))
 
 
 def _ratio(found: Comparison, ours: Sequence[Cycles], peer: str, kind: str) -> Ratio:
     theirs = [cycles for cycles in found.cycles if (cycles.peer, cycles.kind) == (peer, kind)]
-    alone = theirs[0].cell.alone
-    ours = [cycles for cycles in ours if cycles.cell.alone == alone]
     cores = found.machine.cores
 
     def by_concurrency(figure: Callable[[Sample], float | None], *, apart: bool, least: bool) -> dict[int, Spread]:

@@ -2,51 +2,41 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
-import sys
-import tempfile
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from importlib.metadata import version
-from pathlib import Path
 
 from holdfast.cluster import ClusterError, LocalCluster
+from loadtests.local_agent import local_agent
 
 from .peer import Fault, Kind, Peer, PeerFailed, Shape, Target
-from .servers import Server
 
 SDK = Kind("SDK", "holdfast_sdk")
 ALONE = Kind("holdfast.sync, a process each", "holdfast_sync", shape=Shape.THREADS, waits=False, alone=True)
 BY_AGENT = replace(ALONE, name="holdfast.sync through an agent, a process each")
 
-BY_AGENT_ONCE = replace(BY_AGENT, name=f"{BY_AGENT.name}, new names", names_each=0)
-
 
 class Holdfast(Peer):
     name = "holdfast"
     title = "Holdfast, 3 nodes, 2 groups"
-    kinds = (SDK, ALONE, BY_AGENT, BY_AGENT_ONCE)
+    kinds = (SDK, ALONE, BY_AGENT)
     fails_over = SDK
 
     def start(self) -> None:
         self._cluster = LocalCluster(self.directory / "cluster")
         self._hurt = 0
+        self._running = ExitStack()
         self._do(self._cluster.start)
-        # There is no room for a long path.
-        self._socket = Path(tempfile.mkdtemp(prefix="holdfast-", dir="/tmp")) / "agent.sock"
-        environment = [f"{name}={value}" for name, value in self._cluster.environment.items()]
-        command = ["env", *environment, str(Path(sys.executable).with_name("holdfast")), "agent"]
-        agent = Server([*command, "--listen", str(self._socket)], self.directory / "agent.log", self.guardian)
-        agent.start()
+        agent, self._agent_url = self._running.enter_context(local_agent(self._cluster))
         self.servers = [agent]
-        agent.await_that(self._socket.exists)
 
     def await_serving(self) -> None:
         self._do(lambda: self._cluster.ready(all_nodes=True))
 
     def target(self, kind: Kind) -> Target:
-        url = f"holdfast+unix://{self._socket}" if kind in (BY_AGENT, BY_AGENT_ONCE) else self._cluster.url
+        url = self._agent_url if kind is BY_AGENT else self._cluster.url
         return {"url": url, "api_key": self._cluster.api_key}
 
     def pids(self) -> list[int]:
@@ -68,9 +58,9 @@ class Holdfast(Peer):
         return version("holdfast-locks")
 
     def stop(self) -> None:
+        self._running.close()
         self._cluster.stop()
         super().stop()
-        shutil.rmtree(self._socket.parent, ignore_errors=True)
 
     def _do(self, work: Callable[[], None]) -> None:
         try:

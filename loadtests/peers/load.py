@@ -7,6 +7,9 @@ only then does it look at what it recorded. The same for every peer: what differ
 from __future__ import annotations
 
 import asyncio
+import gc
+import mmap
+import multiprocessing
 import os
 import select
 import sys
@@ -15,6 +18,7 @@ import time
 from array import array
 from collections import Counter
 from collections.abc import Callable
+from multiprocessing.connection import Connection
 from typing import Any
 
 import msgspec
@@ -32,7 +36,7 @@ class Record:
 
     def __init__(self, part: Part) -> None:
         self.part = part
-        self.stopping: bool | Asked = False
+        self.stopping: bool | Asked | Flag = False
         self.workers = array("I")
         self.ended = array("d")
         self.acquires = array("d")
@@ -102,7 +106,7 @@ async def run_tasks(module: ClientModule, part: Part) -> Seen:
 
 
 def work_in_thread(client: ThreadClient, number: int, record: Record, errors: tuple[type[Exception], ...]) -> None:
-    clock, name_of = time.monotonic, record.names(number)
+    clock, name_of, hold_s = time.monotonic, record.names(number), record.part.hold_s
     count = 0
     while not record.stopping:
         count += 1
@@ -110,6 +114,8 @@ def work_in_thread(client: ThreadClient, number: int, record: Record, errors: tu
             began = clock()
             held = client.acquire(name_of(count))
             acquired = clock()
+            if hold_s:
+                time.sleep(hold_s)
             client.release(held)
             now = clock()
         except errors as error:
@@ -153,6 +159,62 @@ class Asked:
         return self._looks % 16 == 0 and bool(select.select([sys.stdin], [], [], 0)[0])
 
 
+class Flag:
+    """Shared with forked processes, which look at it without a system call."""
+
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, 1)
+
+    def set(self) -> None:
+        self._memory[0] = 1
+
+    def __bool__(self) -> bool:
+        return self._memory[0] == 1
+
+
+def work_in_child(module: ClientModule, number: int, record: Record, parent: Connection) -> None:
+    client = module.connect(record.part.target, 1)
+    name_of = record.names(number)
+    # Names have come back before anything counts, however slow the service and short the warm-up.
+    for count in range(2 * record.part.names_each):
+        client.release(client.acquire(name_of(count)))
+    parent.send(None)
+    parent.recv()  # all are connected: under load that would take long
+    work_in_thread(client, number, record, module.ERRORS)
+    parent.send(record.seen(*parent.recv()))
+    os._exit(0)
+
+
+def run_forked(module: ClientModule, part: Part) -> Seen:
+    """As a web server starts its workers. Importing the library in each would take longer than the measurement."""
+    context, record = multiprocessing.get_context("fork"), Record(part)
+    stopping = record.stopping = Flag()
+    gc.freeze()  # or each child copies all pages at its first full collection
+    children = []
+    for number in range(part.workers):
+        ours, theirs = context.Pipe()
+        with theirs:
+            context.Process(target=work_in_child, args=(module, number, record, theirs), daemon=True).start()
+        children.append(ours)
+    for child in children:
+        child.recv()
+    for child in children:
+        child.send(None)
+    print("ready", flush=True)
+    window = read_window()
+    stopping.set()
+    for child in children:
+        child.send(window)
+    every: list[Seen] = [child.recv() for child in children]
+    for process in multiprocessing.active_children():
+        process.join()
+    return Seen(
+        sorted(took for seen in every for took in seen.acquires),
+        sorted(took for seen in every for took in seen.cycles),
+        errors=dict(sum((Counter(seen.errors) for seen in every), Counter[str]())),
+    )
+
+
 def read_window() -> tuple[float, float]:
     line = sys.stdin.buffer.readline()
     if not line:
@@ -168,6 +230,8 @@ def main() -> None:
         seen = uvloop.run(hand_offs(module, part))
     elif part.mode is Mode.PROOF:
         seen = uvloop.run(prove(module, part))
+    elif part.mode is Mode.FORKED:
+        seen = run_forked(module, part)
     elif part.threads and part.workers == 1:
         seen = run_alone(module, part)
     elif part.threads:

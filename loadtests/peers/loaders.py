@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import struct
 import subprocess
 import sys
@@ -110,7 +112,7 @@ class Loaders:
     def _end(self) -> None:
         for process in self._processes:
             if process.poll() is None:
-                process.kill()
+                os.killpg(process.pid, signal.SIGKILL)  # with those that it has forked
             self._guardian.drop(process.pid)
             process.wait()
             _pipe(process.stdin).close()

@@ -14,9 +14,10 @@ import msgspec
 import psutil
 
 from holdfast.bench.report import Quantiles, quantiles
+from loadtests.cpu import cpu_s
 
 from .loaders import Loader, Loaders, LoadFailed
-from .parts import Mode, Part, Seen
+from .parts import NAMES_EACH, Mode, Part, Seen
 from .peer import Fault, Kind, Peer, PeerFailed, Shape
 
 FAIL_OVER_WORKERS = 16
@@ -26,12 +27,14 @@ AFTER_FAULT_S = 10.0
 
 class Cell(msgspec.Struct, frozen=True, order=True):
     """One shape of load. ``apart``: every client has a connection of its own, where else those of a process share.
-    ``alone``: and a process."""
+    ``alone``: and a process. ``once``: no name comes back. ``work_ms``: slept under each lock."""
 
     concurrency: int
     processes: int = 1
     apart: bool = False
     alone: bool = False
+    once: bool = False
+    work_ms: float = 0.0
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -71,7 +74,7 @@ class Bench:
             self._alone(self._part(kind, Mode.PROOF))
 
     def warm_up(self, kind: Kind, seconds: float) -> None:
-        cell = Cell(2, 2, alone=True) if kind.alone else Cell(min(64, kind.workers_max))
+        cell = Cell(8, 8, alone=True) if kind.alone else Cell(min(64, kind.workers_max))
         with self._loaders(kind, cell) as loaders:
             time.sleep(seconds)
             loaders.collect(0.0, 0.0)
@@ -99,7 +102,7 @@ class Bench:
 
         Raises :class:`LoadFailed`, and `PeerFailed` when the peer does not recover.
         """
-        with self._loaders(kind, Cell(FAIL_OVER_WORKERS), names_each=0) as loaders:
+        with self._loaders(kind, Cell(FAIL_OVER_WORKERS, once=True)) as loaders:
             time.sleep(self._warm_up_s + BEFORE_FAULT_S)
             hurt = time.monotonic()
             self._peer.hurt_leader(number, fault)
@@ -112,8 +115,8 @@ class Bench:
         with Loaders([Loader.of(part)]) as loaders:
             return loaders.collect_unasked()
 
-    def _loaders(self, kind: Kind, cell: Cell, names_each: int | None = None) -> Loaders:
-        names_each = kind.names_each if names_each is None else names_each
+    def _loaders(self, kind: Kind, cell: Cell) -> Loaders:
+        names_each = 0 if cell.once else NAMES_EACH
         if kind.shape is Shape.PROGRAM:
             assert self._rawload is not None, "a kind that cannot run is left out"
             ports = ",".join(map(str, self._peer.target(kind)["ports"]))
@@ -121,6 +124,9 @@ class Bench:
             words = [kind.module, ports, str(cell.concurrency), str(lines), str(names_each)]
             return Loaders([Loader.of_program([str(self._rawload), *words])])
         part = msgspec.structs.replace(self._part(kind, Mode.CYCLE), names_each=names_each)
+        if cell.alone:
+            part = msgspec.structs.replace(part, mode=Mode.FORKED, workers=cell.processes, hold_s=cell.work_ms / 1000)
+            return Loaders([Loader.of(part)])
         return Loaders([Loader.of(share) for share in shares(part, kind, cell)])
 
     def _part(self, kind: Kind, mode: Mode) -> Part:
@@ -163,32 +169,32 @@ class _Used(msgspec.Struct, frozen=True):
 
     @classmethod
     def now(cls, servers: Iterable[int], clients: Iterable[int]) -> _Used:
+        # Finding processes is slow on a busy machine, and must not come between the readings.
+        trees = [[_Tree(pid) for pid in pids] for pids in (servers, clients)]
         machine = psutil.cpu_times()
         idle = machine.idle + machine.iowait + machine.steal
-        used = sum(map(_tree_s, servers)), sum(map(_tree_s, clients))
+        servers_s, clients_s = (sum(tree.used_s() for tree in part) for part in trees)
         # Guests' time is counted among the user's already.
         busy = sum(machine) - idle - machine.guest - machine.guest_nice
-        return cls(time.monotonic(), *used, busy, machine.steal)
+        return cls(time.monotonic(), servers_s, clients_s, busy, machine.steal)
 
 
-def _tree_s(pid: int) -> float:
-    """Of a process, what it started, and what of that has ended."""
-    process = psutil.Process(pid)
-    ended = process.cpu_times()
-    total = _own_s(process) + ended.children_user + ended.children_system
-    for child in process.children(recursive=True):
-        try:
-            total += _own_s(child)
-        except (psutil.NoSuchProcess, FileNotFoundError):
-            continue  # its time is its parent's now
-    return total
+class _Tree:
+    """A process, what it started, and what of that has ended."""
 
+    def __init__(self, pid: int) -> None:
+        self._process = psutil.Process(pid)
+        self._children = self._process.children(recursive=True)
 
-def _own_s(process: psutil.Process) -> float:
-    """To the nanosecond where there is one thread: hundreds of connections' processes use less than a tick each."""
-    if process.num_threads() == 1:
-        return int(Path(f"/proc/{process.pid}/schedstat").read_text().split()[0]) / 1e9
-    return sum(process.cpu_times()[:2])
+    def used_s(self) -> float:
+        ended = self._process.cpu_times()
+        total = cpu_s(self._process.pid) + ended.children_user + ended.children_system
+        for child in self._children:
+            try:
+                total += cpu_s(child.pid)
+            except OSError:
+                continue  # its time is its parent's now
+        return total
 
 
 def _sample(before: _Used, after: _Used, every: Sequence[Seen]) -> Sample:

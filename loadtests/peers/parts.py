@@ -7,10 +7,14 @@ from typing import Any
 
 import msgspec
 
+NAMES_EACH = 8
+
 
 class Mode(enum.StrEnum):
     CYCLE = "cycle"
     """Each worker acquires and releases names of its own, until it is told the window."""
+    FORKED = "forked"
+    """The same, but each worker is a forked process that calls from its main thread."""
     HAND_OFF = "hand-off"
     """Two clients take turns with one name."""
     PROOF = "proof"
@@ -21,7 +25,7 @@ class Part(msgspec.Struct, frozen=True):
     """The share of one load process: ``workers``, numbered from ``first_worker``, who share ``clients``.
 
     ``names_each``: how many names of its own a worker goes through, again and again; 0 for a new one each time.
-    ``hold_s``, ``seconds``: of hand-offs.
+    ``hold_s``: how long a lock is kept, in hand-offs and by workers that block. ``seconds``: of hand-offs.
     """
 
     mode: Mode
@@ -32,7 +36,7 @@ class Part(msgspec.Struct, frozen=True):
     first_worker: int = 0
     workers: int = 1
     clients: int = 1
-    names_each: int = 8
+    names_each: int = NAMES_EACH
     hold_s: float = 0.0
     seconds: float = 0.0
 

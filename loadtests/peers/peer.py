@@ -47,8 +47,6 @@ class Kind:
     workers_max: int = 1024
     waits: bool = True
     alone: bool = False
-    names_each: int = 8
-    """How many names of its own a worker goes through, again and again; 0 for a new one each time."""
     library: str = ""
     """Whose version is written beside the figures."""
 

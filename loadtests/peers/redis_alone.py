@@ -10,8 +10,9 @@ from .servers import Server, ask, free_ports
 
 REDIS_PY = Kind("redis-py Lock", "redis_py", needs=("redis",), library="redis")
 REDIS_PY_ALONE = Kind(
-    "redis-py Lock, a process each", "redis_py_sync", needs=("redis",), shape=Shape.THREADS, waits=False, alone=True
-)
+    "redis-py Lock, a process each", "redis_py_sync", needs=("redis",), shape=Shape.THREADS, waits=False, alone=True,
+    library="redis",
+)  # fmt: skip
 LEAN = Kind("lean C", "redis", shape=Shape.PROGRAM, clients_max=1 << 20, waits=False)
 
 

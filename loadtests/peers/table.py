@@ -10,15 +10,18 @@ from rich.table import Table
 from loadtests.markdown import figure, numbers, span, table_of, whole
 from loadtests.spread import Spread
 
-from .figures import Comparison, Cycles, Ratio, acquire_p50_ms, cpu_us, ratios, throughput
+from .figures import Comparison, Cycles, Ratio, acquire_p50_ms, by_redis_py, cpu_us, ratios, throughput
 from .measuring import Sample
 from .servers import Fault
 
 
 def show(found: Comparison, titles: Mapping[str, str], console: Console) -> None:
     """``titles``: of peers, by name."""
-    tables = [cycles_table(found.cycles, titles), hand_off_table(found, titles)]
-    tables += [fail_over_table(found, titles), ratio_table(ratios(found), titles)]
+    tables = [
+        cycles_table([cycles for cycles in found.cycles if not cycles.cell.alone], titles),
+        hand_off_table(found, titles),
+    ]
+    tables += [fail_over_table(found, titles), ratio_table(ratios(found), titles), alone_table(found, titles)]
     for table in tables:
         if table.row_count:
             console.print(table)
@@ -33,7 +36,7 @@ def cycles_table(cells: Sequence[Cycles], titles: Mapping[str, str]) -> Table:
     numbers(table, columns, ("CPU µs: servers", "clients", "total", "other cores busy", "errors"))
     for cycles in cells:
         cell = cycles.cell
-        at_once = f"{cell.concurrency:,}" + (", apart" if cell.apart else ", a process each" if cell.alone else "")
+        at_once = f"{cell.concurrency:,}" + (", apart" if cell.apart else "")
         table.add_row(
             titles.get(cycles.peer, cycles.peer),
             cycles.kind,
@@ -47,7 +50,34 @@ def cycles_table(cells: Sequence[Cycles], titles: Mapping[str, str]) -> Table:
             figure(cycles.spread(lambda sample: sample.clients_us), 1),
             figure(cycles.spread(cpu_us), 1),
             figure(cycles.spread(lambda sample: sample.foreign_cores), 2),
-            str(sum(sum(sample.errors.values()) for sample in cycles.samples if sample is not None)),
+            _errors(cycles),
+        )
+    return table
+
+
+def alone_table(found: Comparison, titles: Mapping[str, str]) -> Table:
+    title = "A process for each caller; by redis-py: median of the repetitions' ratios"
+    table = table_of(title, ["service", "client", "names"])
+    numbers(table, ("work ms", "processes", "cycles/s", "min to max", "by redis-py", "CPU µs", "by redis-py"))
+    numbers(table, ("servers' µs", "acquire p50 ms", "p99 ms", "other cores busy", "errors"))
+    cells = [cycles for cycles in found.cycles if cycles.cell.alone]
+    for cycles in sorted(cells, key=lambda each: (each.cell.work_ms, each.cell.once, each.cell.processes)):
+        table.add_row(
+            titles.get(cycles.peer, cycles.peer),
+            cycles.kind.removesuffix(", a process each"),
+            "used once" if cycles.cell.once else "come back",
+            f"{cycles.cell.work_ms:g}",
+            str(cycles.cell.processes),
+            whole(cycles.spread(throughput)),
+            span(cycles.spread(throughput)),
+            figure(by_redis_py(found, cycles, throughput), 2),
+            whole(cycles.spread(cpu_us)),
+            figure(by_redis_py(found, cycles, cpu_us), 2),
+            whole(cycles.spread(lambda sample: sample.servers_us)),
+            figure(cycles.spread(acquire_p50_ms), 2),
+            figure(cycles.spread(_acquire_p99_ms), 2),
+            figure(cycles.spread(lambda sample: sample.foreign_cores), 2),
+            _errors(cycles),
         )
     return table
 
@@ -101,3 +131,7 @@ def ratio_table(found: Sequence[Ratio], titles: Mapping[str, str]) -> Table:
 
 def _acquire_p99_ms(sample: Sample) -> float | None:
     return sample.acquire_ms.p99 if sample.acquire_ms else None
+
+
+def _errors(cycles: Cycles) -> str:
+    return str(sum(sum(sample.errors.values()) for sample in cycles.samples if sample is not None))

@@ -51,10 +51,12 @@ def test_holdfast_the_floor_and_redis_are_compared_and_nothing_is_left(tmp_path:
     kinds = {("holdfast", "SDK"), ("floor", "pipeline"), ("redis", "lean C"), ("redis", "redis-py Lock")}
     kinds |= {("holdfast", "holdfast.sync, a process each"), ("redis", "redis-py Lock, a process each")}
     kinds |= {("holdfast", "holdfast.sync through an agent, a process each")}
-    kinds |= {("holdfast", "holdfast.sync through an agent, a process each, new names")}
     assert {(cycles.peer, cycles.kind) for cycles in found.cycles} == kinds
     samples = [cycles.samples[0] for cycles in found.cycles]
     assert all(sample is not None and sample.cycles_per_s > 0 and sample.errors == {} for sample in samples)
+    working = [cycles.samples[0] for cycles in found.cycles if cycles.cell.work_ms]
+    assert len(working) == 6
+    assert all(sample and sample.cycle_ms and sample.cycle_ms.p50 >= 10 and sample.clients_us > 0 for sample in working)
     assert {each.peer for each in found.hand_offs if each.times_s[0]} == {"holdfast", "redis"}
     assert "Redis in memory" in done.stdout
     assert chart.read_text().startswith("<svg")

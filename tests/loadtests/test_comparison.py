@@ -131,10 +131,24 @@ def test_a_kind_is_loaded_as_far_as_it_bears_and_a_second_process_needs_work() -
 
 def test_processes_with_one_caller_each_are_compared_among_themselves(found: Comparison) -> None:
     alone = Kind("blocking", "any", alone=True)
-    assert list(cells_of(alone, Options(alone=(1, 8)))) == [Cell(1, 1, alone=True), Cell(8, 8, alone=True)]
-    for peer, cycles_per_s in ("holdfast", 300), ("redis", 600):
-        found.cycles_of(peer, "blocking", Cell(8, 8, alone=True)).samples.append(sample(cycles_per_s))
-    assert [ratio.throughput for ratio in ratios(found) if ratio.peer == "redis"] == [{8: Spread(0.5, 0.5, 0.5)}]
+    cells = list(cells_of(alone, Options(alone=(1, 8))))
+    assert set(cells) == {
+        Cell(number, number, alone=True, once=once, work_ms=work_ms)
+        for number in (1, 8)
+        for once in (False, True)
+        for work_ms in (0, 10)
+    }
+    others = ratios(found)
+    for times, cell in enumerate(cells, 1):
+        found.cycles_of("holdfast", "direct", cell).samples.append(sample(300 * times, servers_us=400.0))
+        found.cycles_of("holdfast", "agent", cell).samples.append(sample(1200 * times, servers_us=25.0))
+        found.cycles_of("redis", "blocking", cell).samples.append(sample(600 * times))
+    assert ratios(found) == others
+    written = io.StringIO()
+    show(found, TITLES, Console(file=written, width=240))
+    rows = [[cell.strip() for cell in line.strip("| ").split("|")] for line in written.getvalue().splitlines()]
+    for kind, expected in ("direct", ("0.50", "3.00")), ("agent", ("2.00", "0.50")):
+        assert [(row[7], row[9]) for row in rows if row[:2] == ["Holdfast", kind]] == [expected] * len(cells)
 
 
 def test_tables_name_the_services_and_show_medians(found: Comparison) -> None:

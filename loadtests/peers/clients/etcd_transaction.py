@@ -11,6 +11,20 @@ from .etcd_calls import ERRORS, MESSAGES, Session, session
 __all__ = ["ERRORS", "connect"]
 
 
+def putting(key: bytes, lease: int) -> Any:
+    return MESSAGES.TxnRequest(
+        compare=[MESSAGES.Compare(target=MESSAGES.Compare.CREATE, key=key, create_revision=0)],
+        success=[MESSAGES.Operation(put=MESSAGES.PutRequest(key=key, lease=lease))],
+    )
+
+
+def deleting(key: bytes, revision: int) -> Any:
+    return MESSAGES.TxnRequest(
+        compare=[MESSAGES.Compare(target=MESSAGES.Compare.CREATE, key=key, create_revision=revision)],
+        success=[MESSAGES.Operation(delete_range=MESSAGES.DeleteRangeRequest(key=key))],
+    )
+
+
 class Transactions:
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -19,22 +33,13 @@ class Transactions:
 
     async def acquire(self, name: str) -> tuple[bytes, int]:
         key = name.encode()
-        request = MESSAGES.TxnRequest(
-            compare=[MESSAGES.Compare(target=MESSAGES.Compare.CREATE, key=key, create_revision=0)],
-            success=[MESSAGES.Operation(put=MESSAGES.PutRequest(key=key, lease=self._session.lease))],
-        )
-        answer = await self._transact(request, timeout=self._timeout_s)
+        answer = await self._transact(putting(key, self._session.lease), timeout=self._timeout_s)
         if not answer.succeeded:
             raise Refused(name)
         return key, answer.header.revision
 
     def release(self, held: tuple[bytes, int]) -> Awaitable[Any]:
-        key, revision = held
-        request = MESSAGES.TxnRequest(
-            compare=[MESSAGES.Compare(target=MESSAGES.Compare.CREATE, key=key, create_revision=revision)],
-            success=[MESSAGES.Operation(delete_range=MESSAGES.DeleteRangeRequest(key=key))],
-        )
-        return self._transact(request, timeout=self._timeout_s)
+        return self._transact(deleting(*held), timeout=self._timeout_s)
 
     async def close(self) -> None:
         await self._session.close()

@@ -1,0 +1,47 @@
+"""The transactions of `etcd_transaction`, with calls that block."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import grpc
+
+from . import Refused
+from .etcd_calls import MESSAGES
+from .etcd_transaction import deleting, putting
+
+TTL_S = 600
+"""As long as a load process may live, so that it needs no thread to keep its lease alive."""
+ERRORS = (grpc.RpcError,)
+
+
+class Transactions:
+    def __init__(self, port: int, timeout_s: float) -> None:
+        self._channel = grpc.insecure_channel(f"ipv4:127.0.0.1:{port}")
+        self._timeout_s = timeout_s
+        self._transact = self._call("KV", "Txn")
+        grant = self._call("Lease", "LeaseGrant")
+        self._lease = grant(MESSAGES.LeaseGrantRequest(TTL=TTL_S), timeout=timeout_s, wait_for_ready=True).ID
+
+    def _call(self, service: str, method: str) -> grpc.UnaryUnaryMultiCallable[Any, Any]:
+        request, response = getattr(MESSAGES, f"{method}Request"), getattr(MESSAGES, f"{method}Response")
+        path = f"/etcdserverpb.{service}/{method}"
+        return self._channel.unary_unary(path, request.SerializeToString, response.FromString)
+
+    def acquire(self, name: str) -> tuple[bytes, int]:
+        key = name.encode()
+        answer = self._transact(putting(key, self._lease), timeout=self._timeout_s)
+        if not answer.succeeded:
+            raise Refused(name)
+        return key, answer.header.revision
+
+    def release(self, held: tuple[bytes, int]) -> None:
+        self._transact(deleting(*held), timeout=self._timeout_s)
+
+    def close(self) -> None:
+        self._channel.close()
+
+
+def connect(target: Mapping[str, Any], workers: int) -> Transactions:
+    return Transactions(target["ports"][0], target["call_timeout_s"])
