@@ -24,14 +24,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", default=secrets.token_hex(4), help="decides the faults and what the clients do")
-    parser.add_argument("--workers", type=int, default=4, help="client processes")
+    parser.add_argument("--workers", type=int, default=4, help="client processes without an agent")
+    parser.add_argument("--agents", type=int, default=2, help="each with two more client processes")
     parser.add_argument("--callers", type=int, default=4, help="concurrent callers in each")
     parser.add_argument("--out", type=Path, help="a new folder for all that is kept; else one in the temporary folder")
     parser.add_argument("--keep", action="store_true", help="keep the folder also when nothing is wrong")
     parser.add_argument("--proxies", action="store_true", help="links through a proxy, as where there is no root")
     options = parser.parse_args()
     directory = options.out or Path(tempfile.mkdtemp(prefix=f"chaos-{options.seed}-"))
-    plan = Plan(options.minutes * 60, options.seed, directory, options.workers, options.callers, options.proxies)
+    plan = Plan(
+        options.minutes * 60,
+        options.seed,
+        directory,
+        options.workers,
+        options.callers,
+        options.proxies,
+        agents=options.agents,
+    )
     console = Console(stderr=True)
     console.print(f"seed {plan.seed}, {options.minutes:g} minutes, in {directory}")
     with Progress(TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn(), console=console) as bar:

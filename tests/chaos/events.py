@@ -51,6 +51,8 @@ class Shown(msgspec.Struct, frozen=True):
     call: str
     mode: Mode
     permits: int = 1
+    delegated: bool = False
+    """An agent has it that has not said which token of its range is in use, or whether any is."""
 
 
 class Called(msgspec.Struct, frozen=True, tag="called", omit_defaults=True):
@@ -71,6 +73,9 @@ class Called(msgspec.Struct, frozen=True, tag="called", omit_defaults=True):
     """A steal or a force: it takes away what others hold."""
     now: bool = False
     """And does not wait until they have stopped believing."""
+    agent: int = 0
+    """Of an acquire: the number of the agent that is asked to hold it; 0 for none."""
+    renews: bool = True
 
 
 class Returned(msgspec.Struct, frozen=True, tag="returned", omit_defaults=True):
@@ -100,7 +105,23 @@ class Added(msgspec.Struct, frozen=True, tag="added"):
     element: str
 
 
-Event = Called | Returned | Believed | Added
+class Killed(msgspec.Struct, frozen=True, tag="killed"):
+    """The process with whose number ids of calls begin was killed, at ``at`` or a moment later."""
+
+    process: str
+    at: float
+
+
+class Absent(msgspec.Struct, frozen=True, tag="absent"):
+    """A fault may have kept an agent from answering. ``killed``: by kill -9, and another one was started."""
+
+    agent: int
+    began: float
+    ended: float
+    killed: bool = False
+
+
+Event = Called | Returned | Believed | Added | Killed | Absent
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(Event).decode
 

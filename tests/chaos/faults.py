@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum
 
-from . import damage, disk_faults, link_faults, network, process_faults
+from . import agent_faults, damage, disk_faults, link_faults, network, process_faults
 from .cluster import libfaketime
 from .scene import Scene
 
@@ -18,6 +18,7 @@ class Lane(Enum):
     NODES = "nodes"
     ROUTERS = "routers"
     CLIENTS = "clients"
+    AGENTS = "agents"
 
 
 class Need(Enum):
@@ -76,4 +77,10 @@ FAULTS = (
     Fault(link_faults.cut_clients_from_router, Lane.ROUTERS, 2),
     Fault(process_faults.kill_client, Lane.CLIENTS, 2),
     Fault(process_faults.stop_client, Lane.CLIENTS, 3),
+    Fault(agent_faults.kill_agent, Lane.AGENTS, 3),
+    Fault(agent_faults.term_agent, Lane.AGENTS, 2),
+    Fault(agent_faults.stop_agent, Lane.AGENTS, 2),
+    Fault(agent_faults.reload_agent, Lane.AGENTS, 2),
+    Fault(agent_faults.cut_agent_from_routers, Lane.AGENTS, 2),
+    Fault(agent_faults.kill_parent, Lane.AGENTS, 2),
 )

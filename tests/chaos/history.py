@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
 
-from .events import Added, Believed, Called, Event, Mode, Op, Outcome, Returned, Shown
+from .events import Absent, Added, Believed, Called, Event, Killed, Mode, Op, Outcome, Returned, Shown
 
 
 @dataclass(slots=True)
@@ -34,6 +34,12 @@ class Call:
     shown: tuple[Shown, ...] = ()
     looks: list[tuple[float, float]] = field(default_factory=list)
     """Of an acquire: when its holder looked, and until when it might believe then; 0 for no longer."""
+    agent: int = 0
+    renews: bool = True
+
+    @property
+    def process(self) -> str:
+        return self.id.partition("-")[0]
 
     @property
     def granted(self) -> bool:
@@ -49,6 +55,9 @@ class History:
     calls: dict[str, Call] = field(default_factory=dict)
     added: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     """Of each set, the elements whose adding was acknowledged."""
+    killed: dict[str, float] = field(default_factory=dict)
+    """When, by process."""
+    absences: list[Absent] = field(default_factory=list)
 
     def __call__(self, event: Event) -> None:
         """Take in one more event; those of one process come in the order in which it wrote them."""
@@ -57,7 +66,7 @@ class History:
                 self.calls[event.id] = Call(
                     event.id, event.op, event.name, event.at, mode=event.mode, permits=event.permits,
                     capacity=event.capacity, hold=event.hold, token=event.token, tries=event.tries, takes=event.takes,
-                    now=event.now,
+                    now=event.now, agent=event.agent, renews=event.renews,
                 )  # fmt: skip
             case Returned():
                 call = self.calls[event.id]
@@ -67,6 +76,10 @@ class History:
                 self.calls[event.id].looks.append((event.at, event.until_s))
             case Added():
                 self.added[event.set].append(event.element)
+            case Killed():
+                self.killed[event.process] = event.at
+            case Absent():
+                self.absences.append(event)
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> History:
@@ -105,12 +118,13 @@ class History:
         ]
 
 
-def believed_until(grant: Call, release: Call | None, *, taken: bool) -> float:
+def believed_until(grant: Call, release: Call | None, *, taken: bool, killed: float = inf) -> float:
     """The end of the time for which the holder of ``grant`` certainly believed; it began when the acquire returned.
 
     ``release``: its first release, called right after a look. ``taken``: somebody asked to take the name away, so that
     belief may have ended before the deadline without a line written. Then the last look counts. Else a holder that was
-    killed or stopped would have believed until its deadline, and nobody could know better.
+    killed or stopped would have believed until its deadline, and nobody could know better. Only an agent
+    can: it releases what it renews for a process as soon as that is ``killed``.
     """
     seen, until = grant.ended, grant.ended
     over = release is not None or taken
@@ -119,4 +133,6 @@ def believed_until(grant: Call, release: Call | None, *, taken: bool) -> float:
             seen, until = max(seen, at), max(until, deadline)
         else:
             over = True
+    if grant.agent and grant.renews:
+        until = max(seen, min(until, killed))
     return seen if over else until

@@ -7,6 +7,9 @@
 4. No acknowledged grant is lost while it is believed.
 5. What failed for certain had no effect, and no call had one twice.
 6. A free lock is not refused.
+
+Agents are excused what their page says: the locks of a killed process are free at once, names that an agent kept stay
+closed while a fault keeps it from answering, and so do those that were held through one that was killed.
 """
 
 from __future__ import annotations
@@ -15,12 +18,20 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from math import inf
 
-from .events import Mode, Op, Outcome, Shown
+from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
+
+from .events import Absent, Mode, Op, Outcome, Shown
 from .history import Call, History, believed_until
 from .linearizable import Grant, Read, fault_in
 
 EXCUSED_S = 60.0
 """For so long what was not released may keep others out: until its lease has run out, and longer than that."""
+KEPT_S = 10.0
+"""An agent keeps a free lock for so long at most."""
+BACK_S = 4.0
+"""After its absence an agent answers again within this, or the longest lease of a run has ended."""
+CLOSED_S = 10.0
+"""After a kill of an agent its leases end within this, even if an election prolongs them."""
 
 
 @dataclass(slots=True)
@@ -30,28 +41,38 @@ class Belief:
     acquire: Call
     until_s: float
     release: Call | None
+    closed_until_s: float
+    """A release need not free the name before this."""
 
 
 def violations(history: History) -> list[str]:
     """Every broken promise; empty when there is none."""
-    return [found for calls in history.by_name().values() for found in _of_name(calls)]
+    return [found for calls in history.by_name().values() for found in _of_name(calls, history)]
 
 
-def _of_name(calls: list[Call]) -> Iterator[str]:
-    beliefs = _beliefs(calls)
+def _of_name(calls: list[Call], history: History) -> Iterator[str]:
+    beliefs = _beliefs(calls, history)
     forced = [call for call in calls if call.now and call.takes and call.outcome != Outcome.FAILED]
     yield from _one_holder(beliefs, forced)
     yield from _tokens_rise(beliefs)
     yield from _grants_kept(beliefs, calls, forced)
+    closed = list(_closed_by_agents(calls, beliefs, history.absences))
+    claimed = [(belief.acquire.ended, belief.closed_until_s) for belief in beliefs if belief.closed_until_s > -inf]
+    yield from _free_is_free(calls, closed + claimed)
+    name, capacity = calls[0].name, max(call.capacity for call in calls)
+    # A delegated hold does not say who holds, so such a read has no place in the order.
+    vague = {call.id: call for call in calls if any(shown.delegated for shown in call.shown)}
+    for read in vague.values():
+        if len(read.shown) > 1 or not _meets(read, closed):
+            yield f"{read} showed a delegated hold that no absent agent can have had"
+    calls = [call for call in calls if call.id not in vague]
     yield from _no_effect_of_failures(calls)
-    yield from _free_is_free(calls)
-    name = calls[0].name
-    fault = fault_in(_grants(beliefs, calls, forced), list(_reads(calls)), max(call.capacity for call in calls))
+    fault = fault_in(_grants(beliefs, calls, forced), list(_reads(calls)), capacity)
     if fault:
         yield f"{name!r} is not linearizable: {fault}"
 
 
-def _beliefs(calls: list[Call]) -> list[Belief]:
+def _beliefs(calls: list[Call], history: History) -> list[Belief]:
     """In the order of tokens."""
     # A steal that got nothing may have made a holder let go all the same.
     takers = [call for call in calls if call.takes and (call.op == Op.ACQUIRE or call.outcome != Outcome.FAILED)]
@@ -65,8 +86,36 @@ def _beliefs(calls: list[Call]) -> list[Belief]:
             release = releases.get(call.id)
             last = max((until for _, until in call.looks), default=call.ended)
             taken = any(taker is not call and taker.began <= last and taker.ended >= call.began for taker in takers)
-            found.append(Belief(call, believed_until(call, release, taken=taken), release))
+            until_s = believed_until(call, release, taken=taken, killed=history.killed.get(call.process, inf))
+            found.append(Belief(call, until_s, release, _closed_until(call, release, history.absences)))
     return sorted(found, key=lambda belief: belief.acquire.token)
+
+
+def _closed_until(acquire: Call, release: Call | None, absences: list[Absent]) -> float:
+    """What was claimed from the successor of a killed agent stays closed until the old lease would have ended."""
+    if not acquire.agent or release is None:
+        return -inf
+    kills = [absent for absent in absences if absent.killed and absent.agent == acquire.agent]
+    met = [kill.ended for kill in kills if acquire.ended <= kill.ended and kill.began <= release.ended]
+    return max(met, default=-inf) + CLOSED_S
+
+
+def _closed_by_agents(
+    calls: list[Call], beliefs: list[Belief], absences: list[Absent]
+) -> Iterator[tuple[float, float]]:
+    """From when to when an agent may have had this name and not answered a recall."""
+    released = {belief.acquire.id: belief.release.ended for belief in beliefs if belief.release is not None}
+    asked = [call for call in calls if call.agent and call.mode == Mode.EXCLUSIVE]
+    for absent in absences:
+        for call in asked:
+            kept_until = released.get(call.id, call.ended) + KEPT_S
+            if call.agent == absent.agent and call.began <= absent.ended and absent.began <= kept_until:
+                yield max(absent.began, call.began), absent.ended + (CLOSED_S if absent.killed else BACK_S)
+                break
+
+
+def _meets(call: Call, times: list[tuple[float, float]]) -> bool:
+    return any(since <= call.ended and call.began <= until for since, until in times)
 
 
 def _one_holder(beliefs: list[Belief], forced: list[Call]) -> Iterator[str]:
@@ -129,16 +178,19 @@ def _grants_kept(beliefs: list[Belief], calls: list[Call], forced: list[Call]) -
             believing.append(coming.pop())
         believing = [belief for belief in believing if belief.until_s >= read.began]
         for belief in believing:
-            if belief.until_s >= read.ended and _misses(read, belief.acquire.token):
+            if belief.until_s >= read.ended and _misses(read, belief.acquire):
                 taken = any(call.began <= read.ended and call.ended >= belief.acquire.began for call in forced)
                 if not taken:
                     yield f"a believed grant was lost: {belief.acquire}, believed until {belief.until_s:.6f}; {read}"
 
 
-def _misses(read: Call, token: int) -> bool:
+def _misses(read: Call, grant: Call) -> bool:
     if read.op == Op.CHECK:
-        return read.token == token and not read.holds
-    return all(shown.token != token for shown in read.shown)
+        return read.token == grant.token and not read.holds
+    return not any(
+        0 <= grant.token - shown.token < (DELEGATED_TOKENS_MAX if shown.delegated and grant.agent else 1)
+        for shown in read.shown
+    )
 
 
 def _no_effect_of_failures(calls: list[Call]) -> Iterator[str]:
@@ -154,7 +206,7 @@ def _no_effect_of_failures(calls: list[Call]) -> Iterator[str]:
                 yield f"{acquire} was granted again, under token {shown.token}, as {read} showed"
 
 
-def _free_is_free(calls: list[Call]) -> Iterator[str]:
+def _free_is_free(calls: list[Call], closed: list[tuple[float, float]]) -> Iterator[str]:
     """A try that was refused met a holder or a waiter, or somebody who may have been one."""
     released: dict[str, float] = {}
     for call in calls:
@@ -168,7 +220,7 @@ def _free_is_free(calls: list[Call]) -> Iterator[str]:
             call = coming.pop()
             if not (call.tries and call.outcome == Outcome.FAILED):
                 until = max(until, _in_the_way_until(call, released))
-        if until < refused.began:
+        if until < refused.began and not _meets(refused, closed):
             yield f"{refused} was refused, and nobody held or awaited the lock"
 
 
@@ -189,7 +241,7 @@ def _grants(beliefs: list[Belief], calls: list[Call], forced: list[Call]) -> lis
                 ended_min = min(ended_min, max(taker.began, acquire.began))
         release = belief.release
         answered = release is not None and release.outcome == Outcome.OK
-        ended_max = release.ended if release is not None and answered else inf
+        ended_max = max(release.ended, belief.closed_until_s) if release is not None and answered else inf
         grants[acquire.token] = Grant(
             acquire.token, acquire.mode, acquire.permits, acquire.began, acquire.ended, ended_min, ended_max
         )

@@ -23,6 +23,7 @@ def keep(plan: Plan, report: Report) -> None:
         "seconds": plan.seconds,
         "workers": plan.workers,
         "callers": plan.callers,
+        "agents": plan.agents,
         "faults": msgspec.to_builtins(report.spans),
     }
     (plan.directory / "faults.json").write_text(json.dumps(schedule, indent=1))

@@ -115,7 +115,8 @@ async def cut_router_from_nodes(scene: Scene) -> None:
     way = scene.chance.choice((both_ways, unheard, deaf))
     scene.say(f"from nodes {sorted(nodes)}, {way.__name__}")
     async with cut(scene, list(itertools.chain.from_iterable(way(router, node) for node in nodes))):
-        await scene.pause(*CUT_S)
+        with scene.silent_router():
+            await scene.pause(*CUT_S)
 
 
 async def cut_clients_from_router(scene: Scene) -> None:
@@ -123,4 +124,5 @@ async def cut_clients_from_router(scene: Scene) -> None:
     way = scene.chance.choice((both_ways, unheard, deaf))
     scene.say(way.__name__)
     async with cut(scene, way(SECOND_ROUTER, HUB)):
-        await scene.pause(*CUT_S)
+        with scene.silent_router():
+            await scene.pause(*CUT_S)

@@ -14,7 +14,7 @@ from .faults import Fault, Lane
 from .scene import Scene
 from .workers import Workers
 
-PAUSES_S = {Lane.NODES: (0.5, 4.0), Lane.ROUTERS: (2.0, 8.0), Lane.CLIENTS: (1.0, 6.0)}
+PAUSES_S = {Lane.NODES: (0.5, 4.0), Lane.ROUTERS: (2.0, 8.0), Lane.CLIENTS: (1.0, 6.0), Lane.AGENTS: (1.0, 6.0)}
 HURRIED = 0.3
 """Of these pauses, where a number of faults is wanted and not a time."""
 

@@ -90,7 +90,8 @@ async def stop_router(scene: Scene) -> None:
     router = scene.router()
     router.signal(signal.SIGSTOP)
     try:
-        await scene.pause(0.2, STOP_S_MAX)
+        with scene.silent_router():
+            await scene.pause(0.2, STOP_S_MAX)
     finally:
         router.signal(signal.SIGCONT)
 

@@ -12,7 +12,7 @@ import contextlib
 import random
 import socket
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
 import psutil
@@ -30,11 +30,12 @@ RETRANSMISSION_S: Final = 0.2
 
 
 class Proxies:
-    """Hosts 1 to ``count``, one server on each. All methods are those of ``Network``."""
+    """Hosts 1 to ``count``, one server on each. All methods are those of ``Network``. ``listen``: HOST:PORT of servers
+    that run already."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, listen: Mapping[int, str] | None = None) -> None:
         self._hosts = range(1, count + 1)
-        self._listen: dict[int, str] = {}
+        self._listen = dict(listen or {})
         self._reach: dict[int, str] = {}
         self._cut: set[tuple[int, int]] = set()
         self._bytes_per_s: dict[int, float] = {}
@@ -51,7 +52,7 @@ class Proxies:
         with contextlib.ExitStack() as taken:
             for host in self._hosts:
                 free = taken.enter_context(socket.create_server(("127.0.0.1", 0)))
-                self._listen[host] = f"127.0.0.1:{free.getsockname()[1]}"
+                self._listen.setdefault(host, f"127.0.0.1:{free.getsockname()[1]}")
                 self._reach[host] = self._do(self._open(host))
 
     def unmake(self) -> None:

@@ -48,10 +48,11 @@ class Wish:
 
 @dataclass(slots=True)
 class Recorder:
-    """``prefix`` makes the ids of calls unique among all recorders of a run."""
+    """``prefix`` makes the ids of calls unique among all recorders of a run. ``agent``: of its process, or 0."""
 
     prefix: str
     write: Callable[[Event], None]
+    agent: int = 0
     _numbers: count[int] = field(default_factory=lambda: count(1))
 
     async def acquire(self, client: holdfast.Client, wish: Wish, session: holdfast.Session | None = None) -> Grant:
@@ -59,6 +60,7 @@ class Recorder:
         call = self._new()
         self.write(Called(
             call, Op.ACQUIRE, wish.name, now(), wish.mode, wish.permits, wish.capacity, tries=wish.wait == 0,
+            agent=self.agent if session is None else 0, renews=wish.renew,
         ))  # fmt: skip
         if wish.mode == Mode.PERMITS:
             lock: holdfast.Lock = client.semaphore(
@@ -74,7 +76,7 @@ class Recorder:
 
     async def steal(self, client: holdfast.Client, wish: Wish, *, at_once: bool) -> Grant:
         call = self._new()
-        self.write(Called(call, Op.ACQUIRE, wish.name, now(), wish.mode, takes=True, now=at_once))
+        self.write(Called(call, Op.ACQUIRE, wish.name, now(), wish.mode, takes=True, now=at_once, agent=self.agent))
         asked = client.steal(
             wish.name, ttl=wish.ttl, wait=wish.wait, metadata=call, reason="chaos", now=at_once, renew=wish.renew
         )
@@ -185,4 +187,4 @@ def outcome_of(error: BaseException) -> Outcome:
 
 def _shown(holder: holdfast.HolderInfo, capacity: int) -> Shown:
     mode = Mode.PERMITS if capacity else Mode.SHARED if holder.shared else Mode.EXCLUSIVE
-    return Shown(holder.token, holder.metadata.decode(), mode, holder.permits)
+    return Shown(holder.token, holder.metadata.decode(), mode, holder.permits, holder.delegated)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import signal
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -14,9 +16,10 @@ import holdfast
 from holdfast.cluster import ClusterError, ClusterStatus
 from holdfast.errors import HoldfastError
 
+from .agents import Agent, AgentFailed
 from .cluster import ChaosCluster, libfaketime
 from .events import EventFile, now, read_events
-from .faults import FAULTS, Need, missing_needs
+from .faults import FAULTS, Lane, Need, missing_needs
 from .history import History
 from .judge import violations
 from .nemesis import Nemesis, Span
@@ -26,7 +29,7 @@ from .recorder import Recorder, Wish
 from .scene import READY_S
 from .sets import Set, SetStore
 from .workers import Workers
-from .workload import CAPACITY, NAMES
+from .workload import CAPACITY, HOME, NAMES
 
 HOSTS: Final = 4
 """Three nodes and the second router."""
@@ -34,6 +37,7 @@ FINISH_S: Final = 45.0
 """After the faults, whatever is under way has an answer within this: the longest wait, and a lease that runs out."""
 HAD_S: Final = 15.0
 """And then every name can be had within this."""
+HAD_AT_ONCE: Final = 500
 EVEN_S: Final = 15.0
 """And replicas have come to the same index within this."""
 
@@ -51,6 +55,8 @@ class Plan:
     """Links through a proxy, as on a machine that has nothing better."""
     enough: int = 0
     """So many faults end the run before its time, and follow each other sooner; 0 for as many as there is time for."""
+    agents: int = 2
+    """Each has two more client processes, which use ``holdfast.sync``."""
 
 
 @dataclass(slots=True)
@@ -66,6 +72,10 @@ class Report:
     """Elements whose adding was acknowledged."""
     lost: dict[Set, int] = field(default_factory=dict)
     """Those of them that the set does not have."""
+    by_agents: int = 0
+    """Grants that agents counted."""
+    local: int = 0
+    """Those of them for which the service was not asked."""
 
     def gaps_s(self, lane: str) -> list[float]:
         """The longest time without a grant at each fault of that lane."""
@@ -78,10 +88,12 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     links = Proxies(HOSTS) if plan.proxies or Need.NETWORK in missing else Network(HOSTS)
     clients = plan.directory / "clients"
     clients.mkdir(parents=True)
-    with ChaosCluster(plan.directory / "cluster", links=links, routers=2, clocks=libfaketime()) as cluster:
-        workers = Workers(clients, cluster.guardian, cluster.urls, cluster.api_key, plan.seed, plan.callers)
+    cluster = ChaosCluster(plan.directory / "cluster", links=links, routers=2, clocks=libfaketime())
+    with cluster, ExitStack() as running:
+        agents = [running.enter_context(Agent(number, cluster)) for number in range(1, plan.agents + 1)]
+        workers = Workers(clients, cluster.guardian, cluster.urls, cluster.api_key, plan.seed, plan.callers, agents)
         SetStore(workers.store).close()
-        faults = [fault for fault in FAULTS if fault.need not in missing]
+        faults = [fault for fault in FAULTS if fault.need not in missing and (agents or fault.lane != Lane.AGENTS)]
         nemesis = Nemesis(cluster, workers, faults, plan.seed, plan.enough)
         report = asyncio.run(_Run(plan, cluster, workers, nemesis).go(progress))
     report.missing = missing
@@ -131,12 +143,24 @@ class _Run:
             self._broken("the cluster is not whole after the faults", error)
         for wrong in await asyncio.to_thread(self._workers.finish, FINISH_S):
             self._broken("a client did not come to an end", wrong)
+        used = History.of(read_events(self._workers.histories())).by_name()
         recorder = Recorder("end", EventFile(self._workers.directory / "worker-end.jsonl"))
         async with holdfast.connect(self._cluster.urls, self._cluster.api_key) as client:
             names = [*(Wish(name, mode, CAPACITY, CAPACITY, wait=HAD_S) for name, mode in NAMES)]
             names += [Wish(f"set/{name}", wait=HAD_S) for name in Set]
-            await asyncio.gather(*(self._have(client, recorder, wish) for wish in names))
+            names += [Wish(name, wait=HAD_S) for name in used if name.startswith(HOME)]
+            for at in range(0, len(names), HAD_AT_ONCE):
+                await asyncio.gather(*(self._have(client, recorder, wish) for wish in names[at : at + HAD_AT_ONCE]))
+        await asyncio.gather(*map(self._end_agent, self._workers.agents))
         await self._replicas_agree()
+
+    async def _end_agent(self, agent: Agent) -> None:
+        try:
+            await asyncio.to_thread(agent.end, signal.SIGTERM)
+        except AgentFailed as error:
+            self._broken("an agent did not come to an end", error)
+        self._report.by_agents += agent.granted
+        self._report.local += agent.granted_here
 
     async def _have(self, client: holdfast.Client, recorder: Recorder, wish: Wish) -> None:
         try:

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
 from holdfast.cluster import ServerProcess
 from holdfast.errors import HoldfastError
 
+from .agents import Agent
 from .cluster import ChaosCluster
+from .events import Absent, now
 from .network import Links
 from .workers import Workers
 
 READY_S: Final = 60.0
+SILENT_S: Final = 1.0
+"""A shorter silence leaves an agent time to answer a recall, even if TCP waits as long again to send it once more."""
 
 
 class FaultFailed(Exception):
@@ -55,6 +60,20 @@ class Scene:
         router = self.chance.choice(self.cluster.routers)
         self.say(router.name)
         return router
+
+    def agent(self) -> Agent:
+        agent = self.chance.choice(self.workers.agents)
+        self.say(agent.process.name)
+        return agent
+
+    @contextmanager
+    def silent_router(self) -> Iterator[None]:
+        """Any agent may be connected to it, and is then cut off until it notices."""
+        began = now()
+        yield
+        if now() - began >= SILENT_S:
+            for agent in self.workers.agents:
+                self.workers.write(Absent(agent.number, began, now()))
 
     def slot(self) -> int:
         """Of a client process."""

@@ -1,4 +1,4 @@
-"""A dozen faults, by a seed. ``make chaos`` does the same for longer, with another seed each time."""
+"""Sixteen faults, by a seed. ``make chaos`` does the same for longer, with another seed each time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .nemesis import Nemesis
 from .run import Plan, make
 from .sets import Set
 
-FAULTS = 12
+FAULTS = 16
 SECONDS_MAX = 120.0
 SEED = "slice"
 
@@ -22,8 +22,8 @@ def _silent(nemesis: Nemesis) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_a_dozen_faults_break_no_promise(tmp_path: Path) -> None:
-    plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS)
+def test_sixteen_faults_break_no_promise(tmp_path: Path) -> None:
+    plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1)
     report = make(plan, _silent)
     if report.violations:
         keep(plan, report)
@@ -34,3 +34,4 @@ def test_a_dozen_faults_break_no_promise(tmp_path: Path) -> None:
     assert report.history.grants() > 500
     assert len({span.fault for span in report.spans}) >= 5
     assert report.added[Set.GUARDED] > 0
+    assert report.by_agents > report.local > 0

@@ -7,10 +7,15 @@ import asyncio
 import json
 import random
 import signal
+import threading
+from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
-import holdfast
+import holdfast.sync
 
+from .awaitable import awaitable
 from .events import Added, EventFile
 from .recorder import Recorder
 from .sets import Set, SetStore
@@ -19,11 +24,11 @@ from .workload import Adder, Caller
 TIMEOUT_S = 4.0
 
 
-async def work(options: argparse.Namespace) -> None:
-    stopping = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    write, store = EventFile(options.history), SetStore(options.store)
-    recorder = Recorder(f"{options.number}", write)
+def callers(
+    client: holdfast.Client, options: argparse.Namespace, stopping: threading.Event
+) -> Iterator[Coroutine[None, None, None]]:
+    write = EventFile(options.history)
+    recorder = Recorder(f"{options.number}", write, options.agent)
 
     def chance(part: object) -> random.Random:
         return random.Random(f"{options.seed}/{options.number}/{part}")
@@ -31,26 +36,51 @@ async def work(options: argparse.Namespace) -> None:
     def added(name: Set, element: str) -> None:
         write(Added(name, element))
 
-    async with holdfast.connect(timeout=TIMEOUT_S) as client:
-        print(json.dumps({"worker": options.number}), flush=True)
-        callers: list[Caller | Adder] = []
-        callers += [Caller(client, recorder, chance(number), stopping) for number in range(options.callers)]
-        callers += [Adder(client, recorder, chance(name), stopping, store, name, added) for name in Set]
-        async with asyncio.TaskGroup() as tasks:
-            for caller in callers:
-                tasks.create_task(caller.run())
-    store.close()
+    async def add(name: Set) -> None:
+        with closing(SetStore(options.store)) as store:
+            await Adder(client, recorder, chance(name), stopping, store, name, added).run()
+
+    for number in range(options.callers):
+        caller = Caller(client, recorder, chance(number), stopping, options.agents)
+        yield caller.run_at_home() if options.agent and number % 2 == 0 else caller.run()
+    yield from map(add, Set)
 
 
-def main() -> None:
+async def work(options: argparse.Namespace) -> None:
+    stopping, loop = threading.Event(), asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGTERM, stopping.set)
+    started = json.dumps({"worker": options.number})
+    if options.agent:
+        # Lazily, because its agent may have a fault just now.
+        with holdfast.sync.connect(timeout=TIMEOUT_S, lazy=True) as blocking:
+            print(started, flush=True)
+            await _in_threads(list(callers(awaitable(blocking), options, stopping)), stopping)
+    else:
+        async with holdfast.connect(timeout=TIMEOUT_S) as client, asyncio.TaskGroup() as tasks:
+            print(started, flush=True)
+            for caller in callers(client, options, stopping):
+                tasks.create_task(caller)
+
+
+async def _in_threads(every: list[Coroutine[None, None, None]], stopping: threading.Event) -> None:
+    with ThreadPoolExecutor(len(every)) as threads:
+        try:
+            await asyncio.gather(*(asyncio.wrap_future(threads.submit(asyncio.run, caller)) for caller in every))
+        finally:
+            stopping.set()
+
+
+def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--number", type=int, required=True)
     parser.add_argument("--seed", required=True)
     parser.add_argument("--callers", type=int, required=True)
     parser.add_argument("--history", type=Path, required=True)
     parser.add_argument("--store", type=Path, required=True)
-    asyncio.run(work(parser.parse_args()))
+    parser.add_argument("--agent", type=int, required=True, help="the number of its own; 0 for none")
+    parser.add_argument("--agents", type=int, required=True, help="how many the run has")
+    return parser.parse_args()
 
 
 if __name__ == "__main__":
-    main()
+    asyncio.run(work(read_options()))

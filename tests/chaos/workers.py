@@ -2,25 +2,56 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
+from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from holdfast.cluster import Guardian, ServerProcess
 
+from .agents import Agent
+from .events import EventFile, Killed, now
+
 CONNECT_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Family:
+    """Of :mod:`.forker`. ``held``: the parent's lock. ``child``: the one that makes calls."""
+
+    parent: ServerProcess
+    held: str
+    child: psutil.Process
 
 
 class Workers:
     """``directory`` gets a history and a log of each. Blocking; the slots are numbered from 0."""
 
-    def __init__(self, directory: Path, guardian: Guardian, url: str, api_key: str, seed: str, callers: int) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        guardian: Guardian,
+        url: str,
+        api_key: str,
+        seed: str,
+        callers: int,
+        agents: Sequence[Agent] = (),
+    ) -> None:
         self.directory = directory
         self.store = directory / "sets.sqlite"
         self._guardian = guardian
-        self._environment = ["env", f"HOLDFAST_URL={url}", f"HOLDFAST_API_KEY={api_key}"]
+        self.agents = agents
+        self.write = EventFile(directory / "worker-faults.jsonl")
+        self._url = url
+        self._api_key = api_key
+        self._ways: list[tuple[str, int]] = []
+        """Of each slot: its URL, and the number of its agent or 0."""
         self._seed = seed
         self._callers = callers
         self._numbers = count(1)
@@ -28,18 +59,39 @@ class Workers:
         self._fallen: list[str] = []
 
     def start(self, workers: int) -> None:
-        self.running = [self._spawn() for _ in range(workers)]
+        """So many without an agent, and two for each agent, of which one turns to routers while there is none."""
+        self._ways = [(self._url, 0)] * workers
+        self._ways += [(url, agent.number) for agent in self.agents for url in (agent.url, f"{agent.url},{self._url}")]
+        self.running = [self._spawn(*way) for way in self._ways]
         self._await(self.running)
 
     def kill(self, slot: int) -> None:
         worker = self.running[slot]
         if not worker.running():
             self._fallen.append(f"{worker.name} ended by itself with code {worker.exit_code()}{worker.log_tail()}")
+        self._note_kill(worker)
         worker.kill()
+
+    def _note_kill(self, worker: ServerProcess) -> None:
+        self.write(Killed(worker.name.removeprefix("worker "), now()))
+
+    def start_family(self, agent: Agent) -> Family:
+        parent = self._spawn(agent.url, agent.number, "tests.chaos.forker")
+        said = parent.await_listening(time.monotonic() + 2 * CONNECT_S)
+        return Family(parent, said["held"], psutil.Process(said["child"]))
+
+    def kill_family(self, family: Family) -> None:
+        """Whoever is left of it. The calls in its history are the child's."""
+        parent = family.parent
+        if not family.child.is_running() or family.child.status() == psutil.STATUS_ZOMBIE:
+            self._fallen.append(f"the child of {parent.name} ended by itself{parent.log_tail()}")
+        self._note_kill(parent)
+        os.killpg(parent.pid, signal.SIGKILL)
+        parent.kill()
 
     def replace(self, slot: int) -> None:
         """Another one for one that was killed, with a history of its own."""
-        self.running[slot] = self._spawn()
+        self.running[slot] = self._spawn(*self._ways[slot])
         self._await([self.running[slot]])
 
     def signal(self, slot: int, number: int) -> None:
@@ -63,13 +115,15 @@ class Workers:
     def histories(self) -> list[Path]:
         return sorted(self.directory.glob("worker-*.jsonl"))
 
-    def _spawn(self) -> ServerProcess:
+    def _spawn(self, url: str, agent: int, module: str = "tests.chaos.worker") -> ServerProcess:
         number = next(self._numbers)
         history = self.directory / f"worker-{number}.jsonl"
-        arguments = ["tests.chaos.worker", "--number", str(number), "--seed", self._seed]
+        arguments = [module, "--number", str(number), "--seed", self._seed]
         arguments += ["--callers", str(self._callers), "--history", str(history), "--store", str(self.store)]
+        arguments += ["--agent", str(agent), "--agents", str(len(self.agents))]
+        environment = ["env", f"HOLDFAST_URL={url}", f"HOLDFAST_API_KEY={self._api_key}"]
         log = self.directory / f"worker-{number}.log"
-        worker = ServerProcess(f"worker {number}", arguments, log, self._guardian, self._environment)
+        worker = ServerProcess(f"worker {number}", arguments, log, self._guardian, environment)
         worker.start()
         return worker
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
+import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -30,16 +32,24 @@ SET_TTL_S: Final = 2.0
 SET_WORK_S: Final = 2.0
 TTLS_S: Final = (0.5, 1.0, 2.0, 4.0)
 WAITS_S: Final = (0, 0.2, 1.0, 5.0, 20.0)
+HOME: Final = "home"
+"""Names that come back to one agent, always with the same TTL, so that it keeps them and grants them itself."""
+HOME_NAMES: Final = 16
+HOME_S: Final = 2.0
+"""Then there are new ones, because an agent does not keep a name again for a long time after a recall."""
+VISITS: Final = 0.3
+"""So many of the other callers' choices are such names, which makes the service recall them."""
 
 
 @dataclass(slots=True)
 class Caller:
-    """One sequence of calls. ``added``: told of every element that a set has acknowledged."""
+    """One sequence of calls. ``agents``: how many the run has."""
 
     client: holdfast.Client
     recorder: Recorder
     chance: random.Random
-    stopping: asyncio.Event
+    stopping: threading.Event
+    agents: int
     last: Grant | None = None
     _actions: list[Callable[[], Awaitable[None]]] = field(init=False)
     _weights: list[int] = field(init=False)
@@ -67,8 +77,30 @@ class Caller:
                 pass  # is in the history
             await asyncio.sleep(self.chance.random() * 0.05)
 
+    async def run_at_home(self) -> None:
+        """One name again and again, then another: two callers that want the same at a time cause a recall."""
+        while not self.stopping.is_set():
+            wish = Wish(self._home_name(self.recorder.agent), ttl=max(TTLS_S), wait=self.chance.choice(WAITS_S))
+            with contextlib.suppress(HoldfastError):  # is in the history
+                for _ in range(self.chance.randint(1, 20)):
+                    grant = await self.recorder.acquire(self.client, wish)
+                    await asyncio.sleep(self.chance.random() * LOOK_S)
+                    if self.chance.random() < 0.02:
+                        await self._keep(grant, 5 * self._while_s())
+                    await self.recorder.release(grant)
+            await asyncio.sleep(self.chance.random() * 0.2)
+
+    def _home_name(self, agent: int, ago_s: float = 0.0) -> str:
+        return f"{HOME}/{agent}/{int((now() - ago_s) / HOME_S)}/{self.chance.randrange(HOME_NAMES)}"
+
+    def _name(self) -> tuple[str, Mode]:
+        if self.agents and self.chance.random() < VISITS:
+            # Also earlier ones, which an agent still has if a fault has hit it.
+            return self._home_name(self.chance.randint(1, self.agents), self.chance.random() * HOME_S), Mode.EXCLUSIVE
+        return self.chance.choice(NAMES)
+
     def _wish(self, *, wait: float | None = None, renew: bool = True) -> Wish:
-        name, mode = self.chance.choice(NAMES)
+        name, mode = self._name()
         if mode == Mode.SHARED and self.chance.random() < 0.3:
             mode = Mode.EXCLUSIVE
         permits = self.chance.randint(1, CAPACITY) if mode == Mode.PERMITS else 1
@@ -116,7 +148,7 @@ class Caller:
             await self.recorder.end(session, grants)
 
     async def _look(self) -> None:
-        name, _ = self.chance.choice(NAMES)
+        name, _ = self._name()
         await self.recorder.get(self.client, name, cache=self.chance.random() < 0.2)
 
     async def _check_the_last(self) -> None:
@@ -131,7 +163,7 @@ class Caller:
             await self.recorder.release(grant)
 
     async def _force(self) -> None:
-        name, _ = self.chance.choice(NAMES)
+        name, _ = self._name()
         await self.recorder.force(self.client, name, at_once=self._at_once(name))
 
     def _at_once(self, name: str) -> bool:
@@ -145,10 +177,12 @@ class Caller:
         ends = now() + seconds
         while self.recorder.look(grant) and now() < ends:
             asked = self.chance.random()
-            if asked < 0.05:
-                await self.recorder.check(self.client, grant)
-            elif asked < 0.1:
-                await self.recorder.get(self.client, grant.name)
+            # Or the lock would be dropped, and released at some moment that the history does not show.
+            with contextlib.suppress(HoldfastError):
+                if asked < 0.05:
+                    await self.recorder.check(self.client, grant)
+                elif asked < 0.1:
+                    await self.recorder.get(self.client, grant.name)
             await asyncio.sleep(min(LOOK_S, max(ends - now(), 0.0)))
 
 
@@ -159,7 +193,7 @@ class Adder:
     client: holdfast.Client
     recorder: Recorder
     chance: random.Random
-    stopping: asyncio.Event
+    stopping: threading.Event
     store: SetStore
     name: Set
     added: Callable[[Set, str], None]
