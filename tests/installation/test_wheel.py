@@ -20,6 +20,7 @@ ALIKE = (
     *(f"tests/router/admission/test_{name}.py" for name in ("bucket", "rate_limiter")),
     *(f"tests/router/test_{name}.py" for name in ("breaker", "dispatch", "fair_queue", "concurrency_limit", "front")),
     *(f"tests/router/test_{name}.py" for name in ("resend_budget", "retry_abuse", "request_checker")),
+    "tests/simulation/test_simulation.py::test_every_promise_is_kept",
 )
 """The model in lock step, random schedules of replicas, and of the other tests those that change neither a limit nor a
 method, for these are compiled in."""

@@ -15,7 +15,6 @@ from holdfast.agent.core import SWEEP_MS, Agent, Process
 from holdfast.agent.refusals import error_of
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.upstream import TIMEOUT_S, KeyLink
-from holdfast.core.client import ClientCore
 from holdfast.core.lease import _Errand
 from holdfast.errors import (
     AlreadyHeld,
@@ -102,21 +101,21 @@ class Machine:
             address, machine.key, None, clock_ms=process.boottime_ms, wall=process.wall_ms,
             rng=self.watch.world.stream(f"agent {self.runs} of {process.name}"), lookup=known_by_name,
         )  # fmt: skip
-        self._lose_recalls(link.core)
+        self._lose_recalls(link)
         return link
 
-    def _lose_recalls(self, core: ClientCore) -> None:
+    def _lose_recalls(self, link: KeyLink) -> None:
         """Some, though the connection lives."""
-        heard, chance = core.message, self.watch.world.stream(f"recalls {self.runs} of {self.process.name}")
+        heard, chance = link._message, self.watch.world.stream(f"recalls {self.runs} of {self.process.name}")
 
-        def message(kind: int, group: int, request: int, body: bytes) -> None:
+        def message(connection: object, kind: int, group: int, request: int, body: bytes) -> None:
             recalls = kind == Msg.EVENTS and all(event.kind == EventKind.RECALL for event in decode_events(body))
             if recalls and chance.random() < RECALLS_LOST:
                 self.watch.world.count("state: recall lost")
             else:
-                heard(kind, group, request, body)
+                heard(connection, kind, group, request, body)
 
-        core.message = message  # type: ignore[method-assign]
+        link._message = message  # not of its core, which may be compiled
 
     async def _ready(self) -> None:
         while not self.link.core.ready:
