@@ -234,6 +234,8 @@ class Logs:
         for event in result.events:
             if event.kind == EventKind.GRANTED:
                 world.count("state: waiter granted")
+            elif event.kind == EventKind.RECALL:
+                self._watch.recalled.setdefault((event.name, event.token), self._proposed[group, term, index])
             elif event.reason:
                 world.count(f"state: {EventKind(event.kind).name.lower()}, {Reason(event.reason).name.lower()}")
                 if event.reason == Reason.EXPIRED and world.network.cuts:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import TYPE_CHECKING, Protocol
 
 import holdfast
@@ -19,8 +20,9 @@ from holdfast.errors import (
     SessionLost,
     Unavailable,
 )
+from holdfast.protocol.limits import SETTLE_MS_MAX
 from tests.simulation.plan import LEFT_BEHIND, Step
-from tests.simulation.processes import ClientMachine, forever_connect
+from tests.simulation.processes import DRIFT, ClientMachine, forever_connect
 from tests.simulation.watch import TASKS, Terms
 
 if TYPE_CHECKING:
@@ -474,6 +476,13 @@ async def judged_get(watch: Watch, name: str, getting: Awaitable[holdfast.LockIn
     before = watch.surely_held(name)
     gone = watch.released.copy()
     info = await getting
+    if info.holders and info.holders[0].delegated:
+        # The agent did not answer the recall, and the answer says that the holder is unknown.
+        watch.world.count("state: seen as delegated")
+        silent_s = watch.world.now - watch.recalled.get((name, info.holders[0].token), inf)
+        if silent_s * 1000 * (1 + DRIFT) < SETTLE_MS_MAX - 1:
+            watch.violate("what is seen is true", f"{name} was seen as delegated before its agent had time to answer")
+        return info
     for holder in info.holders:
         if (name, holder.token) in gone:
             text = f"{name} was seen held with token {holder.token}, which had been released"
