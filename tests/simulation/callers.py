@@ -30,6 +30,8 @@ UNDESERVED = {
 """Codes that nobody here has earned."""
 SUPERSEDED = "rejected"
 """What a copy is told when a later one waits in its place."""
+UNAVAILABLE = "unavailable"
+"""A router that says so has not reached the group, and knows nothing of copies that went through another router."""
 NEVER = {"quota-exceeded", "already-held", "capacity-mismatch"}
 """Refusals of what was never in the queue."""
 
@@ -171,7 +173,8 @@ class Caller:
         try:
             told, sent = await self._ask("acquire", fields, again=again, wait_s=wait_s)
         except Refused as refused:
-            if refused.definite and "steal" in more:
+            is_blind = refused.code == UNAVAILABLE and len(self._copies) > 1
+            if refused.definite and "steal" in more and not is_blind:
                 self._watch.changed_nothing(self._what)
             if refused.definite and refused.code in NEVER and len(self._copies) == 1:
                 asked.rejected()
