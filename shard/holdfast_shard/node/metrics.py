@@ -62,15 +62,21 @@ class NodeMetrics:
     def _create(self) -> None:
         counter, gauge, histogram = self._instruments.counter, self._instruments.gauge, self._instruments.histogram
         engine, replicas = self._engine, self._replicas
-        histogram("sync_seconds", lambda: [({}, engine.syncs)], "How long writes to the disk took")
+        syncs = engine.syncs = Durations()
+        commits: dict[int, Durations] = {}
+        applies: dict[int, Durations] = {}
+        for group, service in engine.services.items():
+            commits[group] = service.commits = Durations()
+            applies[group] = engine.host.replicas[group].applier.runs = Durations()
+        histogram("sync_seconds", lambda: [({}, syncs)], "How long writes to the disk took")
         histogram(
             "group.commit_seconds",
-            lambda: _by_group({group: service.commits for group, service in engine.services.items()}),
+            lambda: _by_group(commits),
             "Of entries proposed here: until a majority had them on disk",
         )
         histogram(
             "group.apply_seconds",
-            lambda: _by_group({group: replica.applier.runs for group, replica in engine.host.replicas.items()}),
+            lambda: _by_group(applies),
             "How long entries took to be applied, one or several in a row",
         )
         gauge("group.leading", replicas(lambda one: one.engine.leading), "Whether this node leads the group")

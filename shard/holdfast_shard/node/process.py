@@ -104,7 +104,8 @@ class EngineLoop:
         """When the timer does: not after the next turn is due, but often before."""
         self._synced_at = self._now()
         """When the journal had something to sync last."""
-        self.syncs = Durations()
+        self.syncs: Durations | None = None
+        """How long they took, if the node has metrics."""
         members = formation.members_of(node)
         self.machines: dict[int, Machine] = {
             group: MetaMachine(formation.meta(), formation.first_level)
@@ -172,7 +173,8 @@ class EngineLoop:
                 journal.flush()
                 journal.sync()
                 now = self._synced_at = self._now()
-                self.syncs.add(now - began_sync)
+                if self.syncs is not None:
+                    self.syncs.add(now - began_sync)
                 host.synced(journal.durable, now)
                 host.step(now)
                 if messages := host.take_messages():

@@ -182,8 +182,8 @@ class GroupService:
         """Reads whose entry was applied: any state from now on answers them."""
         self._in_flight: dict[int, _ProposedEntry] = {}
         """By index, ascending: what was proposed here and is not resolved."""
-        self.commits = Durations()
-        """From the proposal of an entry until it was committed."""
+        self.commits: Durations | None = None
+        """From the proposal of an entry until it was committed, if the node has metrics."""
         self.due_at = 0.0
         """When to give this group its next turn, unless its replica changes before: seconds, as turns are told."""
         self._quiet_until = (0, 0.0)
@@ -255,7 +255,8 @@ class GroupService:
             for group_request in (*proposed.group_requests, *proposed.reads):
                 self._refuse(group_request)
         elif proposed is not None:
-            self.commits.add(now - proposed.proposed_at)
+            if self.commits is not None:
+                self.commits.add(now - proposed.proposed_at)
             for group_request, answers in zip(proposed.group_requests, result.answers, strict=True):
                 if group_request.caller is not None:
                     if group_request.kept is not None:

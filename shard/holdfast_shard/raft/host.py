@@ -65,8 +65,8 @@ class Applier:
         self._machine = machine
         self._config = config
         self._stopwatch = stopwatch
-        self.runs = Durations()
-        """How long they took."""
+        self.runs: Durations | None = None
+        """How long they took, if the node has metrics."""
 
     def is_spent(self, bytes_left: int, ends: float) -> bool:
         """Whether the loop must get its turn before more is applied."""
@@ -92,7 +92,7 @@ class Applier:
             left -= len(command)
             if index < limit and self.is_spent(left, ends):
                 break
-        if self._stopwatch:
+        if self.runs is not None and self._stopwatch:
             self.runs.add(self._stopwatch() - began)
         return index < limit
 
