@@ -12,7 +12,7 @@ import pytest
 from holdfast.extensions import PURE_VARIABLE
 
 MODULES = Path(__file__).with_name("modules.txt")
-"""Of the first release; without what only compiled extensions, and what read HTTP beside another library."""
+"""All of the first release."""
 
 
 @pytest.mark.parametrize("pure", ["", "1"])
