@@ -24,7 +24,15 @@ from holdfast.arguments import Seconds, max_hold_ms_of, wait_ms_of_call
 from holdfast.blocking import BlockingLink
 from holdfast.client import way_to_service
 from holdfast.clock import boottime_ms
-from holdfast.errors import AlreadyHeld, InvalidArgument, LockTimeout, OutcomeUnknown, Rejected, Unavailable
+from holdfast.errors import (
+    AlreadyHeld,
+    HoldfastError,
+    InvalidArgument,
+    LockTimeout,
+    OutcomeUnknown,
+    Rejected,
+    Unavailable,
+)
 from holdfast.info import LockInfo, SessionInfo
 from holdfast.lock_per_task import Shared
 from holdfast.process import ProcessClient, ThreadLink, client_of
@@ -321,13 +329,14 @@ class Lock(Shared[threading.Thread]):
         if self._link is not self._process.link and not self._lock.held:
             self._lost = None
             self._use_anew()
-        began_ms = boottime_ms()
+        began_ms, definite = boottime_ms(), True
         while True:
             try:
                 self._run(self._lock.take(wait_ms))
                 break
-            except Unavailable:
-                if not self._link.is_broken:
+            except HoldfastError as error:
+                error.definite = definite = definite and error.definite
+                if not (isinstance(error, Unavailable) and self._link.is_broken):
                     raise
                 asked_ms, now_ms = self._lock.wait_ms, boottime_ms()
                 wait_ms = asked_ms if asked_ms in (0, WAIT_MS_MAX) else asked_ms - int(now_ms - began_ms)

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -136,6 +137,29 @@ def test_a_lock_is_released_by_its_id(client: holdfast.sync.Client, operator: ho
     with client.lock("jobs/5") as lock:
         client.release(lock.id)
         assert not operator.get("jobs/5").held
+
+
+def test_a_lock_that_was_broken_is_free_when_its_holder_releases_its_id(client, operator):
+    lock = client.lock("jobs/broken").acquire()
+    lock_id = lock.id
+    operator.force_release("jobs/broken")
+    assert lock.lost.wait(LOST_S)
+    client.release(lock_id)
+    assert not operator.get("jobs/broken").held
+    with pytest.raises(NotHeld):
+        client.release(lock_id)
+
+
+def test_an_acquire_that_a_killed_agent_left_in_the_queue_does_not_fail_definitely(agent, service, operator):
+    with (
+        holdfast.sync.connect(f"{url_of(agent)},{service.url}", service.api_key) as client,
+        operator.lock("jobs/left"),
+        ThreadPoolExecutor(1) as pool,
+    ):
+        waiting = pool.submit(client.lock("jobs/left", wait=2).acquire)
+        wait_until(lambda: operator.get("jobs/left").waiters == 1, "the thread to wait")
+        agent.stop(signal.SIGKILL)
+        assert not waiting.exception(LONG_S).definite
 
 
 def test_locks_released_by_others_are_free_at_once(

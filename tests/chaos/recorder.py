@@ -90,7 +90,8 @@ class Recorder:
         except LockTimeout as error:
             # Not by the service's answer, but because none had come.
             late = bool(wish.wait) and now() - began >= (wish.wait or 0.0) + LOCAL_TIMEOUT_S
-            self._failed(call, error, Outcome.UNKNOWN if late else Outcome.FAILED)
+            left_behind = bool(self.agent) and not error.definite
+            self._failed(call, error, Outcome.UNKNOWN if late or left_behind else Outcome.FAILED)
             raise
         except BaseException as error:
             self._failed(call, error, Outcome.UNKNOWN if isinstance(error, Unavailable) else outcome_of(error))

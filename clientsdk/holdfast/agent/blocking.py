@@ -21,6 +21,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 from holdfast.address import Address
 from holdfast.blocking import call_program
@@ -36,6 +37,7 @@ from holdfast.errors import (
     ClientClosed,
     Forbidden,
     HoldfastError,
+    NotHeld,
     OutcomeUnknown,
     Overloaded,
     Throttled,
@@ -243,6 +245,8 @@ class AgentLink:
         """What threads await."""
         self.held: dict[tuple[str, int], AgentHold] = {}
         """By name and token."""
+        self.lost: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
+        """Likewise, for a release by LockID."""
         self._early: dict[tuple[str, int], Lost] = {}
         self._ids = count(1)
         self._later = Teller("holdfast agent")
@@ -683,12 +687,19 @@ class AgentProcess(ProcessClient):
         if link is None or link.closed:
             return False
         found = parse_lock_id(lock_id, link.tenant, link.signing_key)
-        hold = link.held.get((found.name, found.token))
-        if hold is None or hold.state is not HELD:
+        key = (found.name, found.token)
+        hold = link.held.get(key) or link.lost.get(key)
+        if hold is None or not hold.closes_name:
             return False
-        waiter = link.waiter()
-        hold.release_by_token(waiter)
-        link.run(_result_of(waiter))
+        if hold.state is HELD:
+            waiter = link.waiter()
+            hold.release_by_token(waiter)
+            link.run(_result_of(waiter))
+        else:
+            hold.release(None)
+            # The agent gives a lost lock back without waiting for the service. This waits, unless it is free already.
+            with contextlib.suppress(NotHeld):
+                self._service.run(self._service.client.release(lock_id))
         return True
 
     @property

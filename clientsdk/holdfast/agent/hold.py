@@ -36,7 +36,7 @@ class AgentHold:
     call returns."""
 
     __slots__ = (
-        "_asked_ms", "_id", "_is_being_lost", "_listener", "_look_ms", "_max_hold_ms", "_waiter", "core",
+        "__weakref__", "_asked_ms", "_id", "_is_being_lost", "_listener", "_look_ms", "_max_hold_ms", "_waiter", "core",
         "is_released", "name", "options", "reason", "renews", "session", "state", "text", "token", "ttl_ms",
         "until_ms_told", "wait_ms",
     )  # fmt: skip
@@ -79,6 +79,8 @@ class AgentHold:
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         self._listener = listener
+        if self.reason:
+            self.core.lost.pop((self.name, self.token), None)
         self.reason, self.text, self.token = Reason.NONE, "", 0
         self.is_released = False
         self.state = ASKED
@@ -97,6 +99,7 @@ class AgentHold:
         core = self.core
         until_ms = core.clock() + self.wait_ms if self.wait_ms < WAIT_MS_MAX else inf
         left_ms = self.wait_ms
+        is_left_behind = False  # by an agent that was killed: its request waits on until its lease ends
         while True:
             self._id = core.new_id()
             asked = Acquire(
@@ -105,25 +108,30 @@ class AgentHold:
             asked_ms = core.clock()
             answer = core.ask_agent(AgentMsg.ACQUIRE, encode(asked), left_ms + core.timeout_ms)
             if not isinstance(answer, HoldfastError):
-                break
+                held = decode_held(answer)
+                self.token = held.token
+                self.believe(asked_ms, held.remaining_ms)
+                self.state = HELD
+                core.note_grant(self)
+                return None
             if core.closing:
                 return ClientClosed("the client is closed")
             if not isinstance(answer, OutcomeUnknown):
-                return answer
+                break
             self._cancel()
+            is_left_behind |= type(answer) is ConnectionLost
             is_over = not self.wait_ms and core.clock() >= until_ms + core.timeout_ms
             if is_over or not isinstance(answer, ConnectionLost):
-                return Unavailable(f"lock {self.name!r} was not had, and what was asked is taken back: {answer}")
+                answer = Unavailable(f"lock {self.name!r} was not had, and what was asked is taken back: {answer}")
+                break
             if until_ms != inf:
                 left_ms = max(int(until_ms - core.clock()), 0)
                 if self.wait_ms and not left_ms:
-                    return LockTimeout(self.name, self.wait_ms / 1000)
-        held = decode_held(answer)
-        self.token = held.token
-        self.believe(asked_ms, held.remaining_ms)
-        self.state = HELD
-        core.note_grant(self)
-        return None
+                    answer = LockTimeout(self.name, self.wait_ms / 1000)
+                    break
+        if is_left_behind:
+            answer.definite = False
+        return answer
 
     def _cancel(self) -> None:
         """Whatever has become of it comes to nothing."""
@@ -199,6 +207,7 @@ class AgentHold:
         self.state = LOST
         self.reason, self.text = reason, text
         self.core.held.pop((self.name, self.token), None)
+        self.core.lost[self.name, self.token] = self
         listener, self._listener = self._listener, None
         if listener is not None:
             self._is_being_lost = True
@@ -231,6 +240,11 @@ class AgentHold:
     def releasing(self) -> Waiter | None:
         """What ends with the release that is under way."""
         return self._waiter if self.state is RELEASING else None
+
+    @property
+    def closes_name(self) -> bool:
+        """Also when it was taken away: the next holder waits for our release, or for our last deadline."""
+        return self.state is HELD or (self.state is LOST and self.core.clock() < self.until_ms_told)
 
     def release_by_token(self, waiter: Waiter) -> None:
         """As :meth:`release`, asked for behind the back of whoever holds it: it is told."""
