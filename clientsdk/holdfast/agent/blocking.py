@@ -603,6 +603,8 @@ class AgentLink:
             self._forget_connections()
         else:
             self._free.append(connection)
+            if self._is_closed:  # by another thread, which did not see this connection
+                self._forget_connections()
 
     def watch(self) -> None:
         """From now on losses are told when they happen, and not only to who asks."""
