@@ -10,6 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 import holdfast
+from holdfast.agent.hold import ConnectionLost, NotHeard
 from holdfast.core.refusals import refusal
 from holdfast.errors import (
     HoldfastError,
@@ -28,6 +29,8 @@ from holdfast.protocol.frames import Reason, Status
 from holdfast_router.operations import error_statuses
 
 BETWEEN_SERVERS = {Moved, NoSuchGroup, NotLeader, WrongCluster}
+OF_AGENTS = {ConnectionLost, NotHeard}
+"""To callers they are OutcomeUnknown."""
 
 
 def kinds(root: type[HoldfastError] = HoldfastError) -> Iterator[type[HoldfastError]]:
@@ -52,7 +55,7 @@ def as_made() -> list[HoldfastError]:
         *(error_of(code, "why", 250, "rate", 100) for code in Code),
     ]
     known = {type(error) for error in made}
-    return made + [kind("why") for kind in dict.fromkeys(kinds()) if kind not in known]
+    return made + [kind("why") for kind in sorted(set(kinds()), key=repr) if kind not in known]
 
 
 def content(error: BaseException) -> tuple[object, ...]:
@@ -89,4 +92,4 @@ def test_an_error_after_a_change_still_says_what_happened() -> None:
 def test_every_error_that_a_caller_can_meet_is_a_name_of_the_package() -> None:
     """But for that of a store, which is a name of the module that refuses for it."""
     offered = {getattr(holdfast, name) for name in holdfast.__all__} | {TokenTooOld}
-    assert set(kinds()) - offered == BETWEEN_SERVERS | {error_statuses.IdempotencyConflict}
+    assert set(kinds()) - offered == BETWEEN_SERVERS | OF_AGENTS | {error_statuses.IdempotencyConflict}
