@@ -98,7 +98,7 @@ def parse_url(url: str | None) -> Address:
     scheme, _, rest = text.partition("://")
     if "@" in rest:
         # Not shown: what stands before the @ may well be a secret.
-        raise InvalidArgument("the address of the service holds no key: set HOLDFAST_API_KEY, or pass api_key")
+        raise InvalidArgument("the service URL must not contain a key: set HOLDFAST_API_KEY, or pass api_key")
     if scheme in ("http", "https", "grpc", "grpcs"):
         raise InvalidArgument(
             f"{text!r} is for callers of HTTP or gRPC. The SDK has a port of its own at the router, {PORT_DEFAULT} "
@@ -107,7 +107,7 @@ def parse_url(url: str | None) -> Address:
     if scheme == "holdfast+unix":
         return _agent(rest, text)
     if scheme not in ("holdfast", "holdfasts") or not rest:
-        raise InvalidArgument(f"{text!r} is no address of the service: it looks like holdfast://host:port[,host:port]")
+        raise InvalidArgument(f"{text!r} is not a service URL: write holdfast://host:port[,host:port]")
     hosts = tuple(_host(part.strip(), text) for part in rest.rstrip("/").split(","))
     return Address(hosts, scheme == "holdfasts")
 
@@ -117,7 +117,7 @@ def _agent(rest: str, url: str) -> Address:
     path, _, routers = rest.partition(",")
     path = unquote(path)
     if not path.startswith("/"):
-        raise InvalidArgument(f"{url!r} has no whole path of a socket: it looks like holdfast+unix:///run/agent.sock")
+        raise InvalidArgument(f"{url!r} has no absolute socket path: write holdfast+unix:///run/agent.sock")
     if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
         raise InvalidArgument(f"the path of a socket has at most {SOCKET_PATH_BYTES_MAX} bytes: {path}")
     if not routers:
@@ -139,7 +139,7 @@ def warn_of_unknown_variables() -> None:
         # Without what all of them begin with, which would make every name look like every other.
         known = [variable.removeprefix("HOLDFAST_") for variable in sorted(VARIABLES)]
         meant = get_close_matches(name.removeprefix("HOLDFAST_"), known, 1)
-        warn(f"Holdfast knows no variable {name}" + (f": is HOLDFAST_{meant[0]} meant?" if meant else ""))
+        warn(f"Holdfast has no variable {name}" + (f": is HOLDFAST_{meant[0]} meant?" if meant else ""))
 
 
 def _typed(value: str) -> str:
@@ -160,7 +160,7 @@ def _host(part: str, url: str) -> tuple[str, int]:
         right = bool(host)
     port = port if colon else str(PORT_DEFAULT)
     if not right or not _is_port(port):
-        raise InvalidArgument(f"{part!r} in {url!r} is no host:port")
+        raise InvalidArgument(f"{part!r} in {url!r} is not host:port")
     return host, int(port)
 
 

@@ -258,7 +258,7 @@ class Admin:
             self._greeted.set_exception(Unavailable(str(error or "the router closed the connection")))
         for waiting in self._waiting.values():
             if not waiting.done():
-                waiting.set_exception(OutcomeUnknown("the connection was lost: look whether it was done"))
+                waiting.set_exception(OutcomeUnknown("the connection was lost: check whether it was done"))
 
     async def _ask(self, request: AdminRequest, kind: type[T]) -> T:
         connection = self._connection
@@ -276,9 +276,9 @@ class Admin:
             result: T = decode_result(body, kind)
             return result
         except TimeoutError:
-            raise OutcomeUnknown(f"no answer within {self._timeout_s:g} s: look whether it was done") from None
+            raise OutcomeUnknown(f"no answer within {self._timeout_s:g} s: check whether it was done") from None
         except UNREADABLE as error:
-            raise BadMessage(f"the router sent a result that is none: {error}") from None
+            raise BadMessage(f"the router sent an invalid result: {error}") from None
         finally:
             del self._waiting[number]
 

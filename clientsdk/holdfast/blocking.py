@@ -318,7 +318,7 @@ class BlockingLink(Connector):
     def _use_core(self, work: Callable[[], object]) -> None:
         with self._using:
             if self.is_broken:
-                raise OutcomeUnknown("another call was interrupted halfway, and the client starts anew")
+                raise OutcomeUnknown("another call was interrupted halfway, and the client restarts")
             self._user = get_ident()
             try:
                 # What was asked for before comes first: the last acquire's end must not take back this one.
@@ -365,7 +365,7 @@ class BlockingLink(Connector):
         """Something got into the middle of a turn, say a time limit that raises in any thread. What is known here
         may be wrong, so nothing is any more."""
         self.is_broken = True
-        self.log(logging.ERROR, "the client starts anew, and its locks are lost: it was interrupted by %r", error)
+        self.log(logging.ERROR, "the client restarts, and its locks are lost: it was interrupted by %r", error)
         if self._connection is not None:
             self._connection.abandon()
         with contextlib.suppress(Exception):
@@ -481,7 +481,7 @@ class BlockingLink(Connector):
             self._turn(partial(self._install, connection, welcome, rest))
         except (*UNREADABLE, ValueError) as error:
             connection.abandon()
-            raise BadMessage(f"the router sent what cannot be read: {error}") from None
+            raise BadMessage(f"the router sent an invalid message: {error}") from None
         except BaseException:
             connection.abandon()
             raise
@@ -559,7 +559,7 @@ class BlockingLink(Connector):
                 if body is not None:
                     self.core.message(kind, group, request, body)
             except (*UNREADABLE, ValueError) as error:
-                self._lose(connection, f"the router sent what cannot be read: {error}")
+                self._lose(connection, f"the router sent an invalid message: {error}")
 
     def _sound_alarm(self) -> None:
         """Whoever listens wakes up."""

@@ -62,7 +62,7 @@ def _look_up(host: str, port: int, tell: Callable[[Found], object]) -> None:
         except OSError as error:
             tell(error)
         except UnicodeError as error:
-            tell(OSError(f"{host} is no name of a host: {error}"))
+            tell(OSError(f"{host} is not a host name: {error}"))
 
     try:
         threading.Thread(target=look, name="holdfast lookup", daemon=True).start()

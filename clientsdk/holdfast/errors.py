@@ -89,10 +89,10 @@ class SessionLost(HoldfastError):
 
 
 class LockTimeout(Rejected, TimeoutError):
-    """The lock was not had within ``wait``. Nothing is held and nothing waits any more."""
+    """The lock was not acquired within ``wait``. Nothing is held and nothing waits any more."""
 
     def __init__(self, name: str, wait_s: float | None) -> None:
-        super().__init__(f"lock {name!r} was not had{'' if wait_s is None else f' within {wait_s:g} s'}")
+        super().__init__(f"lock {name!r} was not acquired{'' if wait_s is None else f' within {wait_s:g} s'}")
         self.name = name
         self.wait_s = wait_s
 

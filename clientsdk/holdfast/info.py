@@ -20,7 +20,7 @@ class HolderInfo:
     remaining: float
     """Until its lease ends, unless it is renewed."""
     why: str
-    """How it was had: ``free``, ``queued`` or ``stolen``."""
+    """How it was acquired: ``free``, ``queued`` or ``stolen``."""
     leaving: Reason | None
     """Why it is being taken away, if it is."""
     count: int

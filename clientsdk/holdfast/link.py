@@ -211,7 +211,7 @@ class Link(Connector):
             elif not self._greeted.done():
                 self._greeting(self._greeted, kind, body, connection.peer)
         except (*UNREADABLE, ValueError) as error:
-            connection.abort(BadMessage(f"the router sent what cannot be read: {error}"))
+            connection.abort(BadMessage(f"the router sent an invalid message: {error}"))
 
     def _greeting(self, greeted: asyncio.Future[None], kind: int, body: bytes, peer: str) -> None:
         try:

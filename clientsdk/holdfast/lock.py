@@ -293,7 +293,7 @@ class Lock(Shared[_Task]):
         With ``blocking`` or ``timeout``, as other locks have them, these decide how long, and the result is whether the
         lock was had.
 
-        Raises :class:`LockTimeout` when it was not had in time, :class:`Unavailable` when the service could not be
+        Raises :class:`LockTimeout` when it was not acquired in time, :class:`Unavailable` when the service could not be
         reached in time (then nothing is held, and nothing will be), :class:`AlreadyHeld` when the calling task has it
         through this object, :class:`QuotaExceeded`, :class:`CapacityMismatch`, :class:`SessionLost`. A cancelled
         acquire leaves nothing behind.

@@ -71,7 +71,7 @@ class Metrics:
             lambda: (Observation(int(up), {"node": node}) for node, up in self._nodes().items()),
             "Whether the router is connected with the node",
         )
-        counter("group.refused", self._refused, "Operations refused for load, or for want of time or a leader, by code")
+        counter("group.refused", self._refused, "Operations refused for load, or for lack of time or a leader, by code")
         gauge(
             "group.waiting",
             self._send_queues(lambda queue: queue.operations),

@@ -169,7 +169,7 @@ class _PortTaken(Exception):
 def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     """Ends the process if the settings of a node do not fit each other."""
     if options.listen and not options.advertise and is_wildcard(split_address(options.listen, port_min=0)[0]):
-        parser.error(f"--listen {options.listen} is no address for others to connect to: add --advertise HOST:PORT")
+        parser.error(f"--listen {options.listen} is not an address that others can reach: add --advertise HOST:PORT")
     if not _all_or_none(options.tls_cert, options.tls_key, options.tls_ca):
         parser.error("--tls-cert, --tls-key and --tls-ca go together")
 

@@ -86,10 +86,10 @@ class Formation(FormationFile, frozen=True):
             raise ValueError(f"the slot table has {len(self.slots)} bytes, not {2 * SLOTS}")
         strangers = set(unpack_slots(self.slots)) - (groups - {META_GROUP})
         if strangers:
-            raise ValueError(f"slots belong to {sorted(strangers)}, which are no lock groups")
+            raise ValueError(f"slots belong to {sorted(strangers)}, which are not lock groups")
         _check_tenants(self.tenants)
         if not nodes.issuperset(self.replaced) or not all(self.replaced.values()):
-            raise ValueError("a node that is none was replaced, or one has no identity")
+            raise ValueError("a replaced node is unknown or has no identity")
 
     def node(self, number: int) -> NodeRecord:
         """With its present identity."""
@@ -237,7 +237,7 @@ def write_directory(formation: Formation, node: int, directory: Path, *, fresh: 
 def fill_directory(disk: Disk, formation: Formation, node: int, *, fresh: bool = False) -> None:
     """What a node's empty data directory has to hold before its first start."""
     if fresh:
-        # First: there is no moment at which this directory could be started as one that may vote.
+        # First: there is not a time at which this directory could be started as one that may vote.
         disk.write_atomic(FRESH_FILE, b"")
     disk.write_atomic(FORMATION_FILE, _encoded(formation))
     disk.write_atomic(IDENTITY_FILE, formation.node(node).identity.encode())

@@ -246,7 +246,7 @@ def test_a_process_without_connections_keeps_its_locks_for_a_while(machine: Mach
         again.process.disconnected(again)
         machine.pass_time(DETACHED_MS + 310_000)
     else:
-        with pytest.raises(LockLost, match="nothing was heard"):
+        with pytest.raises(LockLost, match="silent for too long"):
             again.answer()
     assert machine.world.counts()["held"] == 0
 

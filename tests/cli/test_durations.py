@@ -16,7 +16,7 @@ def test_reads_a_duration(text: str, value: float) -> None:
 
 @pytest.mark.parametrize("text", ["", "s", "-1s", "ten", "1d", "inf", "nan", "1e999h", "5 s x"])
 def test_refuses_what_is_no_duration(text: str) -> None:
-    with pytest.raises(typer.BadParameter, match="is no duration"):
+    with pytest.raises(typer.BadParameter, match="is not a duration"):
         seconds(text)
 
 
@@ -33,5 +33,5 @@ def test_reads_a_moment(text: str, value_ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "yesterday", "2026-08-01", "2026-08-01T00:00:00", "1969-01-01T00:00:00Z", "501h"])
 def test_refuses_what_is_no_moment(text: str) -> None:
-    with pytest.raises(typer.BadParameter, match="is no moment"):
+    with pytest.raises(typer.BadParameter, match="is not a time"):
         moment_ms(text, 1_800_000_000)

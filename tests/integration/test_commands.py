@@ -72,7 +72,7 @@ async def test_who_waits_long_is_told_once_for_whom(settings: dict[str, str], na
         done = await run("lock", name, "--wait", "2500ms", "--", "true", settings=settings)
         told, end = done.stderr.splitlines()
         assert re.fullmatch(rf"holdfast: waiting for lock '{name}': held by ada\ufffd for \d s; 1 in the queue", told)
-        assert "was not had" in end
+        assert "was not acquired" in end
     async with client.lock(name, shared=True) as lock, client.lock(name, shared=True):
         done = await run("lock", name, "--wait", "1500ms", "--", "true", settings=settings)
         assert f"(token {lock.token}) and 1 more" in done.stderr
@@ -120,7 +120,7 @@ async def test_a_signal_while_waiting_gives_up_the_place(
 
 def test_a_warning_is_one_line(settings: dict[str, str], name: str) -> None:
     done = holdfast("get", name, environment={**settings, "HOLDFAST_TLL": "3"})
-    assert (done.returncode, done.stderr) == (0, "holdfast: Holdfast knows no variable HOLDFAST_TLL\n")
+    assert (done.returncode, done.stderr) == (0, "holdfast: Holdfast has no variable HOLDFAST_TLL\n")
 
 
 def test_ctrl_c_while_starting_is_no_error(tmp_path: Path) -> None:

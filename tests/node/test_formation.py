@@ -130,7 +130,7 @@ def test_a_directory_of_another_cluster_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("damage", [b"", b"{", b'{"version": 3}', b"\xff\xfe"])
 def test_a_damaged_formation_says_so(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / FORMATION_FILE).write_bytes(damage)
-    with pytest.raises(FormationError, match="no formation file"):
+    with pytest.raises(FormationError, match="not a formation file"):
         read_formation(tmp_path / FORMATION_FILE)
 
 
@@ -152,27 +152,27 @@ def tenant(number: int, *keys: list[object]) -> list[object]:
         ("cluster", "", "no id"),
         ("nodes", [], "names no nodes"),
         ("nodes", [[0, "127.0.0.1:1", "a"]], "numbered from 1"),
-        ("nodes", [[1, "127.0.0.1:1", "a"], [1, "127.0.0.1:2", "b"]], "node stands there twice"),
-        ("nodes", [[1, "127.0.0.1:1", "a"], [2, "127.0.0.1:2", "a"]], "identity stands there twice"),
-        ("nodes", [[1, "127.0.0.1:1", "a"], [2, "127.0.0.1:1", "b"]], "address stands there twice"),
+        ("nodes", [[1, "127.0.0.1:1", "a"], [1, "127.0.0.1:2", "b"]], "node appears twice"),
+        ("nodes", [[1, "127.0.0.1:1", "a"], [2, "127.0.0.1:2", "a"]], "identity appears twice"),
+        ("nodes", [[1, "127.0.0.1:1", "a"], [2, "127.0.0.1:1", "b"]], "address appears twice"),
         ("nodes", [[1, "127.0.0.1:1", ""]], "no identity"),
-        ("nodes", [[1, "nonsense", "a"]], "no HOST:PORT"),
+        ("nodes", [[1, "nonsense", "a"]], "not HOST:PORT"),
         ("nodes", [[1, "127.0.0.1:0", "a"]], "1 to 65535"),
         ("nodes", [[1, "127.0.0.1:65536", "a"]], "1 to 65535"),
         ("groups", [[0, [1]], [1, [1, 2, 4]]], "not all nodes"),
         ("groups", [[0, [1]], [1, []]], "not all nodes"),
-        ("groups", [[0, [1]], [1, [1, 1, 2]]], "member of group 1 stands there twice"),
+        ("groups", [[0, [1]], [1, [1, 1, 2]]], "member of group 1 appears twice"),
         ("groups", [[1, [1]], [2, [1]]], "the meta group"),
         ("groups", [[0, [1]], [1, [1]]], r"slots belong to \[2\]"),
-        ("groups", [[0, [1]], [1, [1]], [1, [2]]], "group stands there twice"),
+        ("groups", [[0, [1]], [1, [1]], [1, [2]]], "group appears twice"),
         ("groups", [[0, [1]], [1, [1]], [4097, [1]]], "to 4096"),
         ("slots", "AAAA", "has 3 bytes, not 8192"),
         ("slots", base64.b64encode(bytes(2 * SLOTS)).decode(), r"slots belong to \[0\]"),
         ("tenants", [tenant(1, KEY)], "no operator"),
         ("tenants", [tenant(0)], "no operator with a key"),
         ("tenants", [tenant(0, KEY), tenant(-1)], "impossible number"),
-        ("tenants", [tenant(0, KEY), tenant(0)], "tenant stands there twice"),
-        ("tenants", [tenant(0, KEY), tenant(1, KEY)], "key stands there twice"),
+        ("tenants", [tenant(0, KEY), tenant(0)], "tenant appears twice"),
+        ("tenants", [tenant(0, KEY), tenant(1, KEY)], "key appears twice"),
         ("tenants", [tenant(0, [*KEY[:5], "AAAA", 0])], "impossible number or key"),
         ("tenants", [tenant(0, [*KEY[:4], "AAAA", *KEY[5:]])], "impossible number or key"),
         ("replaced", {"9": "new"}, "replaced"),

@@ -25,7 +25,7 @@ def test_host_and_port(text: str, parts: tuple[str, int]) -> None:
     "text", ["", "host", ":1", "[]:1", "host:", "host:0", "host:65536", "host:-1", "host:1a", "h:\u0661"]
 )
 def test_what_is_no_address(text: str) -> None:
-    with pytest.raises(ValueError, match="no HOST:PORT"):
+    with pytest.raises(ValueError, match="not HOST:PORT"):
         split_address(text)
 
 

@@ -184,7 +184,7 @@ def test_transfer_is_refused_to_strangers_and_by_followers() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
-    with pytest.raises(ValueError, match="no other member"):
+    with pytest.raises(ValueError, match="not another member"):
         leader.host.transfer(1, 9, cluster.now)
     with pytest.raises(NotLeader):
         others(cluster, leader)[0].host.transfer(1, leader.number, cluster.now)

@@ -164,7 +164,7 @@ def test_damage_that_carrying_meets_stops_the_journal_and_is_not_carried() -> No
     disk = SimDisk()
     journal = grown(disk)
     disk.rot(disk.names()[0], 180)
-    with pytest.raises(JournalFailed, match="was whole once and is damaged now"):
+    with pytest.raises(JournalFailed, match="was damaged after it was written"):
         busy(journal, 1, 2000)
 
 

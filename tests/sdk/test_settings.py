@@ -83,7 +83,7 @@ def test_a_key_file_may_be_in_any_encoding_of_unicode(
         (SECRET, "begin with hf_"),
         (f"HOLDFAST_API_KEY={FULL_KEY}", "begin with hf_"),
         (f"Bearer: {FULL_KEY}", "begin with hf_"),
-        (f"{FULL_KEY}\u2026", "characters that are in no key"),
+        (f"{FULL_KEY}\u2026", "characters that keys never contain"),
     ],
     ids=ascii,
 )
@@ -161,15 +161,15 @@ def test_hosts_of_a_url(typed: str, hosts: list[tuple[str, int]]) -> None:
     ("typed", "told"),
     [
         ("holdfast://::1:8420", r"write \[::1\]:8420 or \[::1:8420\]"),
-        ("holdfast://[::1", "no host:port"),
-        ("holdfast://[::1]8420", "no host:port"),
-        ("holdfast://[a]:1", "no host:port"),
-        ("holdfast://a:b:1", "no host:port"),
-        ("holdfast://a:", "no host:port"),
-        ("holdfast://a:65536", "no host:port"),
-        ("holdfast://a:" + "1" * 5000, "no host:port"),
-        ("holdfast://a:1,", "no host:port"),
-        ("127.0.0.1:8420", "looks like holdfast://"),
+        ("holdfast://[::1", "not host:port"),
+        ("holdfast://[::1]8420", "not host:port"),
+        ("holdfast://[a]:1", "not host:port"),
+        ("holdfast://a:b:1", "not host:port"),
+        ("holdfast://a:", "not host:port"),
+        ("holdfast://a:65536", "not host:port"),
+        ("holdfast://a:" + "1" * 5000, "not host:port"),
+        ("holdfast://a:1,", "not host:port"),
+        ("127.0.0.1:8420", "write holdfast://"),
         ("http://127.0.0.1:8421", "a port of its own"),
     ],
     ids=lambda text: text[:30],
@@ -191,8 +191,8 @@ def test_a_variable_that_nothing_reads_is_warned_of_once_at_the_callers_line(
             holdfast.connect("holdfast://127.0.0.1:1")
     told = {str(warning.message): warning.filename for warning in recwarn}
     assert told == {
-        "Holdfast knows no variable HOLDFAST_API_KY: is HOLDFAST_API_KEY meant?": __file__,
-        "Holdfast knows no variable HOLDFAST_COLOUR": __file__,
+        "Holdfast has no variable HOLDFAST_API_KY: is HOLDFAST_API_KEY meant?": __file__,
+        "Holdfast has no variable HOLDFAST_COLOUR": __file__,
     }
     assert len(recwarn) == 2
 

@@ -232,7 +232,7 @@ except holdfast.Unavailable as error:
     print(error)
 """
     async with server:
-        assert "cannot be read" in await output_of(service, program)
+        assert "invalid message" in await output_of(service, program)
 
 
 async def test_locks_that_a_broken_call_of_another_thread_costs_are_told_lost(service: Service) -> None:

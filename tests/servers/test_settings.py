@@ -93,7 +93,7 @@ def test_files_as_editors_save_them(file: Path, saved: str, end: str) -> None:
         ('[router]\nplaintext = "yes"', "has to be true or false"),
         ('[router]\ncors-origin = "a"', "has to be a list of text in quotes"),
         ('[router]\nhttp = ["a"]', "has to be text in quotes"),
-        ("[router]\nlisten = a:1", "is no TOML: Invalid value (at line 2, column 10)"),
+        ("[router]\nlisten = a:1", "is not valid TOML: Invalid value (at line 2, column 10)"),
         ('[router]\nlog-level = "loud"', "'loud' is none of debug, info, warning, error"),
         ('[router]\ntls-cert = ""', "tls-cert of [router] is empty: leave it out"),
     ],
@@ -146,7 +146,7 @@ def test_a_key_in_the_url_is_not_shown() -> None:
     for more in ([], ["--show-config"]):
         refused = holdfast("agent", *more, environment={**os.environ, "HOLDFAST_URL": "holdfast://hf_a_secret@host:1"})
         assert refused.returncode == 78
-        assert "holds no key" in refused.stderr
+        assert "must not contain a key" in refused.stderr
         assert "secret" not in refused.stdout + refused.stderr
 
 

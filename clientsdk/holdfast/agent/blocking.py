@@ -513,7 +513,7 @@ class AgentLink:
             try:
                 self._connecting.release()
             except RuntimeError:
-                pass  # it was not had
+                pass  # it was not acquired
 
     def _connect_alone(self, until_ms: float) -> AgentConnection:
         """Tries until then, for an agent that is being started."""
@@ -621,7 +621,7 @@ class AgentLink:
                 return
             except HoldfastError as error:
                 if not self.closed:
-                    self.log(logging.WARNING, "nothing is heard of lost locks: %s", error)
+                    self.log(logging.WARNING, "cannot listen for lost locks: %s", error)
                     time.sleep(RETRY_S_MAX)
                 continue
             self._tell_listeners(connected=True)

@@ -122,7 +122,7 @@ class AgentHold:
             is_left_behind |= type(answer) is ConnectionLost
             is_over = not self.wait_ms and core.clock() >= until_ms + core.timeout_ms
             if is_over or not isinstance(answer, ConnectionLost):
-                answer = Unavailable(f"lock {self.name!r} was not had, and what was asked is taken back: {answer}")
+                answer = Unavailable(f"lock {self.name!r} could not be acquired; the request is cancelled: {answer}")
                 break
             if until_ms != inf:
                 left_ms = max(int(until_ms - core.clock()), 0)

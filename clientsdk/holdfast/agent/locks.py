@@ -204,7 +204,7 @@ class HeldLock:
         """Until when the process may rely on it."""
         self.lost_ms = inf
         self.is_silent = False
-        """Whether it is not renewed, because nothing was heard of its process for too long."""
+        """Whether it is not renewed, because its process was silent for too long."""
         self.may_be_unknown = False
         """Whether the process may not have read that it has the lock."""
 
@@ -406,7 +406,7 @@ class OwnLock(HeldLock):
     def loss(self) -> LockLost:
         text = self.hold.text
         if self.is_silent and self.hold.reason == Reason.EXPIRED:
-            text = "nothing was heard of its process for too long"
+            text = "its process was silent for too long"
         return LockLost(self.name, self.token, self.hold.reason, text)
 
     def renew(self, waiter: Waiter, ttl_ms: int) -> None:

@@ -78,7 +78,7 @@ class Routers:
             else:
                 notice_silence(end.transport)
                 return
-        raise Unavailable(f"the agent reaches no router: {trouble}")
+        raise Unavailable(f"the agent cannot reach a router: {trouble}")
 
     async def _connect(self, end: End, host: str, port: int) -> None:
         addresses = await addresses_of(host, port)

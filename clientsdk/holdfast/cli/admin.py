@@ -19,7 +19,7 @@ from .output import Json, day, note, print_json, print_rows
 
 T = TypeVar("T")
 
-Tenant = Annotated[str, typer.Option("--tenant", metavar="ID", help="Whose; without it, that of the key in use.")]
+Tenant = Annotated[str, typer.Option("--tenant", metavar="ID", help="The tenant; by default that of your API key.")]
 Named = Annotated[str, typer.Argument(metavar="TENANT")]
 Reason = Annotated[str, typer.Option(help="Why; the holder is told, and it is in the audit log.")]
 
@@ -86,11 +86,11 @@ def end(
 
 def audit(
     limit: Annotated[int, typer.Option(min=1, help="How many, newest first.")] = 100,
-    tenant: Annotated[str, typer.Option(metavar="ID", help="About it or done with its keys; also a deleted one.")] = "",
-    action: Annotated[str, typer.Option(help="Such as key.revoke; key is all that is done to keys.")] = "",
+    tenant: Annotated[str, typer.Option(metavar="ID", help="Records about or by this tenant, even if deleted.")] = "",
+    action: Annotated[str, typer.Option(help="Such as key.revoke, or key for all key actions.")] = "",
     target: Annotated[str, typer.Option(help="A lock's name, a session, the id of a tenant or key.")] = "",
-    key_id: Annotated[str, typer.Option(metavar="KEY_ID", help="Of the key with which it was done.")] = "",
-    since: Annotated[str, typer.Option(metavar="WHEN", help="From then on: 2026-08-01T09:30:00Z, or 2h for ago.")] = "",
+    key_id: Annotated[str, typer.Option(metavar="KEY_ID", help="Id of the API key that was used.")] = "",
+    since: Annotated[str, typer.Option(metavar="WHEN", help="Start time: 2026-08-01T09:30:00Z, or an age: 2h.")] = "",
     until: Annotated[str, typer.Option(metavar="WHEN", help="Before then.")] = "",
     as_json: Json = False,
 ) -> int:

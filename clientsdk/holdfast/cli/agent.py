@@ -83,7 +83,7 @@ def run(
         print(configuration.toml())
         return
     if sys.platform != "linux":
-        raise Stop(Exit.CONFIG, "the agent runs on Linux alone")
+        raise Stop(Exit.CONFIG, "the agent runs only on Linux")
     from holdfast.agent.listening import Listening  # noqa: PLC0415 - not there on every platform
     from holdfast.agent.locks import Settings  # noqa: PLC0415 - as above
     from holdfast.agent.reload import passed_on  # noqa: PLC0415 - as above
@@ -221,7 +221,7 @@ def _ask(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise Unavailable(f"no agent answers at {path}: {error.strerror or error}") from None
     except UNREADABLE as error:
-        raise Unavailable(f"what listens at {path} is no agent: {error}") from None
+        raise Unavailable(f"what listens at {path} is not an agent: {error}") from None
 
 
 def _status_in(stream: socket.socket) -> dict[str, Any]:

@@ -23,7 +23,7 @@ def seconds(text: str) -> float:
     except ValueError:
         value = math.nan
     if not 0 <= value < math.inf:
-        raise typer.BadParameter(f"{text!r} is no duration: write 10s, 500ms, 2m or 1h")
+        raise typer.BadParameter(f"{text!r} is not a duration: write 10s, 500ms, 2m or 1h")
     return value
 
 
@@ -39,5 +39,5 @@ def moment_ms(text: str, now_ms: int) -> int:
         moment = datetime.datetime.fromisoformat(text.strip().upper())
         found_ms = found_ms if moment.tzinfo is None else 1000 * moment.timestamp()
     if found_ms < 0:
-        raise typer.BadParameter(f"{text!r} is no moment: write 2026-08-01T09:30:00Z, or 2h for two hours ago")
+        raise typer.BadParameter(f"{text!r} is not a time: write 2026-08-01T09:30:00Z, or 2h for two hours ago")
     return round(found_ms)

@@ -42,8 +42,8 @@ def lock(
     CMD finds HOLDFAST_LOCK_NAME, HOLDFAST_LOCK_TOKEN and HOLDFAST_LOCK_ID in its environment. If the lock is lost, or
     can no longer be renewed, CMD and all it started are stopped (TERM, then KILL) before the lease can end.
 
-    Exit code: CMD's; 75 when the lock was not had in time; 70 when it was lost and CMD stopped; 69 when the service
-    cannot be reached.
+    Exit code: CMD's; 75 when the lock was not acquired in time; 70 when it was lost and CMD stopped; 69 when the
+    service cannot be reached.
     """
     ttl_s, wait_s = seconds(ttl), seconds(wait)
     return asyncio.run(
@@ -63,7 +63,7 @@ async def hold(
 ) -> int:
     """Run a command under the lock ``name`` that ``acquire(client, metadata)`` gets; the command's exit code.
 
-    Raises :class:`Stop` when the lock was not had in time (NOT_HAD), or was lost and the command stopped (LOST).
+    Raises :class:`Stop` when the lock was not acquired in time (NOT_HAD), or was lost and the command stopped (LOST).
     """
     found = credentials.find()
     async with holdfast.connect(found.url, found.api_key) as client:
@@ -137,7 +137,7 @@ async def _unless_signalled(waiting: Awaitable[T], told: list[int]) -> T:
 
 
 async def _explain_wait(client: holdfast.Client, name: str) -> None:
-    """Say once who has the lock, when it is not had at once. Cancelled when the wait is over."""
+    """Say once who has the lock, when it is not acquired at once. Cancelled when the wait is over."""
     while True:
         await asyncio.sleep(SILENT_S)
         # What keeps us from looking ends the wait as well, and is told then.
@@ -152,7 +152,7 @@ def _in_the_way(lock: holdfast.LockInfo) -> str:
     if not lock.holders:
         return f"closed for another {lock.closed_for:.0f} s, since its last holder's lease ran out"
     holder = lock.holders[0]
-    who = printable(holder.metadata) or f"somebody who left no name (token {holder.token})"
+    who = printable(holder.metadata) or f"an unnamed holder (token {holder.token})"
     others = f" and {lock.holder_count - 1} more" if lock.holder_count > 1 else ""
     return f"held by {who}{others} for {holder.held_for:.0f} s"
 

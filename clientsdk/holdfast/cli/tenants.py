@@ -111,7 +111,7 @@ def delete(name: Named) -> int:
 def create_key(
     name: Annotated[str, typer.Argument(metavar="NAME", help="For people: what it is used for.")],
     owner: Annotated[
-        str, typer.Option("--tenant", metavar="ID", help="Whose; without it, that of the key in use.")
+        str, typer.Option("--tenant", metavar="ID", help="The tenant; by default that of your API key.")
     ] = "",
     role: Annotated[KeyRole, typer.Option(help="What it may do; each role may do what those before it may.")] = (
         KeyRole.LOCKS

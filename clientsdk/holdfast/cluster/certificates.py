@@ -27,7 +27,7 @@ CLOCKS_DIFFER: Final = datetime.timedelta(minutes=5)
 
 
 class AuthorityUnusable(Exception):
-    """The directory holds files that are no authority and its key."""
+    """The directory holds files that are not an authority and its key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def _read_authority(certificate: Path, key: Path) -> _Signer:
         secret = serialization.load_pem_private_key(key.read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
         raise AuthorityUnusable(
-            f"{certificate} and {key} are no authority and its key: {error}; choose another directory"
+            f"{certificate} and {key} are not an authority and its key: {error}; choose another directory"
         ) from None
     if not isinstance(secret, ec.EllipticCurvePrivateKey) or secret.public_key() != signed.public_key():
         raise AuthorityUnusable(f"{key} is not the key of {certificate}: choose another directory")

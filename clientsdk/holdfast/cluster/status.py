@@ -126,7 +126,7 @@ def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: ssl.SSLCon
     except OSError as error:
         raise Unavailable(f"no router answers at {host}:{port}: {error.strerror or error}") from None
     except UNREADABLE as error:
-        raise BadMessage(f"the router at {host}:{port} sent a status that is none: {error}") from None
+        raise BadMessage(f"the router at {host}:{port} sent an invalid status: {error}") from None
 
 
 def _answer(stream: socket.socket, deadline: float) -> ClusterStatus:

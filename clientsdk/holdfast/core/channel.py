@@ -361,7 +361,7 @@ class ReadChannel:
                 else:
                     caller.answered(kind, status, token, deadline, details.get(at) if details else None, seq, sent_ms)
         else:
-            self._abandon(batch, OutcomeUnknown("the answer does not fit the question"))
+            self._abandon(batch, OutcomeUnknown("the answer does not match the request"))
         # Last: who was answered runs first, and what it issues then leaves with what waited.
         if self.queue or self.urgent or self.resend:
             self._runtime.flush_soon()

@@ -385,7 +385,7 @@ class Hold(AbstractHold):
         elif kind == TICKETS:
             self.core.after(RETRY_MS_MAX, partial(self._ask_ticket_again, self.seq))
         elif self._has_taken or not isinstance(error, Rejected):
-            self._fail(Unavailable(f"lock {self.name!r} was not had, and what was asked is taken back: {error}"))
+            self._fail(Unavailable(f"lock {self.name!r} could not be acquired; the request is cancelled: {error}"))
         else:
             self._batch = None
             self.refuse(error)

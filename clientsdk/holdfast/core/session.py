@@ -311,7 +311,7 @@ class SessionPart(LockLease):
             if isinstance(error, Rejected):
                 self.group.runtime.after(RETRY_MS_MAX, self._end_again)
             if not isinstance(error, ClientClosed):
-                error = Unavailable(f"the session could not be opened anew: {error}")
+                error = Unavailable(f"the session could not be reopened: {error}")
             self._refuse_deferred(error)
         elif not self._ending:
             super().failed(kind, error)

@@ -247,7 +247,7 @@ class _Part:
         if self._core.watched_names < WATCHED_NAMES_MAX:
             self._core.watched_names += 1
             return True
-        text = f"watches have {WATCHED_NAMES_MAX} names in mind already: watch longer prefixes, or single names"
+        text = f"watches have {WATCHED_NAMES_MAX} names to track already: watch longer prefixes, or single names"
         self._watch.end(Overloaded(text, CROWDED_RETRY_MS))
         return False
 

@@ -29,7 +29,7 @@ class TokenTooOld(Rejected):
     def __init__(self, resource: str, token: int, newest: int) -> None:
         super().__init__(
             f"token {token} is too old for {resource!r}, which has seen {newest}: another holder has had the lock "
-            "since. Acquire it again, then read and write anew"
+            "since. Acquire it again, then read and write again"
         )
         self.resource = resource
         self.token = token

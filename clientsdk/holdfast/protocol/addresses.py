@@ -14,9 +14,9 @@ def split_address(text: str, *, port_min: int = 1) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or not (port.isascii() and port.isdecimal()):
-        raise ValueError(f"{text!r} is no HOST:PORT")
+        raise ValueError(f"{text!r} is not HOST:PORT")
     if not port_min <= int(port) < 65536:
-        raise ValueError(f"{text!r} is no HOST:PORT: a port is {port_min} to 65535")
+        raise ValueError(f"{text!r} is not HOST:PORT: a port is {port_min} to 65535")
     return host, int(port)
 
 

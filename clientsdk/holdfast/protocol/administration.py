@@ -224,7 +224,7 @@ class HolderDetail(Struct, frozen=True):
     remaining_ms: int
     leaving: str
     why: str = ""
-    """How it was had: free, queued or stolen."""
+    """How it was acquired: free, queued or stolen."""
     count: int = 1
     """How many times its session holds it."""
     delegated: bool = False

@@ -38,7 +38,7 @@ class HoldfastError(Exception):
     code: ClassVar[Code | None] = None
     definite: bool = True
     """Whether it is certain that the call that raises this changed nothing. An error of a kind that usually says so may
-    know better: a steal that was not had in time has taken the lock from its holder."""
+    know better: a steal that was not acquired in time has taken the lock from its holder."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """For ``pickle`` and ``copy``. ``args`` holds the message alone, which is not what every kind is made from."""

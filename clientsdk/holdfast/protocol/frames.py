@@ -252,7 +252,7 @@ class HolderView(Struct, array_like=True, gc=False):
     held_ms: int
     remaining_ms: int
     why: str
-    """How it was had: ``free``, ``queued``, ``stolen``, ``reentrant``."""
+    """How it was acquired: ``free``, ``queued``, ``stolen``, ``reentrant``."""
     leaving: int = 0
     """:class:`Reason` when it is being taken away, else 0."""
     count: int = 1

@@ -35,7 +35,7 @@ def key_record(text: str, name: str, role: KeyRole, prefix: str, now_ms: int, sa
     """What is kept of the key that reads ``text``. Raises ``ValueError`` when it is no key."""
     parts = split_key(text)
     if parts is None:
-        raise ValueError("this is no API key: one reads hf_ID_SECRET")
+        raise ValueError("this is not an API key: keys look like hf_ID_SECRET")
     return ApiKey(parts[0], name, role, prefix, salt, digest_of(salt, parts[1]), now_ms)
 
 
@@ -64,8 +64,8 @@ def typed_key(text: str, source: str) -> str:
     elif len(text.split()) > 1:
         flaw = "there is a space or a line feed within it"
     else:
-        flaw = "it has characters that are in no key"
-    raise InvalidArgument(f"{source} is no API key: {flaw}. A key is one word, hf_ID_SECRET: copy it again, alone")
+        flaw = "it has characters that keys never contain"
+    raise InvalidArgument(f"{source} is not an API key: {flaw}. A key is one word, hf_ID_SECRET: copy it again, alone")
 
 
 def digest_of(salt: bytes, secret: str) -> bytes:

@@ -29,7 +29,7 @@ def verified(key: bytes, purpose: bytes, text: str) -> bytes:
     data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     body = data[SIGNATURE_BYTES:]
     if not hmac.compare_digest(_signature(key, purpose, body), data[:SIGNATURE_BYTES]):
-        raise ValueError("the signature is not right")
+        raise ValueError("the signature is invalid")
     return body
 
 

@@ -335,7 +335,7 @@ class Connection(asyncio.Protocol):
             self.close(error)
             return
         except UNREADABLE as error:
-            self.abort(BadMessage(f"it sent what is no message: {error}"))
+            self.abort(BadMessage(f"it sent an invalid message: {error}"))
             return
         if not self._patient and self._unfinished_timer is None and self._splitter.unfinished and not self._closing:
             self._expect_end_of_message()
@@ -381,7 +381,7 @@ class Connection(asyncio.Protocol):
     def _look_for_progress(self) -> None:
         before, self._taken = self._taken, self._gone()
         if self._taken <= before:
-            self.abort(TooLarge(f"the peer took nothing of what it asked for in {STALLED_S:g} s"))
+            self.abort(TooLarge(f"the peer read none of its answers in {STALLED_S:g} s"))
         else:
             self._stall_timer = self._loop.call_later(STALLED_S, self._look_for_progress)
 
@@ -429,7 +429,7 @@ class Connection(asyncio.Protocol):
         self._written += len(data)
         self.transport.write(data)
         if self.paused and self.transport.get_write_buffer_size() > self._unsent_bytes_max:
-            self.abort(TooLarge("the peer does not read what it asked for"))
+            self.abort(TooLarge("the peer does not read its answers"))
 
     def close(self, error: Exception | None = None) -> None:
         """Send what is queued and close; a peer that does not take it within ``CLOSING_S`` does not get it."""

@@ -69,7 +69,7 @@ def dialling_context(files: TlsFiles) -> ssl.SSLContext:
     Raises :class:`TlsUnusable`.
     """
     if files.authority is None:
-        raise TlsUnusable("without --tls-ca nothing says whom to trust at the other end")
+        raise TlsUnusable("--tls-ca is needed to verify the other end")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _load(context, files)
     return context

@@ -47,7 +47,7 @@ class FormationFile(msgspec.Struct, frozen=True):
 
 def check_unlike(what: str, values: Sequence[object]) -> None:
     if len(set(values)) != len(values):
-        raise ValueError(f"one {what} stands there twice")
+        raise ValueError(f"one {what} appears twice")
 
 
 File = TypeVar("File", bound=FormationFile)
@@ -71,7 +71,9 @@ def decode_formation(raw: bytes, place: str, kind: type[File]) -> File:
     try:
         formation = msgspec.json.decode(raw, type=kind)
     except UNREADABLE as error:
-        raise FormationError(f"{place} is no formation file ({error}); restore it from another node's copy") from None
+        raise FormationError(
+            f"{place} is not a formation file ({error}); restore it from another node's copy"
+        ) from None
     try:
         formation.check()
     except ValueError as error:

@@ -95,7 +95,7 @@ class Dialer:
                 else:
                     self._on_message(connection, kind, group, request, body)
             except UNREADABLE as error:
-                connection.abort(BadMessage(f"it sent what is no message: {error}"))
+                connection.abort(BadMessage(f"it sent an invalid message: {error}"))
             except HoldfastError as error:
                 connection.abort(error)
 

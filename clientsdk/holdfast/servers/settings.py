@@ -71,7 +71,7 @@ def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]
         try:
             value = float(text)
         except ValueError:
-            raise ValueError(f"{text!r} is no number of seconds") from None
+            raise ValueError(f"{text!r} is not a number of seconds") from None
         if not above < value <= most or value == float("inf"):
             upper = f" and at most {most:g} s" if most < float("inf") else ""
             raise ValueError(f"{text} is not a time above {above:g} s{upper}")
@@ -82,13 +82,13 @@ def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]
 
 def _count(text: str) -> int:
     if not (text.isascii() and text.isdecimal()):
-        raise ValueError(f"{text!r} is not a whole number from 0 on")
+        raise ValueError(f"{text!r} is not a whole number of 0 or more")
     return int(text)
 
 
 def _mode(text: str) -> str:
     if not re.fullmatch("0?[0-7]{1,3}", text) or not int(text, 8):
-        raise ValueError(f"{text!r} is not a mode of files such as 660")
+        raise ValueError(f"{text!r} is not a file mode such as 660")
     return text
 
 
@@ -359,10 +359,10 @@ def _read_file(path: Path, server: str) -> dict[str, Any]:
     except UnicodeDecodeError:
         raise SettingError(f"{path} is not in UTF-8: save it in that encoding") from None
     except tomllib.TOMLDecodeError as error:
-        raise SettingError(f"{path} is no TOML: {error}") from None
+        raise SettingError(f"{path} is not valid TOML: {error}") from None
     for name, table in tables.items():
         if not isinstance(table, dict):
-            raise SettingError(f"{path}: {name} stands in no table: put it below a line [{server}]")
+            raise SettingError(f"{path}: {name} is outside any table: put it below a line [{server}]")
         if name not in SERVERS:
             near = _nearest(f"[{name}]", [f"[{one}]" for one in SERVERS])
             raise SettingError(f"{path}: there is no table [{name}]{near}")

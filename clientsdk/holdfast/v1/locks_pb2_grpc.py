@@ -87,7 +87,7 @@ class LockServiceServicer:
     """
 
     def Acquire(self, request, context):
-        """Take a lock, waiting in its queue if need be. ABORTED with reason LOCK_TIMEOUT when it was not had within `wait`;
+        """Take a lock, waiting in its queue if need be. ABORTED with reason LOCK_TIMEOUT when it was not acquired within `wait`;
         then nothing is held and nothing waits any more. A call that is cancelled or whose deadline passes leaves nothing
         behind either.
         """

@@ -254,7 +254,7 @@ async def first_of(context: Context, within_s: float) -> Any:
         async with asyncio.timeout(within_s):
             message = await context.read()
     except TimeoutError:
-        raise BadMessage(f"the message comes within {within_s:g} s") from None
+        raise BadMessage(f"the message must arrive within {within_s:g} s") from None
     if message is grpc.aio.EOF:
         raise BadMessage("this method takes one message: none came")
     return readable(message)

@@ -152,7 +152,7 @@ def batch(message: pb.BatchRequest) -> op.Batch:
 def _batched(message: pb.BatchOperation) -> op.Operation:
     which = message.WhichOneof("operation")
     if which is None:
-        raise InvalidArgument("an operation of a batch says which it is")
+        raise InvalidArgument("each operation of a batch must name its kind")
     kind, fields_of = _BATCHED[which]
     return checked(kind, **fields_of(getattr(message, which)))
 

@@ -166,7 +166,7 @@ class Application:
     async def _exposition(self, request: Request) -> ASGIApp:
         """Metrics are about all tenants, so only the operator may read them."""
         if self._caller(request).tenant != OPERATOR:
-            raise Forbidden("metrics tell of all tenants: use a key of the operator")
+            raise Forbidden("metrics cover all tenants: use a key of the operator")
         return Response(
             await asyncio.to_thread(self._metrics), media_type=METRICS_MEDIA_TYPE, headers=responses.HEADERS
         )

@@ -176,11 +176,11 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         example={"name": "orders/7", "wait_ms": 1000},
     ),
     Endpoint(
-        "releaseLock", "POST", "/v1/locks/{name}/release", "Let go of a lock", ask.Release, ask.Done,
+        "releaseLock", "POST", "/v1/locks/{name}/release", "Release a lock", ask.Release, ask.Done,
         Operations.release, body=OfToken, errors=(errors.NotHeld,), example={"token": 42}, told={"ok": True},
     ),
     Endpoint(
-        "release", "POST", "/v1/release", "Let go of a lock; named in the body", ask.Release, ask.Done,
+        "release", "POST", "/v1/release", "Release a lock; named in the body", ask.Release, ask.Done,
         Operations.release, body=ask.Release, errors=(errors.NotHeld,), example=_HELD, told={"ok": True},
     ),
     Endpoint(
@@ -237,7 +237,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         },
     ),
     Endpoint(
-        "endSession", "DELETE", "/v1/sessions/{session}", "End a session, and let go of all it holds", ask.EndSession,
+        "endSession", "DELETE", "/v1/sessions/{session}", "End a session, and release its locks", ask.EndSession,
         ask.Done, Operations.end_session, errors=(errors.SessionLost,), told={"ok": True},
     ),
     Endpoint(

@@ -89,7 +89,7 @@ def described(lock_state: dict[str, str], example: dict[str, object], refused: d
                     "in": "query",
                     "required": False,
                     "schema": text,
-                    "description": "Every lock that begins so.",
+                    "description": "Every lock with this prefix.",
                 },
             ],
             "responses": {

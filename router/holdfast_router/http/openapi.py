@@ -29,7 +29,7 @@ _HEADERS = {
     "ETag": "Of all but ages and remaining times.",
 }
 _TAGS = {
-    "locks": "Take, keep, let go and look at locks.",
+    "locks": "Acquire, renew, release and inspect locks.",
     "sessions": "Many locks under one lease.",
     "batch": "Many operations in one request.",
     "administer": "Tenants, keys, the audit log.",
@@ -177,7 +177,7 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
 
 def _said_of(endpoint: Endpoint, types: _Types) -> str:
     if not isinstance(endpoint.asked, type):
-        return "Told apart by `type`; who may ask what is said there."
+        return "Selected by `type`; each says who may send it."
     said: str = types.shape(endpoint.asked).get("description", endpoint.summary)
     return said
 

@@ -24,7 +24,7 @@ class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
     status: int
     detail: str
     definite: bool | UnsetType = UNSET
-    retry_after_ms: Annotated[int, Meta(description="When it can be had.")] | UnsetType = UNSET
+    retry_after_ms: Annotated[int, Meta(description="When to try again.")] | UnsetType = UNSET
     quota: Annotated[str, Meta(description="Which quota is used up.")] | UnsetType = UNSET
     limit: Annotated[int, Meta(description="How much of it there is.")] | UnsetType = UNSET
     reason: Annotated[str, Meta(description="Why the lock or the session was lost.")] | UnsetType = UNSET

@@ -196,7 +196,7 @@ async def _body(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
             async with asyncio.timeout(BODY_S):
                 body = await _received(request.receive, bytes_max)
         except TimeoutError:
-            raise HTTPException(408, f"a body comes within {BODY_S:g} s") from None
+            raise HTTPException(408, f"the body must arrive within {BODY_S:g} s") from None
     if body:
         media = request.field(b"content-type")
         if media != _JSON and (kind := media.partition(";")[0].strip()).lower() != _JSON:
@@ -212,7 +212,7 @@ async def _received(receive: Receive, bytes_max: int) -> bytes:
     while more:
         message = await receive()
         if message["type"] == "http.disconnect":
-            raise BadMessage("the connection ended before the body was whole")
+            raise BadMessage("the connection ended before the body was complete")
         part = message.get("body", b"")
         more = message.get("more_body", False)
         size += len(part)

@@ -33,8 +33,8 @@ class Problem(Struct, frozen=True):
 
 
 PROBLEMS: Final[dict[type[HoldfastError], Problem]] = {
-    errors.InvalidName: Problem("invalid-name", "The lock name cannot be", 400, "INVALID_ARGUMENT"),
-    errors.InvalidLockID: Problem("invalid-lock-id", "This is no LockID of this tenant", 400, "INVALID_ARGUMENT"),
+    errors.InvalidName: Problem("invalid-name", "The lock name is invalid", 400, "INVALID_ARGUMENT"),
+    errors.InvalidLockID: Problem("invalid-lock-id", "This is not a LockID of this tenant", 400, "INVALID_ARGUMENT"),
     errors.InvalidArgument: Problem("invalid-argument", "An argument is wrong", 400, "INVALID_ARGUMENT"),
     errors.BadMessage: Problem("bad-request", "The request cannot be read", 400, "INVALID_ARGUMENT"),
     errors.TooLarge: Problem("too-large", "The request is too large", 413, "INVALID_ARGUMENT"),

@@ -85,7 +85,7 @@ class AcquireOptions(Asked, frozen=True, kw_only=True):
     session: Annotated[SessionText, Meta(description="Hold it under this session's lease.")] = ""
     steal: Annotated[bool, Meta(description="Take it from whoever holds it, ahead of all who wait.")] = False
     now: Annotated[
-        bool, Meta(description="With steal: do not wait until the holder has stopped believing. Needs role admin.")
+        bool, Meta(description="With steal: do not wait until the holder's lease is invalid. Needs role admin.")
     ] = False
     reason: Why = ""
 
@@ -134,7 +134,7 @@ class BreakBody(Asked, frozen=True, kw_only=True):
 
     token: Annotated[int, Meta(ge=0, le=TOKEN_MAX, description="Of one holder; 0 for all of them.")] = 0
     reason: Why = ""
-    now: Annotated[bool, Meta(description="Do not wait until the holder has stopped believing.")] = False
+    now: Annotated[bool, Meta(description="Do not wait until the holder's lease is invalid.")] = False
 
 
 class Break(BreakBody, frozen=True, kw_only=True):
@@ -196,10 +196,10 @@ class Holder(Told, frozen=True, kw_only=True):
     permits: int
     session_id: Annotated[str, Meta(description="`id` of the session that holds it; empty otherwise.")]
     metadata: str
-    metadata_base64: Annotated[str, Meta(description="Instead of metadata when it is no text.")]
+    metadata_base64: Annotated[str, Meta(description="Instead of metadata when it is not text.")]
     held_ms: int
     remaining_ms: Annotated[int, Meta(description="Until its lease ends unless it is renewed.")]
-    why: Annotated[str, Meta(description="How it was had: free, queued or stolen.")]
+    why: Annotated[str, Meta(description="How it was acquired: free, queued or stolen.")]
     leaving: Annotated[str, Meta(description="Why it is being taken away; empty when it is not.")]
     count: int
     delegated: Annotated[bool, Meta(description="An agent has it that has not said who uses it, if anybody does.")]
@@ -290,7 +290,7 @@ class SessionKept(SessionGrant, frozen=True, kw_only=True):
     lost: Annotated[
         list[LostLock],
         Meta(
-            description="Locks that were stolen, broken or released since `seen`. Stop believing in these, even if the"
+            description="Locks that were stolen, broken or released since `seen`. Stop relying on these, even if the"
             " answer that grants one arrives later."
         ),
     ] = []

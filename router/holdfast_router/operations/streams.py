@@ -32,7 +32,7 @@ class Lost(Told, frozen=True, kw_only=True):
     reason: Annotated[
         str, Meta(description="`stolen`, `forced`, `released`, `expired`, or `left` by a router that stops.")
     ]
-    text: Annotated[str, Meta(description="What whoever took it said.")] = ""
+    text: Annotated[str, Meta(description="The reason given by whoever took it.")] = ""
 
 
 class Holding:

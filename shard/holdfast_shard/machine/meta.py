@@ -190,7 +190,7 @@ class MetaMachine(BaseMachine):
             tenancy = Tenancy.of(rows[parts:], head.level)
             quota_shares = QuotaShares.restored(*_shared_out(record, tenancy), shares)
         except (*UNREADABLE, ValueError, LookupError) as error:
-            raise ValueError(f"this is no snapshot of a meta machine: {error}") from error
+            raise ValueError(f"this is not a snapshot of a meta machine: {error}") from error
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp

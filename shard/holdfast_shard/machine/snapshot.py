@@ -357,7 +357,7 @@ def read(chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
     try:
         return _Import().run(chunks)
     except (*UNREADABLE, LookupError) as error:
-        raise ValueError(f"this is no snapshot of a lock machine: {error!r}") from error
+        raise ValueError(f"this is not a snapshot of a lock machine: {error!r}") from error
 
 
 def check_version(head: bytes | msgspec.Raw, *known: int) -> None:

@@ -207,7 +207,7 @@ class Replica(Member):
     def transfer(self, target: int, now: float) -> None:
         """Hand leadership to `target`; nothing is proposed meanwhile. Raises NotLeader, ValueError for a stranger."""
         if target not in self.peers:
-            raise ValueError(f"node {target} is no other member of group {self.group}")
+            raise ValueError(f"node {target} is not another member of group {self.group}")
         if not self.engine.leading:
             raise NotLeader(self.group, self.leader)
         self.elections.hand_over(target, now)

@@ -125,7 +125,7 @@ class Carrier:
             at += length
 
     def _damaged(self) -> DiskError:
-        return DiskError(f"{self._name}: the record at byte {self._offset} was whole once and is damaged now")
+        return DiskError(f"{self._name}: the record at byte {self._offset} was damaged after it was written")
 
 
 class JournalFailed(DiskError):

@@ -64,7 +64,7 @@ class Log:
         self._entries: list[Entry] = self._aligned(entries, index, term)
         if recovered is not None and recovered.released > index:
             raise LogDamaged(
-                f"group {group}: entries up to {recovered.released} were let go for a snapshot, but the newest that "
+                f"group {group}: entries up to {recovered.released} were dropped for a snapshot, but the newest that "
                 f"can be read ends at {index}"
             )
         self.last_index = self._entries[-1][1]
