@@ -237,7 +237,7 @@ def write_directory(formation: Formation, node: int, directory: Path, *, fresh: 
 def fill_directory(disk: Disk, formation: Formation, node: int, *, fresh: bool = False) -> None:
     """What a node's empty data directory has to hold before its first start."""
     if fresh:
-        # First: there is not a time at which this directory could be started as one that may vote.
+        # First: there is no moment at which this directory could be started as one that may vote.
         disk.write_atomic(FRESH_FILE, b"")
     disk.write_atomic(FORMATION_FILE, _encoded(formation))
     disk.write_atomic(IDENTITY_FILE, formation.node(node).identity.encode())

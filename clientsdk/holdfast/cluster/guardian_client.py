@@ -36,7 +36,7 @@ class Guardian:
     def enlist(self) -> None:
         """To be called by a new process, leader of its group, before it runs its program (``preexec_fn``).
 
-        So there is not a time at which it runs and is not guarded: the pipe, which it holds until its program runs,
+        So there is no moment at which it runs and is not guarded: the pipe, which it holds until its program runs,
         does not end before this line has been read.
         """
         os.write(self._pipe.fileno(), b"add %d\n" % os.getpid())

@@ -211,7 +211,7 @@ class QuotaShares:
                 made._leaving[row.group][row.tenant] = None
                 continue
             if (row.tenant, row.group) not in wanted:
-                raise ValueError(f"a share of tenant {row.tenant} in group {row.group} is none, or appears twice")
+                raise ValueError(f"a share of tenant {row.tenant} in group {row.group} is invalid or appears twice")
             wanted.remove((row.tenant, row.group))
             share = made._shares[row.tenant][row.group]
             share.version, share.reported = row.version, row.reported
