@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from holdfast_shard.raft.elections import LAGGING_ENTRIES
 from holdfast_shard.raft.messages import Append, decode
 from tests.raft.cluster import TEST_CONFIG, Cluster
 
@@ -86,6 +87,15 @@ def test_leadership_goes_to_a_spare_follower_without_its_lag():
     cluster, leader, (_, spare) = busy()
     leader.host.transfer(1, spare.number, cluster.now)
     cluster.run_until(lambda: cluster.leader() is spare, 4 * ROUND_TRIP_S)
+
+
+def test_a_follower_with_a_backlog_does_not_wait_for_a_spare_one_to_be_elected(monkeypatch):
+    cluster, leader, (fast, spare) = busy()
+    monkeypatch.setattr(fast.host.replicas[1].durability, "appliable", lambda commit: 1)
+    commit_times(cluster, LAGGING_ENTRIES + 4)
+    assert spare.host.replicas[1].last_index < fast.host.replicas[1].last_index
+    cluster.crash(leader.number)
+    cluster.run_until(lambda: fast.host.replicas[1].engine.leading, TEST_CONFIG.broken_link_s + 3 * ROUND_TRIP_S)
 
 
 def test_what_a_spare_follower_lacks_survives_the_leader():

@@ -164,6 +164,9 @@ class Elections:
     def on_ask_pre_vote(self, peer: int, message: AskPreVote, now: float) -> None:
         log = self._replica.log
         if (message.last_term, message.last_index) < (log.last_term, log.last_index) or not self._replica.may_vote:
+            if self._leader_lost and len(self._replica.peers) == 2 and self._is_waiting:
+                # The only other candidate cannot win, as a spare follower mostly cannot: there is nobody to wait for.
+                self.deadline = now
             return
         if self.hears_leader(now) and self._replica.leader != peer:
             return
@@ -171,6 +174,11 @@ class Elections:
             # Let the asker go first.
             self.deadline = max(self.deadline, now + self._part(BROKEN_RETRY))
         self._replica.send(peer, PreVote(self._replica.group, self._replica.term, message.term))
+
+    @property
+    def _is_waiting(self) -> bool:
+        """Whether this replica has not asked for votes or pre-votes yet."""
+        return self._asked_term is None and self._replica.engine.role is Role.FOLLOWER
 
     def on_pre_vote(self, peer: int, message: PreVote, now: float) -> None:
         if message.asked_term == self._asked_term == self._replica.term and not self._replica.engine.leading:
