@@ -789,13 +789,13 @@ def test_a_delegated_lock_is_claimed_under_the_token_that_its_process_has(machin
     assert not other.got
 
 
-def reloaded(machine: Machine) -> Machine:
+def reloaded(machine: Machine, welcome=None) -> Machine:
     """As soon as it can be; without its processes."""
     until_ms = machine.world.now_ms + 5_000
     while not machine.upstream.is_settled:
         assert machine.world.now_ms < until_ms
         machine.pass_time(20)
-    saved = encode(machine.upstream.save("", None))
+    saved = encode(machine.upstream.save("", welcome))
     again = after_a_crash(machine)
     again.upstream.resume(msgspec.msgpack.decode(saved, type=SavedKey))
     return again

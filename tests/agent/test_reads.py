@@ -9,6 +9,7 @@ from holdfast.protocol.agent import AgentMsg
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.limits import CACHE_TTL_MS_MAX
+from holdfast.protocol.messages import Welcome
 from tests.sdk.service import TENANT
 from tests.sdk.world import World
 
@@ -102,6 +103,12 @@ def test_a_name_that_cannot_or_may_not_be_read_is_refused(machine: Machine) -> N
         seen(machine)
     with pytest.raises(InvalidArgument):
         seen(machine, "")
+
+
+def test_the_prefix_of_a_key_holds_right_after_a_reload(machine):
+    again = reloaded(machine, Welcome(1, "cluster", TENANT, role="locks", prefix="mine/"))
+    with pytest.raises(Forbidden):
+        seen(again)
 
 
 def test_a_full_cache_leaves_it_to_the_service(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

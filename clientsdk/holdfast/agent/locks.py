@@ -110,6 +110,9 @@ class Upstream:
     def resume(self, saved: SavedKey) -> None:
         """What an earlier run had; before its processes are resumed."""
         self.core.resume(saved.client)
+        if saved.welcome is not None:
+            # Processes ask before there is a router, which would refuse all of them for one name that is not allowed.
+            self.core.restrict(saved.welcome.role, saved.welcome.prefix)
         self.idle.resume(saved.idle)
         for release in saved.releases:
             self.release_when_due(release)

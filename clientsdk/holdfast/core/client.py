@@ -113,8 +113,7 @@ class ClientCore(Runtime):
         """A connection is open and we are welcome on it, with a key of this role and prefix."""
         self.connected = True
         self.tenant, self.signing_key = tenant, signing_key
-        self._key = Principal(tenant, "", KeyRole(role), prefix) if role in set(KeyRole) else None
-        self._may_acquire = self._key is None or Kind.ACQUIRE in kinds_allowed(self._key)
+        self.restrict(role, prefix)
         self._heard_ms = self.now_ms = self.clock()
         for group in self.groups.values():
             group.ask_tickets()
@@ -370,6 +369,11 @@ class ClientCore(Runtime):
             if group.leases or group.busy:
                 due_ms = min(due_ms, now_ms + LOOK_MS)
         return due_ms
+
+    def restrict(self, role: str, prefix: str) -> None:
+        """What the API key allows, as a router has said."""
+        self._key = Principal(self.tenant, "", KeyRole(role), prefix) if role in set(KeyRole) else None
+        self._may_acquire = self._key is None or Kind.ACQUIRE in kinds_allowed(self._key)
 
     def check_permission(self, kind: int, name: str, options: Options | None) -> None:
         """Raises :class:`Forbidden`. Asked before anything is sent: a router refuses a batch as a whole."""
