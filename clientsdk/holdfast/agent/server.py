@@ -101,6 +101,8 @@ class AgentServer:
         self._failed_logins = FailedLogins(self._loop.time, WRONG_KEYS_BURST, WRONG_KEYS_EVERY_S)
         self._routers = Routers(address, self._tls)
         self._links: dict[str, KeyLink] = {}
+        self._idle_timers: dict[str, asyncio.TimerHandle] = {}
+        """By API key, counted from when the last of its processes left."""
         self._known: dict[Process, Known] = {}
         self._connections: set[ProcessConnection] = set()
         self._tunnels: set[End] = set()
@@ -339,14 +341,22 @@ class AgentServer:
 
     def _expect_use(self, key: str) -> None:
         """Close the connection of a key that no process uses, after a while."""
-        self._loop.call_later(KEY_IDLE_S, self._close_unused, key)
+        self._cancel_idle_timer(key)
+        self._idle_timers[key] = self._loop.call_later(KEY_IDLE_S, self._close_unused, key)
+
+    def _cancel_idle_timer(self, key: str) -> None:
+        timer = self._idle_timers.pop(key, None)
+        if timer is not None:
+            timer.cancel()
 
     def _close_unused(self, key: str) -> None:
+        self._cancel_idle_timer(key)
         link = self._links.get(key)
         if link is None or self.is_closing:
             return
         if all(process.upstream is not link.upstream for process in self.agent.processes.values()):
             del self._links[key]
+            link.upstream.idle.close()  # or closing would release what is kept for a lock delay
             self._spawn(link.close())
 
     def _process(self, door: Door, hello: Hello, link: KeyLink) -> Process:
