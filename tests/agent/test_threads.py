@@ -150,6 +150,29 @@ def test_a_lock_that_was_broken_is_free_when_its_holder_releases_its_id(client, 
         client.release(lock_id)
 
 
+def test_a_lock_that_another_has_by_now_is_not_released_by_its_id(client, operator):
+    lock = client.lock("jobs/stolen").acquire()
+    lock_id = lock.id
+    with operator.steal("jobs/stolen", now=True):
+        assert lock.lost.wait(LOST_S)
+        with pytest.raises(NotHeld):
+            client.release(lock_id)
+
+
+def test_a_lock_delay_outlasts_the_connection_of_its_key(service, operator, tmp_path):
+    program = tmp_path / "impatient"
+    program.write_text(
+        f"#!{sys.executable}\nimport holdfast.agent.server, holdfast.cli\n"
+        "holdfast.agent.server.KEY_IDLE_S = 0.05\nraise SystemExit(holdfast.cli.main())"
+    )
+    program.chmod(0o700)
+    dies = "import os, holdfast.sync\nwith holdfast.sync.connect().lock('jobs/delayed', lock_delay=30): os._exit(0)"
+    with RunningAgent(service, tmp_path / "agent.sock", program=str(program)) as agent:
+        environment = {**agent.environment, "HOLDFAST_URL": url_of(agent)}
+        subprocess.run([sys.executable, "-c", dies], env=environment, timeout=LONG_S, check=True)
+        assert not operator.lock("jobs/delayed").acquire(timeout=1)
+
+
 def test_an_acquire_that_a_killed_agent_left_in_the_queue_does_not_fail_definitely(agent, service, operator):
     with (
         holdfast.sync.connect(f"{url_of(agent)},{service.url}", service.api_key) as client,

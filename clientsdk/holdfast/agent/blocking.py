@@ -30,7 +30,7 @@ from holdfast.connector import RETRY_S, RETRY_S_MAX, log
 from holdfast.core.call import Answer
 from holdfast.core.client import LOOK_MS
 from holdfast.core.clocks import Clocks
-from holdfast.core.lock import HELD
+from holdfast.core.lock import HELD, LOST
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import (
     BadMessage,
@@ -392,8 +392,7 @@ class AgentLink:
     def forked(self) -> None:
         """Also of a child: what it closes stays open in its parent."""
         self.closing = self._is_closed = True
-        while self._free:
-            self._free.pop().close()
+        self._forget_connections()
 
     # Clocks.
 
@@ -499,8 +498,9 @@ class AgentLink:
 
     def _forget_connections(self) -> None:
         """One has ended, and most likely all have."""
-        while self._free:
-            self._free.pop().close()
+        with contextlib.suppress(IndexError):  # another thread may take the last one
+            while self._free:
+                self._free.pop().close()
 
     def _connect(self, until_ms: float) -> AgentConnection:
         """One thread at a time: the others wait until the agent knows what we hold."""
@@ -691,18 +691,22 @@ class AgentProcess(ProcessClient):
         found = parse_lock_id(lock_id, link.tenant, link.signing_key)
         key = (found.name, found.token)
         hold = link.held.get(key) or link.lost.get(key)
-        if hold is None or not hold.closes_name:
+        if hold is None:
             return False
         if hold.state is HELD:
             waiter = link.waiter()
             hold.release_by_token(waiter)
             link.run(_result_of(waiter))
-        else:
+            return True
+        service = self._service
+        if hold.state is LOST and service.run(service.client.check(lock_id)):
+            # It is being taken away, and the next holder waits for this.
             hold.release(None)
             # The agent gives a lost lock back without waiting for the service. This waits, unless it is free already.
             with contextlib.suppress(NotHeld):
-                self._service.run(self._service.client.release(lock_id))
-        return True
+                service.run(service.client.release(lock_id))
+            return True
+        return False
 
     @property
     def link(self) -> ThreadLink:

@@ -241,11 +241,6 @@ class AgentHold:
         """What ends with the release that is under way."""
         return self._waiter if self.state is RELEASING else None
 
-    @property
-    def closes_name(self) -> bool:
-        """Also when it was taken away: the next holder waits for our release, or for our last deadline."""
-        return self.state is HELD or (self.state is LOST and self.core.clock() < self.until_ms_told)
-
     def release_by_token(self, waiter: Waiter) -> None:
         """As :meth:`release`, asked for behind the back of whoever holds it: it is told."""
         self.release(waiter, tell=self._listener)
