@@ -26,8 +26,8 @@ from .linearizable import Grant, Read, fault_in
 
 EXCUSED_S = 60.0
 """For so long what was not released may keep others out: until its lease has run out, and longer than that."""
-KEPT_S = 10.0
-"""An agent keeps a free lock for so long at most."""
+KEPT_S = 2.5
+"""An agent keeps a free lock for a third of the longest TTL of a run at most, and looks once a second."""
 BACK_S = 4.0
 """After its absence an agent answers again within this, or the longest lease of a run has ended."""
 CLOSED_S = 10.0
@@ -105,7 +105,7 @@ def _closed_by_agents(
 ) -> Iterator[tuple[float, float]]:
     """From when to when an agent may have had this name and not answered a recall."""
     released = {belief.acquire.id: belief.release.ended for belief in beliefs if belief.release is not None}
-    asked = [call for call in calls if call.agent and call.mode == Mode.EXCLUSIVE]
+    asked = [call for call in calls if call.agent and call.mode == Mode.EXCLUSIVE and call.outcome != Outcome.FAILED]
     for absent in absences:
         for call in asked:
             kept_until = released.get(call.id, call.ended) + KEPT_S

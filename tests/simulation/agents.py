@@ -169,9 +169,10 @@ class Machine:
         self.watch.world.count("state: agent stopped")
         transport = connection.transport
         transport.pause_reading()
-        link.core.advance = lambda: None  # type: ignore[method-assign]
+        link.advance = lambda: None
+        link.wake(0.0)  # in place of the timer that is set
         await asyncio.sleep(seconds)
-        del link.core.advance
+        del link.advance
         # Programs are heard first, before it knows what it has missed.
         self.is_up.set()
         self.process.loop.call_soon(transport.resume_reading)

@@ -317,6 +317,8 @@ class Logs:
         before = log.queues.get(name, [])
         queue = [] if lock is None or lock.queue is None else list(lock.queue)
         log.queues[name] = queue
+        held = None if lock is None else lock.held
+        self._watch.delegated.setdefault(name, [None]).append(held.token if isinstance(held, DelegatedHold) else None)
         if lock is None:
             return
         known = log.tokens.setdefault(name, set())

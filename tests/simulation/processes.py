@@ -191,6 +191,7 @@ class ClientMachine(Machine):
             address, self.key, TIMEOUT_S, None, clock_ms=process.boottime_ms, wall=process.wall_ms, rng=rng,
             lookup=known_by_name,
         )  # fmt: skip
+        self._link.says_farewell = False  # at the end of the real process, over the real network
         return Connecting(self._link)
 
     def end(self) -> None:

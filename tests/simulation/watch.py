@@ -135,6 +135,8 @@ class Watch:
         """Acquires that took a lock from its holder."""
         self.never: set[tuple[str, str]] = set()
         self.released: set[tuple[str, int]] = set()
+        self.delegated: dict[str, list[int | None]] = {}
+        """By name, after each entry that touched it: the first token of its delegated hold, if it had one."""
         self.recalled: dict[tuple[str, int], float] = {}
         """By name and first token of a delegated hold: when the entry that recalled it was proposed."""
         self._excused: Counter[str] = Counter()

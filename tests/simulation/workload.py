@@ -475,10 +475,14 @@ async def judged_get(watch: Watch, name: str, getting: Awaitable[holdfast.LockIn
     watch.call()
     before = watch.surely_held(name)
     gone = watch.released.copy()
+    delegated = watch.delegated.setdefault(name, [None])
+    since = len(delegated) - 1
     info = await getting
     if info.holders and info.holders[0].delegated:
         # The agent did not answer the recall, and the answer says that the holder is unknown.
         watch.world.count("state: seen as delegated")
+        if info.holders[0].token not in delegated[since:]:
+            watch.violate("what is seen is true", f"{name} was seen as delegated after that had ended")
         silent_s = watch.world.now - watch.recalled.get((name, info.holders[0].token), inf)
         if silent_s * 1000 * (1 + DRIFT) < SETTLE_MS_MAX - 1:
             watch.violate("what is seen is true", f"{name} was seen as delegated before its agent had time to answer")
