@@ -11,7 +11,6 @@ import argparse
 import asyncio
 import contextlib
 import itertools
-import json
 import math
 import os
 import signal
@@ -20,14 +19,18 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from pathlib import Path
 
+import msgspec
 import uvloop
 
 import holdfast
 from holdfast.address import parse_url
 from holdfast.cluster import LocalCluster, fetch_status
 
+from .cpu import cpu_s
+
+PACKAGES = ("holdfast", "holdfast_router", "holdfast_shard")
 TURN_S = 0.3
 """Well below the election timeout: a cluster that is stopped for so long keeps its leaders."""
 WARM_UP_TURNS = 2
@@ -36,27 +39,19 @@ STARTS_MAX = 20
 END_S = 30.0
 
 
-@dataclass(frozen=True, slots=True)
-class Turn:
-    cycles: int
+class Turn(msgspec.Struct):
     seconds: float
     cpu_s: float
     """Of client, router and nodes."""
-    acquire_p50_s: float
-    acquire_p99_s: float
+    acquires_s: list[float]
 
 
 # In the process of a build. It may be as old as the first release, so only what that offers is used.
 
 
-def cpu_s(pids: list[int]) -> float:
-    """By the clocks of clock_getcpuclockid(3), which count nanoseconds where /proc counts hundredths of a second."""
-    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
-
-
 async def take_turn(client: holdfast.Client, callers: int, names: Iterator[int], pids: list[int]) -> Turn:
     acquires: list[float] = []
-    used, began = cpu_s(pids), time.monotonic()
+    used, began = sum(map(cpu_s, pids)), time.monotonic()
 
     async def call() -> None:
         while (asked := time.monotonic()) < began + TURN_S:
@@ -66,22 +61,24 @@ async def take_turn(client: holdfast.Client, callers: int, names: Iterator[int],
             await lock.release()
 
     await asyncio.gather(*(call() for _ in range(callers)))
-    seconds, used = time.monotonic() - began, cpu_s(pids) - used
-    acquires.sort()
-    count = len(acquires)
-    return Turn(count, seconds, used, acquires[count // 2], acquires[count * 99 // 100])
+    seconds, used = time.monotonic() - began, sum(map(cpu_s, pids)) - used
+    return Turn(seconds, used, acquires)
+
+
+def is_compiled(pid: int) -> bool:
+    return "__mypyc" in Path(f"/proc/{pid}/maps").read_text()
 
 
 async def serve(cluster: LocalCluster) -> None:
     """A turn for each line of standard input, which says with how many callers."""
     servers, names = list(cluster.pids.values()), itertools.count()
     async with holdfast.connect(cluster.url, cluster.api_key) as client:
-        print("ready", flush=True)
+        print("compiled" if all(map(is_compiled, servers)) else "not compiled", flush=True)
         line = sys.stdin.readline()
         while line:
             turn = await take_turn(client, int(line), names, [os.getpid(), *servers])
             with stopped(servers):
-                print(json.dumps(asdict(turn)), flush=True)
+                print(msgspec.json.encode(turn).decode(), flush=True)
                 line = sys.stdin.readline()
 
 
@@ -127,19 +124,20 @@ class Build:
 
     def turn(self, callers: int) -> Turn:
         print(callers, file=self._process.stdin, flush=True)
-        return Turn(**json.loads(self.answer()))
+        return msgspec.json.decode(self.answer(), type=Turn)
 
     def close(self) -> None:
         self._process.communicate(timeout=END_S)
 
 
 def figures(turns: list[Turn]) -> dict[str, float]:
-    cycles = sum(turn.cycles for turn in turns)
+    acquires = sorted(seconds for turn in turns for seconds in turn.acquires_s)
+    cycles = len(acquires)
     return {
         "cycles/s": cycles / sum(turn.seconds for turn in turns),
         "CPU µs per cycle": 1e6 * sum(turn.cpu_s for turn in turns) / cycles,
-        "acquire p50 µs": 1e6 * statistics.median(turn.acquire_p50_s for turn in turns),
-        "acquire p99 µs": 1e6 * statistics.median(turn.acquire_p99_s for turn in turns),
+        "acquire p50 µs": 1e6 * acquires[cycles // 2],
+        "acquire p99 µs": 1e6 * acquires[cycles * 99 // 100],
     }
 
 
@@ -148,8 +146,9 @@ def one_round(paths: list[str], concurrency: list[int], pairs: int) -> dict[tupl
     found: dict[tuple[int, str], list[float]] = {}
     with contextlib.ExitStack() as stack:
         builds = [stack.enter_context(contextlib.closing(Build(path))) for path in paths]
-        for build in builds:
-            build.answer()
+        kinds = [build.answer().strip() for build in builds]
+        if len(set(kinds)) > 1:
+            sys.exit(f"{paths[0]} is {kinds[0]} and {paths[1]} is {kinds[1]}: compile both or neither")
         for callers in concurrency:
             turns = [[build.turn(callers) for build in builds] for _ in range(WARM_UP_TURNS + pairs)]
             for own in zip(*turns[WARM_UP_TURNS:], strict=True):
@@ -176,10 +175,10 @@ def main() -> None:
     options = parser.parse_args()
     if options.rounds < ROUNDS_MIN or min(options.pairs, *options.concurrency) < 1:
         parser.error(f"--rounds is {ROUNDS_MIN} or more, --pairs and --concurrency are 1 or more")
-    for path in (options.old, options.new):
+    for path, package in itertools.product((options.old, options.new), PACKAGES):
         # Python would take the installed package without a word.
-        if not any(os.path.isdir(f"{folder}/holdfast") for folder in path.split(os.pathsep)):
-            parser.error(f"{path} has no package holdfast; make one with pip install --no-deps --target")
+        if not any(os.path.isdir(f"{folder}/{package}") for folder in path.split(os.pathsep)):
+            parser.error(f"{path} has no package {package}; make one with pip install --no-deps --target")
     samples: dict[tuple[int, str], list[list[float]]] = {}
     for _, order in zip(range(options.rounds), itertools.cycle((1, -1))):
         for key, values in one_round([options.old, options.new][::order], options.concurrency, options.pairs).items():

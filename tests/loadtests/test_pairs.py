@@ -8,6 +8,8 @@ import pytest
 
 from loadtests.pairs import interval, one_round
 
+SOURCES = "clientsdk:router:shard"
+
 
 def test_the_interval_is_students_around_the_geometric_mean():
     ratio, low, high = interval([math.exp(x) for x in (-1, 0, 1, 2, 3)])
@@ -16,7 +18,7 @@ def test_the_interval_is_students_around_the_geometric_mean():
 
 
 def test_a_path_without_a_build_is_refused(tmp_path):
-    command = [sys.executable, "-m", "loadtests.pairs", "clientsdk", str(tmp_path)]
+    command = [sys.executable, "-m", "loadtests.pairs", SOURCES, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
     assert f"{tmp_path} has no package holdfast" in done.stderr
@@ -24,6 +26,6 @@ def test_a_path_without_a_build_is_refused(tmp_path):
 
 @pytest.mark.long
 def test_a_round_has_every_figure_of_both_builds():
-    found = one_round(["clientsdk", "clientsdk"], [2], 1)
+    found = one_round([SOURCES, SOURCES], [2], 1)
     assert len(found) == 4
     assert all(len(values) == 2 and min(values) > 0 for values in found.values())
