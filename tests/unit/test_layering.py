@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).parents[2]
@@ -46,17 +47,10 @@ def test_the_sdks_core_has_no_clock_and_no_io(path: Path) -> None:
     assert not (PURE - {"random"}) & {name.partition(".")[0] for name in imports(path)}
 
 
-def test_no_modules_of_the_sdks_core_import_each_other() -> None:
+def test_no_modules_import_each_other() -> None:
     """Not for the type checker either: each can be read with what it is built on alone."""
-    core = ROOT / "clientsdk" / "holdfast" / "core"
-    imported = {
-        path.stem: {
-            node.module
-            for node in ast.walk(ast.parse(path.read_text()))
-            if isinstance(node, ast.ImportFrom) and node.level == 1 and node.module
-        }
-        for path in core.glob("*.py")
-    }
+    graph = grimp.build_graph("holdfast", "holdfast_router", "holdfast_shard", cache_dir=None)
+    imported = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     graphlib.TopologicalSorter(imported).prepare()
 
 

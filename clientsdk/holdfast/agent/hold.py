@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
+from weakref import WeakValueDictionary
 
 from holdfast.core.lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
 from holdfast.core.runtime import Waiter, fail
@@ -11,9 +12,6 @@ from holdfast.errors import ClientClosed, HoldfastError, LockLost, LockTimeout, 
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Release, decode_held
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
-
-if TYPE_CHECKING:
-    from .blocking import AgentLink
 
 LOOK_AFTER: Final = 2 / 3
 """Of the time for which a lock may be relied on: from then on the agent is asked for how long it may be now."""
@@ -31,6 +29,31 @@ class NotHeard(ConnectionLost):
     """It had ended before it was asked."""
 
 
+class LinkOfHolds(Protocol):
+    """The process's link to its agent, as holds use it."""
+
+    asked: set[AgentHold]
+    held: dict[tuple[str, int], AgentHold]
+    lost: WeakValueDictionary[tuple[str, int], AgentHold]
+    closing: bool
+    timeout_ms: float
+    jumped_ms: float
+
+    @property
+    def closed(self) -> bool: ...
+    @property
+    def has_jumped(self) -> bool: ...
+    def clock(self) -> float: ...
+    def new_id(self) -> int: ...
+    def hear(self) -> None: ...
+    def note_grant(self, hold: AgentHold) -> None: ...
+    def ask_agent(self, kind: int, body: bytes, limit_ms: float) -> bytes | HoldfastError: ...
+    def tell_agent(self, kind: int, body: bytes) -> None: ...
+    def take_back(
+        self, kind: int, body: bytes, limit_ms: float, released: AgentHold | None = None
+    ) -> HoldfastError | None: ...
+
+
 class AgentHold:
     """To its lock it is what :class:`holdfast.core.lock.Hold` is without an agent. What it asks is answered when the
     call returns."""
@@ -43,7 +66,7 @@ class AgentHold:
 
     def __init__(
         self,
-        core: AgentLink,
+        core: LinkOfHolds,
         name: str,
         ttl_ms: int,
         wait_ms: int,

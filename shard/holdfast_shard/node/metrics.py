@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from opentelemetry.metrics import Observation
 
@@ -19,12 +19,11 @@ from holdfast.servers.durations import Durations
 from holdfast.servers.logs import LogThrottle
 from holdfast.servers.metrics import MEDIA_TYPE, Instruments, Measured, Observe, single
 
-from ..raft.host import Replica
+from ..machine import Machine
+from ..raft.host import MultiRaftHost, Replica
 from .leadership import LeadershipLog
+from .service import GroupService
 from .surroundings import Clocks
-
-if TYPE_CHECKING:
-    from .process import EngineLoop
 
 POINTS_MAX: Final = 10_000
 """Values of one instrument: far more groups than a node has."""
@@ -36,10 +35,19 @@ REQUEST_S: Final = 10.0
 log = logging.getLogger("holdfast.node")
 
 
+class Watched(Protocol):
+    """The engine loop, as far as metrics look at it."""
+
+    host: MultiRaftHost
+    machines: dict[int, Machine]
+    services: dict[int, GroupService]
+    syncs: Durations | None
+
+
 class NodeMetrics:
     """``tls``: what the node listens with."""
 
-    def __init__(self, engine: EngineLoop, leadership: LeadershipLog, clocks: Clocks, tls: Certificates | None) -> None:
+    def __init__(self, engine: Watched, leadership: LeadershipLog, clocks: Clocks, tls: Certificates | None) -> None:
         self._engine = engine
         self._leadership = leadership
         self._clocks = clocks
