@@ -8,7 +8,17 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-TESTING = ("httpx", "hypothesis", "jsonschema-rs", "psutil", "pytest", "pytest-asyncio", "pytest-timeout", "trustme")
+TESTING = (
+    "httpx",
+    "hypothesis",
+    "jsonschema-rs",
+    "prometheus-client",
+    "psutil",
+    "pytest",
+    "pytest-asyncio",
+    "pytest-timeout",
+    "trustme",
+)
 """What the tests import that run there."""
 PROGRAM = """
 import asyncio, json, subprocess, sys

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import psutil
+import pytest
+from opentelemetry.metrics import Observation
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.servers.durations import Durations
@@ -21,3 +24,16 @@ async def test_durations_are_a_histogram() -> None:
     assert all(one.labels["group"] == "7" for one in family.samples)
     assert [found["_bucket", bound] for bound in ("0.0005", "0.001", "0.0025", "2.5", "+Inf")] == [1, 2, 3, 3, 4]
     assert (found["_count", None], found["_sum", None]) == (4, 60.0021)
+
+
+async def test_any_text_stays_a_label_and_the_process_is_measured():
+    text = 'a "b"\\n\n{c},ü'
+    instruments = Instruments("test", 10, lambda: ())
+    instruments.counter("odd.things", lambda: iter([Observation(3, {"what": text})]), "Odd")
+    families = text_string_to_metric_families(instruments.exposition().decode())
+    instruments.close()
+    samples = {sample.name: sample for family in families for sample in family.samples}
+    assert samples["holdfast_odd_things_total"][1:3] == ({"what": text}, 3)
+    me = psutil.Process()
+    assert samples["process_start_time_seconds"].value == pytest.approx(me.create_time(), abs=2)
+    assert samples["process_resident_memory_bytes"].value == pytest.approx(me.memory_info().rss, rel=0.2)

@@ -2,32 +2,33 @@
 
 Every value is read from where it is kept anyway, at the moment in which somebody asks: operations pay nothing for it.
 OpenTelemetry has no histograms that are read so, hence :class:`Durations` go to the page directly.
-
-OpenTelemetry's exporter writes into a registry of prometheus_client, which it brings along. So that library also makes
-the page, and measures the process.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import os
+import platform
+import resource
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
-from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.metrics import Observation
 from opentelemetry.sdk.metrics import MeterProvider, ObservableCounter, ObservableGauge
-from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
-from prometheus_client.core import HistogramMetricFamily
-from prometheus_client.exposition import CONTENT_TYPE_LATEST
-from prometheus_client.registry import Collector
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader, Metric, NumberDataPoint, Sum
 
 from .durations import BOUNDS_S, Durations
 from .expiry import certificate_ends
 
-MEDIA_TYPE: Final = CONTENT_TYPE_LATEST
+MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
+_ESCAPED: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+
+_PROC: Final = Path("/proc/self")
 
 LOOP_LOOK_S: Final = 0.2
 CLOCK_STEP_S: Final = 0.1
@@ -49,18 +50,16 @@ class Instruments:
     in use."""
 
     def __init__(self, scope: str, points_max: int, certificates: Callable[[], Iterable[Path]]) -> None:
-        self._registry = CollectorRegistry()
-        for collector in (ProcessCollector, PlatformCollector, GCCollector):
-            collector(registry=self._registry)
-        reader = PrometheusMetricReader(
-            scope_info_enabled=False,
-            disable_target_info=True,
-            registry=self._registry,
-            cardinality_limits={ObservableCounter: points_max, ObservableGauge: points_max},
+        self._reader = InMemoryMetricReader(
+            cardinality_limits={ObservableCounter: points_max, ObservableGauge: points_max}
         )
-        self._provider = MeterProvider([reader], shutdown_on_exit=False)
+        self._provider = MeterProvider([self._reader], shutdown_on_exit=False)
         self._meter = self._provider.get_meter(scope)
+        self._histograms: list[tuple[str, Callable[[], Measured], str]] = []
         self._loop_watch = LoopWatch()
+        self._observe_python()
+        if _PROC.exists():
+            self._observe_process()
         self.histogram(
             "event_loop.late_seconds", lambda: [({}, self._loop_watch.late)], "How late the event loop runs what is due"
         )
@@ -73,38 +72,81 @@ class Instruments:
             "When the first certificate of a file ends, in Unix time",
         )
 
-    def counter(self, name: str, observe: Observe, description: str) -> None:
-        self._meter.create_observable_counter(f"holdfast.{name}", [lambda options: observe()], description=description)
+    def counter(self, name: str, observe: Observe, description: str, of: str = "holdfast") -> None:
+        self._meter.create_observable_counter(f"{of}.{name}", [lambda options: observe()], description=description)
 
-    def gauge(self, name: str, observe: Observe, description: str) -> None:
-        self._meter.create_observable_gauge(f"holdfast.{name}", [lambda options: observe()], description=description)
+    def gauge(self, name: str, observe: Observe, description: str, of: str = "holdfast") -> None:
+        self._meter.create_observable_gauge(f"{of}.{name}", [lambda options: observe()], description=description)
 
     def histogram(self, name: str, measured: Callable[[], Measured], description: str) -> None:
-        self._registry.register(_Histogram(f"holdfast.{name}".replace(".", "_"), measured, description))
+        self._histograms.append((f"holdfast.{name}".replace(".", "_"), measured, description))
+
+    def _observe_python(self) -> None:
+        def of_generations(what: str) -> Observe:
+            return lambda: (Observation(each[what], {"generation": at}) for at, each in enumerate(gc.get_stats()))
+
+        labels = dict(zip(("major", "minor", "patchlevel"), platform.python_version_tuple(), strict=True))
+        labels |= {"implementation": platform.python_implementation(), "version": platform.python_version()}
+        self.gauge("info", lambda: iter([Observation(1, labels)]), "The interpreter", "python")
+        self.counter("gc.collections", of_generations("collections"), "Runs of the garbage collector", "python")
+        self.counter("gc.objects_collected", of_generations("collected"), "Objects that it freed", "python")
+        self.counter("gc.objects_uncollectable", of_generations("uncollectable"), "Objects that it left", "python")
+
+    def _observe_process(self) -> None:
+        """Under the names that all clients of Prometheus use."""
+        started = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + _stat(22) / os.sysconf("SC_CLK_TCK")
+        gauge = partial(self.gauge, of="process")
+        self.counter("cpu_seconds", single(time.process_time), "User and system time", "process")
+        gauge("start_time_seconds", single(lambda: started), "When it started, in Unix time")
+        gauge("virtual_memory_bytes", single(lambda: _stat(23)), "Address space")
+        gauge("resident_memory_bytes", single(lambda: _stat(24) * resource.getpagesize()), "Memory in use")
+        gauge("open_fds", single(lambda: len(os.listdir(_PROC / "fd"))), "Open files and connections")
+        gauge("max_fds", single(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0]), "How many may be open")
 
     def exposition(self) -> bytes:
         """In the text format of Prometheus. With thousands of tenants it takes a while: to be called in a thread."""
-        return generate_latest(self._registry)
+        lines: list[str] = []
+        data = self._reader.get_metrics_data()
+        for source in data.resource_metrics if data is not None else ():
+            for scope in source.scope_metrics:
+                for metric in scope.metrics:
+                    lines += _metric_lines(metric)
+        for name, measured, description in self._histograms:
+            lines += _histogram_lines(name, measured(), description)
+        return "".join(lines).encode(errors="replace")
 
     def close(self) -> None:
         self._loop_watch.close()
         self._provider.shutdown()
 
 
-class _Histogram(Collector):
-    def __init__(self, name: str, measured: Callable[[], Measured], description: str) -> None:
-        self._name = name
-        self._measured = measured
-        self._description = description
+def _stat(field: int) -> int:
+    """By its number in proc_pid_stat(5). The second is the program's name, which may hold anything."""
+    return int((_PROC / "stat").read_bytes().rpartition(b")")[2].split()[field - 3])
 
-    def collect(self) -> Iterator[HistogramMetricFamily]:
-        measured = list(self._measured())
-        family = HistogramMetricFamily(self._name, self._description, labels=list(measured[0][0]) if measured else [])
-        bounds = [*map(str, BOUNDS_S), "+Inf"]
-        for labels, durations in measured:
-            buckets = list(zip(bounds, accumulate(durations.counts), strict=True))
-            family.add_metric([str(value) for value in labels.values()], buckets, durations.sum_s)
-        yield family
+
+def _metric_lines(metric: Metric) -> Iterator[str]:
+    kind, suffix = ("counter", "_total") if isinstance(metric.data, Sum) else ("gauge", "")
+    name = metric.name.replace(".", "_") + suffix
+    yield f"# HELP {name} {metric.description}\n# TYPE {name} {kind}\n"
+    for point in metric.data.data_points:
+        if isinstance(point, NumberDataPoint):
+            yield _sample(name, point.attributes or {}, point.value)
+
+
+def _histogram_lines(name: str, measured: Measured, description: str) -> Iterator[str]:
+    yield f"# HELP {name} {description}\n# TYPE {name} histogram\n"
+    for labels, durations in measured:
+        counts = list(accumulate(durations.counts))
+        for bound, count in zip((*BOUNDS_S, "+Inf"), counts, strict=True):
+            yield _sample(f"{name}_bucket", {**labels, "le": bound}, count)
+        yield _sample(f"{name}_count", labels, counts[-1])
+        yield _sample(f"{name}_sum", labels, durations.sum_s)
+
+
+def _sample(name: str, labels: Mapping[str, object], value: float) -> str:
+    pairs = ",".join(f'{key.replace(".", "_")}="{str(labels[key]).translate(_ESCAPED)}"' for key in sorted(labels))
+    return f"{name}{{{pairs}}} {float(value)}\n" if pairs else f"{name} {float(value)}\n"
 
 
 class LoopWatch:
