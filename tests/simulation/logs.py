@@ -25,6 +25,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.messages import Refusal
 from holdfast.protocol.names import slot_of
 from holdfast_router.dispatch.records import Outcome, PendingBatch
+from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
@@ -377,7 +378,16 @@ class Logs:
                 state = node.engine.machines.get(group)
                 if state is not None and state.applied_index != log.frontier:
                     return f"group {group}: node {machine.number} applied {state.applied_index} of {log.frontier}"
+        for (name, who), at in self._watch.hung_up.items():
+            if self._world.now < at + ABANDONED_S + 1.0 and self._has(name, who.encode()):
+                return f"a router still waits for another copy of {who}"
         return None
+
+    def _has(self, name: str, metadata: bytes) -> bool:
+        newest = self._logs[self._watch.group_of(name)].newest
+        lock = None if newest is None else _row(newest, name)
+        items = () if lock is None else (*lock.holders, *(lock.queue or {}).values())
+        return any(item.metadata == metadata for item in items)
 
     def compare_rows(self, nodes: list[NodeMachine]) -> None:
         """Row by row, and for what nobody may have left behind."""

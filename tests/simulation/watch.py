@@ -110,6 +110,8 @@ class Ask:
         """The caller has nothing and will have nothing: it was told so, or has hung up on all ``copies``."""
         self._returned()
         self._watch.left[self.lock.name, self.who] = copies
+        if copies:
+            self._watch.hung_up[self.lock.name, self.who] = self._watch.world.now
 
     def rejected(self) -> None:
         """The caller was told that nothing ever came of it."""
@@ -131,6 +133,8 @@ class Watch:
         """The latest of each worker's step, by name and metadata."""
         self.left: dict[tuple[str, str], Sequence[Call]] = {}
         """Acquires of which nobody wants anything any more, with the copies that their callers hung up on."""
+        self.hung_up: dict[tuple[str, str], float] = {}
+        """When the callers of those went, over HTTP or gRPC."""
         self.robbers: set[str] = set()
         """Acquires that took a lock from its holder."""
         self.never: set[tuple[str, str]] = set()
