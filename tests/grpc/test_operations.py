@@ -235,6 +235,19 @@ async def test_a_session_that_is_asked_for_again_is_the_same(api: Api, name: str
     assert (await api.sessions("Create", asked[0])).id == first.id
 
 
+async def test_a_late_copy_brings_no_session_back(api, name):
+    """Or its owner would go on relying on locks that others have by now."""
+    asked = spb.CreateRequest(request_id=name)
+    first = await api.sessions("Create", asked)
+    await api.acquire(name, session=first.session)
+    await api.sessions("End", spb.EndRequest(session=first.session))
+    second = await api.sessions("Create", asked)
+    for seen in (first.seen, ""):
+        answer = await refused(api.sessions("KeepAlive", spb.KeepAliveRequest(session=first.session, seen=seen)))
+        assert answer.status == grpc.StatusCode.NOT_FOUND
+    await api.sessions("KeepAlive", spb.KeepAliveRequest(session=second.session, seen=second.seen))
+
+
 async def test_an_attached_session_lives_as_long_as_its_stream(api: Api, sdk: holdfast.Client, name: str) -> None:
     stream = api.attach()
     await stream.write(spb.AttachRequest(ttl=seconds(0.9), number=1))

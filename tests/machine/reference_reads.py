@@ -38,7 +38,10 @@ class Reads:
             case Kind.SESSIONS:
                 return self._sessions(tenant, asked)
             case Kind.HOLDS if asked.options.session:
-                return (Status.OK, 0, 0, self._held(self._book.session(tenant, asked.options.session), []))
+                view = self._held(self._book.session(tenant, asked.options.session), [])
+                if asked.token == 1:
+                    view[2:5] = [], [], []
+                return (Status.OK, 0, 0, view)
         if client is None:
             return (Status.UNREGISTERED, 0, 0, None)
         if asked.kind == Kind.TICKETS:
@@ -99,7 +102,7 @@ class Reads:
         book = self._book
         if lease is None:
             reason, text = (int(known[0][2]), known[0][3]) if known else (int(Reason.RELEASED), "")
-            return [0, reason, [], [], [], text]
+            return [0, reason, [], [], [], text, None]
         held = [
             [
                 hold.name[1],
@@ -119,7 +122,8 @@ class Reads:
             for when, name, token, reason in lease.lost
             if book.level >= 2 or book.clock - when <= ENDED_REASON_MS
         ]
-        return [lease.change, lease.dead or lease.revoked, held, waiting, lost, lease.text]
+        opened_by = [lease.client.number, lease.number]
+        return [lease.change, lease.dead or lease.revoked, held, waiting, lost, lease.text, opened_by]
 
     def _ticket(self, client: Client, asked: Asked) -> list[object]:
         book, seq = self._book, asked.token

@@ -123,7 +123,7 @@ def test_the_sessions_owner_learns_of_what_was_handed_over(one: Client, two: Cli
     token = two.acquire("a", session=S).token
     hand_over(two, "a", token)
     assert one.keepalive(lease).status == Status.CHANGED
-    change, _, held, waiting, _, _ = one.holds(lease)
+    change, _, held, waiting, _, *_ = one.holds(lease)
     assert (change, waiting) == (1, [])
     assert [row[:3] for row in held] == [["a", token, 0]]
 

@@ -271,7 +271,7 @@ def test_a_lost_steal_event_is_found_by_the_change_number(cluster: Cluster, one:
     assert one.keepalive(lease, change=0).status == Status.OK
     two.acquire("a", steal=True, now=True)
     assert one.keepalive(lease, change=0).status == Status.CHANGED
-    change, ended, holds, waiting, lost, _ = one.holds(lease)
+    change, ended, holds, waiting, lost, *_ = one.holds(lease)
     assert (ended, holds, waiting, lost) == (0, [], [], [["a", held.token, Reason.STOLEN]])
     assert one.keepalive(lease, change=change).status == Status.OK
 
@@ -342,7 +342,7 @@ def test_what_a_session_lost_is_shown_until_its_owner_knows(cluster: Cluster, on
     two.op(Kind.FORCE, "a", options=Options(now=True))
     cluster.pass_time(100_000)
     one.keepalive(lease, ttl=600_000)
-    change, _, _, _, lost, _ = one.holds(lease)
+    change, _, _, _, lost, *_ = one.holds(lease)
     assert lost == [["a", first.token, Reason.FORCED]]
     second = one.acquire("a", lease=lease)
     two.op(Kind.FORCE, "a", options=Options(now=True))

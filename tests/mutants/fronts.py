@@ -102,6 +102,11 @@ MUTANTS = (
         patch(sessions, "_lost", lambda view, prefix: []), (_LOST,),
     ),
     Mutant(
+        "a session that a late copy opened is taken for the first", Promise.ONE_HOLDER,
+        patch(sessions, "_incarnation", lambda views: b""),
+        (Selection(("tests/grpc/test_operations.py::test_a_late_copy_brings_no_session_back",), True),),
+    ),
+    Mutant(
         "more was lost than a keepalive names, and it does not say so", Promise.TOLD,
         patch(sessions, "_names_all_lost", lambda view, known: True), (_LOST,),
     ),

@@ -318,6 +318,12 @@ class HoldsView(Struct, array_like=True, gc=False):
     lost: list[tuple[str, int, int]]
     """(name, token, reason) of what the lease lost within the last 60 s."""
     text: str = ""
+    opened_by: tuple[int, int] | None = None
+    """(client, lease): a session's id can be used again after its end, these cannot. Older nodes do not say them."""
+
+
+WITHOUT_ROWS: Final = 1
+"""As the token of HOLDS by a session's id: leave ``held``, ``waiting`` and ``lost`` empty."""
 
 
 class SessionView(Struct, array_like=True, gc=False):

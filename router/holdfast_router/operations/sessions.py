@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from hashlib import blake2b
 from typing import Final, TypeVar
 
 import msgspec
@@ -22,7 +23,7 @@ from holdfast.core.lease import GroupClient, reason_of
 from holdfast.core.refusals import refusal
 from holdfast.core.session import LOST_REMEMBERED_MAX
 from holdfast.errors import HoldfastError, InvalidArgument, OutcomeUnknown, SessionLost, Unavailable, after_a_change
-from holdfast.protocol.frames import HoldsView, Kind, Options, Reason, SessionPage, Status
+from holdfast.protocol.frames import WITHOUT_ROWS, HoldsView, Kind, Options, Reason, SessionPage, Status, encode
 from holdfast.protocol.levels import is_lifted
 from holdfast.protocol.limits import SESSION_ID_BYTES, TOKEN_MAX
 from holdfast.protocol.permissions import check_permission
@@ -69,12 +70,15 @@ class SessionOperations:
         core = self._core_of(caller.tenant)
         number = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
         options = Options(session=number, metadata=metadata_of(asked.metadata))
+        incarnation = b""
         if caller.request:
             until_ms = await _open_once(core, options, asked.ttl_ms, self._longest_ttl_ms(caller.tenant))
+            with after_a_change():
+                incarnation = _incarnation(await _views(core, number, WITHOUT_ROWS))
         else:
             until_ms = await self._open(core, options, asked.ttl_ms)
             caller.untold.append(partial(self._take_back, core, number))
-        text = self._signer.sign(caller.tenant, SESSION, SessionKey(number, asked.ttl_ms))
+        text = self._signer.sign(caller.tenant, SESSION, SessionKey(number, asked.ttl_ms, incarnation))
         return SessionGrant(
             session=text,
             id=number.hex(),
@@ -108,9 +112,15 @@ class SessionOperations:
         locks: list[HeldLock] | UnsetType = UNSET
         lost: list[LostLock] = []
         more_lost = False
-        if not asked.seen or any(part.changed for part in parts):
+        has_news = not asked.seen or any(part.changed for part in parts)
+        views: dict[int, HoldsView] = {}
+        if has_news or key.incarnation:
             with after_a_change():
-                views = dict(await _all_of(_holds(core, group, key) for group in core.all_groups()))
+                views = await _views(core, key.session, 0 if has_news else WITHOUT_ROWS)
+                # Looked at after the keepalives: a part that is still the first one now was so when it was extended.
+                if key.incarnation and _incarnation(views) not in (key.incarnation, b""):
+                    raise SessionLost(Reason.EXPIRED, (), "a later copy of its request has opened another one")
+        if has_news:
             prefix = caller.principal.prefix
             held = [row for view in views.values() for row in view.held if not row.leaving]
             locks = [HeldLock(name=row.name, token=row.token) for row in held if row.name.startswith(prefix)]
@@ -202,8 +212,19 @@ async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, chang
     return Kept(answer.until_ms, answer.status == Status.CHANGED)
 
 
-async def _holds(core: ClientCore, group: GroupClient, key: SessionKey) -> tuple[int, HoldsView]:
-    answer = await ask(core, Kind.HOLDS, options=Options(session=key.session), group=group)
+async def _views(core: ClientCore, session: bytes, token: int) -> dict[int, HoldsView]:
+    """Of its parts, by group."""
+    return dict(await _all_of(_holds(core, group, session, token) for group in core.all_groups()))
+
+
+def _incarnation(views: dict[int, HoldsView]) -> bytes:
+    """See :attr:`SessionKey.incarnation`."""
+    parts = [view.opened_by for view in views.values()]
+    return b"" if None in parts else blake2b(encode(parts), digest_size=8).digest()
+
+
+async def _holds(core: ClientCore, group: GroupClient, session: bytes, token: int) -> tuple[int, HoldsView]:
+    answer = await ask(core, Kind.HOLDS, "", token, Options(session=session), group=group)
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, "", None)
     view = msgspec.convert(answer.detail, HoldsView)

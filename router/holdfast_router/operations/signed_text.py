@@ -17,10 +17,13 @@ TENANTS_KEPT: Final = 1024
 """Keys kept ready: making one costs as much as using it."""
 
 
-class SessionKey(msgspec.Struct, array_like=True, frozen=True):
+class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     session: bytes
     ttl_ms: int
     """So that a keepalive need not say it, and every router knows it."""
+    incarnation: bytes = b""
+    """Tells it from a later session with the same id, which a late copy of its request opens. Empty when there can be
+    none, or its nodes were too old to say it."""
 
 
 class Cursor(msgspec.Struct, array_like=True, frozen=True):

@@ -7,6 +7,7 @@ from heapq import nsmallest
 from typing import Any
 
 from holdfast.protocol.frames import (
+    WITHOUT_ROWS,
     HeldRow,
     HolderView,
     HoldsView,
@@ -78,7 +79,9 @@ class Inspection:
             case Kind.SESSIONS:
                 return _counted(self._sessions(tenant, options, budget), before, budget)
             case Kind.HOLDS if options.session:
-                held = self._holds(self._lock_table.session(tenant, options.session), _ENDED, budget)
+                part = self._lock_table.session(tenant, options.session)
+                is_brief = token == WITHOUT_ROWS
+                held = _head(part) if part is not None and is_brief else self._holds(part, _ENDED, budget)
                 return _counted((int(Status.OK), 0, 0, held), before, budget)
             case Kind.HOLDS | Kind.TICKETS if client is None:
                 return (int(Status.UNREGISTERED), 0, 0, None)
@@ -192,7 +195,9 @@ class Inspection:
         budget.rows_left -= lease.size() + len(lost)
         budget.bytes_left -= sum(ROW_BYTES + len(row.name) for row in held) + 9 * len(waiting)
         budget.bytes_left -= sum(ROW_BYTES + len(name) for name, _, _ in lost)
-        return HoldsView(lease.change, lease.dead or lease.revoked, held, waiting, lost, lease.text)
+        view = _head(lease)
+        view.held, view.waiting, view.lost = held, waiting, lost
+        return view
 
     def _ticket(self, client: Client, number: int, seq: int, name: str) -> TicketRow:
         """The state of one acquire. Gone without a trace means released, or ended more than 60 s ago."""
@@ -259,6 +264,11 @@ def _end_of(hold: Hold) -> tuple[int, int]:
     if hold.revocation is not None:
         return hold.revocation.reason, hold.revocation.until
     return hold.lease.revoked, hold.lease.deadline
+
+
+def _head(lease: Lease) -> HoldsView:
+    opened_by = (lease.client.number, lease.number)
+    return HoldsView(lease.change, lease.dead or lease.revoked, [], [], [], lease.text, opened_by)
 
 
 def _held(hold: Hold) -> HeldRow:
