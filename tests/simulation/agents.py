@@ -437,10 +437,13 @@ class Program:
         ask = self._watch.asks(self._clocks, grant, Terms(), self._what)
         options = Options(metadata=self._what.encode())
         asked = Acquire(next(self._numbers), step.name, int(step.ttl * 1000), WAIT_MS_MAX, 0, options)
+        instance = self._machine.agent.instance
         asking = asyncio.ensure_future(self._ask(AgentMsg.ACQUIRE, asked))
         await asyncio.wait([asking], timeout=step.hold)
         try:
             await self._ask(AgentMsg.CANCEL, asked.id)
+            if self._machine.agent.instance != instance:
+                raise AgentGone  # the next one knows nothing of it
         except AgentGone:
             self._left_to_run_out(ask)
             raise
