@@ -222,7 +222,7 @@ class Hold(AbstractHold):
         if self._wait_until_ms != inf:
             left_ms = int(self._wait_until_ms - self.core.clock())
             if left_ms <= 0:
-                self._fail(LockTimeout(self.name, self.wait_s))
+                self._fail(self._out_of_time())
                 return
         self._ask(left_ms if self.wait_ms else 0)
         self.limit()
@@ -236,7 +236,13 @@ class Hold(AbstractHold):
     def _too_late(self, asking: int) -> None:
         if asking == self._asking and self.state is ASKED:
             closed = ClientClosed("the client is closed") if self.core.closing else None
-            self._fail(closed or LockTimeout(self.name, self.wait_s))
+            self._fail(closed or self._out_of_time())
+
+    def _out_of_time(self) -> HoldfastError:
+        """The group has not said no. Who only tries would take :class:`LockTimeout` for "somebody else has it"."""
+        if self.wait_ms or self._takes:
+            return LockTimeout(self.name, self.wait_s)
+        return Unavailable(f"the service did not say in time whether lock {self.name!r} is free: try again")
 
     def _ask_later(self, asking: int) -> None:
         if asking == self._asking:
@@ -425,7 +431,7 @@ class Hold(AbstractHold):
                 self._fail(refusal(Status.QUOTA_HELD, None, self.name, self.wait_s))
         elif self.session is not None:
             self._fail(SessionLost(reason, (), "it ended while this lock was awaited"))
-        elif self.wait_ms == 0:
+        elif self.wait_ms == 0 and self._takes:
             self._fail(LockTimeout(self.name, self.wait_s))
         else:
             self._leave_lease()
@@ -472,7 +478,7 @@ class Hold(AbstractHold):
             return
         self._drop_ticket()
         self.group.cancel(self.seq, self.name, self.lease_number)
-        self._fail(LockTimeout(self.name, self.wait_s))
+        self._fail(self._out_of_time())
 
     def give_up(self) -> None:
         """The caller does not want it any more: whatever was asked comes to nothing, now or when it can be said."""

@@ -439,7 +439,22 @@ def test_a_try_behind_cachers_ends_in_time_with_nobody_to_say_so(
     world.deliver_down(peer)
     peer.cut()
     world.pass_time(peer.core.timeout_ms + 520)
-    assert isinstance(promise.error, LockTimeout)
+    assert isinstance(promise.error, Unavailable)
+
+
+def test_a_try_whose_place_in_the_queue_ran_out_is_not_refused_a_free_lock(world, peer, other):
+    cached = held(other.lock(A, CACHE_TTL_MS_MAX, renew=False, mode=int(Mode.CACHE)))
+    lock = peer.lock(A, ttl_ms=300)
+    promise = lock.acquire()
+    world.flush()
+    world.deliver_up(peer)
+    world.deliver_down(peer)
+    peer.cut()
+    world.pass_time(CACHE_TTL_MS_MAX + 100)
+    assert cached.state() != State.HELD
+    peer.connect()
+    world.pass_time(200)
+    assert (promise.error, lock.state()) == (None, State.HELD)
 
 
 def test_a_try_asked_again_elsewhere_has_the_patience_of_the_first(world: World, peer: Peer) -> None:
@@ -449,7 +464,7 @@ def test_a_try_asked_again_elsewhere_has_the_patience_of_the_first(world: World,
     accept(world)
     peer.cut()
     world.pass_time(peer.core.timeout_ms / 2 + 20)
-    assert isinstance(promise.error, LockTimeout)
+    assert isinstance(promise.error, Unavailable)
 
 
 def test_a_wait_that_ended_unheard_keeps_nothing_that_was_granted(world: World, peer: Peer, other: Peer) -> None:

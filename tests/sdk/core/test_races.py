@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.core.call import Call
 from holdfast.core.lock import State
-from holdfast.errors import ClientClosed, LockLost, LockTimeout, OutcomeUnknown, SessionLost
+from holdfast.errors import ClientClosed, LockLost, OutcomeUnknown, SessionLost, Unavailable
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import EventKind, Kind, Reason
 from holdfast.protocol.messages import Refusal
@@ -285,7 +285,7 @@ def test_who_waits_for_a_part_to_end_and_to_open_has_one_patience_for_both(world
     assert not asked.done()
     refused = {Kind.OPEN}
     world.pass_time(0.2 * peer.core.timeout_ms + 20)
-    assert isinstance(asked.error, LockTimeout)
+    assert isinstance(asked.error, Unavailable)
     refused = set()
     world.pass_time(2 * TTL)
     assert world.counts()["held"] == world.counts()["waiters"] == 0
