@@ -86,6 +86,7 @@ class Recorder:
         began = now()
         try:
             lock = await asked
+            returned = now()  # before the token shows that it is held: this process may be stopped after that
             token, lock_id = lock.token, lock.id
         except LockTimeout as error:
             # Not by the service's answer, but because none had come.
@@ -97,7 +98,7 @@ class Recorder:
             self._failed(call, error, Outcome.UNKNOWN if isinstance(error, Unavailable) else outcome_of(error))
             raise
         grant = Grant(call, lock, token, lock_id, wish.mode, wish.permits, wish.capacity)
-        self.write(Returned(call, now(), Outcome.OK, token=token))
+        self.write(Returned(call, returned, Outcome.OK, token=token))
         self.look(grant)
         return grant
 
