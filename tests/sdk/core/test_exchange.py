@@ -27,7 +27,7 @@ from holdfast.protocol.limits import (
     OPERATIONS_PER_BATCH_MAX,
     SLOTS,
 )
-from holdfast.protocol.messages import GroupRole, Msg, Refusal, SlotTable, decode_request
+from holdfast.protocol.messages import Msg, Refusal, SlotTable, decode_request
 from holdfast.protocol.names import slot_of
 from tests.sdk.service import GROUPS, TABLE, name_in
 from tests.sdk.world import Peer, Promise, World, held
@@ -513,7 +513,7 @@ def test_tickets_are_asked_for_when_events_may_have_been_lost(world: World, peer
         world.settle()
         world.elect(1)
     elif how == "the same leader":
-        same = encode([GroupRole(1, 7, 1, True)])
+        same = encode([world.leaders[1].role])
         for _ in range(2):
             peer.core.message(Msg.ROLES, 0, 0, same)
             world.settle()
@@ -525,6 +525,7 @@ def test_tickets_are_asked_for_when_events_may_have_been_lost(world: World, peer
 
 
 def test_a_grant_that_overtakes_its_ticket_counts(world: World, peer: Peer, other: Peer) -> None:
+    world.pass_time(20)  # or it has just heard who leads, and asks for its ticket anyway
     first = held(other.lock(A))
     lock = peer.lock(A, wait_ms=60_000)
     lock.acquire()
