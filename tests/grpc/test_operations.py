@@ -248,6 +248,20 @@ async def test_a_late_copy_brings_no_session_back(api, name):
     await api.sessions("KeepAlive", spb.KeepAliveRequest(session=second.session, seen=second.seen))
 
 
+async def test_the_text_of_an_ended_session_does_nothing_to_the_next_with_its_id(api, name):
+    asked = spb.CreateRequest(request_id=name)
+    first = await api.sessions("Create", asked)
+    await api.sessions("End", spb.EndRequest(session=first.session))
+    second = await api.sessions("Create", asked)
+    kept, broken = [await api.acquire(f"{name}/{number}", session=second.session) for number in (1, 2)]
+    await api.locks("ForceRelease", pb.ForceReleaseRequest(name=broken.name, now=True))
+    await refused(api.sessions("KeepAlive", spb.KeepAliveRequest(session=first.session, seen="1:9,2:9")))
+    await refused(api.sessions("End", spb.EndRequest(session=first.session)))
+    news = await api.sessions("KeepAlive", spb.KeepAliveRequest(session=second.session, seen=second.seen))
+    assert [lock.name for lock in news.lost] == [broken.name]
+    assert await api.held(kept)
+
+
 async def test_an_attached_session_lives_as_long_as_its_stream(api: Api, sdk: holdfast.Client, name: str) -> None:
     stream = api.attach()
     await stream.write(spb.AttachRequest(ttl=seconds(0.9), number=1))

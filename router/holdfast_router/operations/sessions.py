@@ -108,6 +108,9 @@ class SessionOperations:
         known = _changes_of(asked.seen)
         key = self._opened(caller, asked.session)
         core = self._core_of(caller.tenant)
+        if key.incarnation and any(known.values()):
+            # A keepalive acknowledges losses, which must not be those of a later session.
+            _check_incarnation(key, await _views(core, key.session, WITHOUT_ROWS))
         parts = await _keep_parts(core, key, known)
         locks: list[HeldLock] | UnsetType = UNSET
         lost: list[LostLock] = []
@@ -118,8 +121,7 @@ class SessionOperations:
             with after_a_change():
                 views = await _views(core, key.session, 0 if has_news else WITHOUT_ROWS)
                 # Looked at after the keepalives: a part that is still the first one now was so when it was extended.
-                if key.incarnation and _incarnation(views) not in (key.incarnation, b""):
-                    raise SessionLost(Reason.EXPIRED, (), "a later copy of its request has opened another one")
+                _check_incarnation(key, views)
         if has_news:
             prefix = caller.principal.prefix
             held = [row for view in views.values() for row in view.held if not row.leaving]
@@ -146,8 +148,16 @@ class SessionOperations:
         """Raises ``SessionLost`` when it was over in every group."""
         check_permission(caller.principal, KeyRole.LOCKS)
         session = self._opened(caller, asked.session)
+        core = self._core_of(caller.tenant)
+        if session.incarnation:
+            try:
+                views = await _views(core, session.session, WITHOUT_ROWS)
+            except SessionLost:
+                pass  # in some group; the other parts are still to be ended
+            else:
+                _check_incarnation(session, views)
         options = Options(session=session.session, now=True)
-        answers = await _everywhere(self._core_of(caller.tenant), Kind.END, options, 0)
+        answers = await _everywhere(core, Kind.END, options, 0)
         if all(answer.status != Status.OK for answer in answers):
             raise _why_over(answers[0])
         return Done()
@@ -221,6 +231,11 @@ def _incarnation(views: dict[int, HoldsView]) -> bytes:
     """See :attr:`SessionKey.incarnation`."""
     parts = [view.opened_by for view in views.values()]
     return b"" if None in parts else blake2b(encode(parts), digest_size=8).digest()
+
+
+def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:
+    if key.incarnation and _incarnation(views) not in (key.incarnation, b""):
+        raise SessionLost(Reason.EXPIRED, (), "a later copy of its request has opened another one")
 
 
 async def _holds(core: ClientCore, group: GroupClient, session: bytes, token: int) -> tuple[int, HoldsView]:
