@@ -131,21 +131,21 @@ class Caller:
         self._watch.call()
         once = f"{self._what}/{what}/{self._chance.getrandbits(32)}" if again else ""
         request = self._front.request(what, fields, once, method)
-        copies: dict[asyncio.Future[bytes], Clocks] = {}
+        copies: dict[asyncio.Future[bytes | None], Clocks] = {}
         calls = []
         try:
             for left in reversed(range(COPIES_MAX if again else 1)):
                 router = self._chance.choice(self._routers)
                 call = Call()
                 calls.append(call)
-                task = asyncio.ensure_future(ask(call, router.host, self._front.port, request))
+                task = asyncio.ensure_future(_answer_if_any(call, router.host, self._front.port, request))
                 copies[task] = clocks(self._process)
                 soon = left and self._chance.random() < 0.5
                 patience_s = self._chance.choice(SOON_S) if soon else wait_s + ANSWER_S
                 done, _ = await asyncio.wait(copies, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
                 for copy in [copy for copy in copies if copy in done]:
                     sent = copies.pop(copy)
-                    if copy.exception() is not None:
+                    if copy.result() is None:
                         continue
                     if len(calls) > 1:
                         self._watch.world.count("state: asked again under one id")
@@ -291,6 +291,14 @@ class Caller:
         if dismissal is not None:
             await self._ask("release", {"lock_id": dismissal.lock.id}, again=step.flag or step.number < 2)
             dismissal.dismissed()
+
+
+async def _answer_if_any(call: Call, host: str, port: int, request: bytes) -> bytes | None:
+    """As an error, a missing answer would count as unhandled when the caller is killed before it looks."""
+    try:
+        return await ask(call, host, port, request)
+    except NoAnswer:
+        return None
 
 
 def _keys(locks: list[Fields]) -> set[Key]:
