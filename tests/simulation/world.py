@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from holdfast.errors import HoldfastError
 from tests.simulation.loop import Process
 from tests.simulation.network import Network
 
@@ -101,6 +102,8 @@ class World:
         for task in self._kept:
             if task.done() and not task.cancelled() and getattr(task, "_log_traceback", False):
                 error = task.exception()
+                if isinstance(error, HoldfastError) and task.get_loop().is_closed():
+                    continue  # an answer, whose process was killed while it waited for others beside it
                 if isinstance(error, Exception):  # others end a process, as they are meant to
                     yield f"{task.get_name()}: {error!r}"
 
