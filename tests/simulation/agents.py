@@ -287,7 +287,11 @@ class Program:
         number = next(self._numbers)
         answer = self._answers[number] = self._loop.create_future()
         self.process.message(self, int(kind), number, b"" if what is None else encode(what))
-        return await answer, sent
+        body = await answer
+        # The agent counts the wait by the lease clock. The wall clock only shows a stop of the machine, so what the
+        # lease clock has gained on it meanwhile is no extra time.
+        gained_ms = (self._clocks.boottime_ms() - sent[0]) * max(1 - 1 / self._clocks._rate, 0.0)
+        return body, (sent[0], sent[1] - gained_ms)
 
     async def _connect(self) -> None:
         machine = self._machine
