@@ -356,6 +356,7 @@ class Program:
         grant.token, grant.id = held.token, LockID(TENANT, grant.name, held.token).text(core.signing_key)
         grant.lease.extend(sent, {"expires_in_ms": held.remaining_ms})
         self._valid[grant.name, grant.token] = grant, asked.ttl_ms, ask
+        ask.runs_out |= self.process is None  # the agent was killed just after it had answered
         ask.granted()
         self._watch.world.count("state: granted by an agent")
 
