@@ -241,7 +241,10 @@ class Hold(AbstractHold):
     def _out_of_time(self) -> HoldfastError:
         """The group has not said no. Who only tries would take :class:`LockTimeout` for "somebody else has it"."""
         if self.wait_ms or self._takes:
-            return LockTimeout(self.name, self.wait_s)
+            error = LockTimeout(self.name, self.wait_s)
+            if self.options is not None and self.options.steal and self.options.request:
+                error.definite = False  # another copy of the request may have taken the lock from its holder
+            return error
         return Unavailable(f"the service did not say in time whether lock {self.name!r} is free: try again")
 
     def _ask_later(self, asking: int) -> None:

@@ -148,6 +148,15 @@ def test_a_look_says_who_has_it(world: World, lock: Delegated, other: Peer, is_u
     assert [holder[0] for holder in holders] == ([lock.hold.token] if is_used else [])
 
 
+def test_a_copy_of_a_steal_that_times_out_before_a_recall_is_answered_is_not_definite(world, peer, other):
+    Delegated(peer).acquire()
+    world.settle()
+    peer.cut()
+    promise = other.lock(A, wait_ms=50, steal=True, request=bytes(range(16))).acquire()
+    world.pass_time(200)
+    assert not promise.error.definite
+
+
 def test_a_recall_that_overtakes_the_grant_counts(world: World, peer: Peer, other: Peer) -> None:
     world.pass_time(20)
     lock = Delegated(peer)
