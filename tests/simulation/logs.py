@@ -266,9 +266,10 @@ class Logs:
         before, log.neighbours = log.neighbours, neighbour.held if neighbour is not None else 0
         rows = (_row(machine, name) for name in log.tokens) if before else ()
         over = sum(lock_table.is_over(hold) for lock in rows if lock is not None for hold in lock.holders)
+        if NEIGHBOUR in lock_table.unfreed and (TENANT in lock_table.unfreed or lock_table.served == TENANT):
+            self._world.count("state: tenants wait for each other")
         if log.neighbours < before and over >= log.over > 0 and machine.level >= 2:
             log.passed_over += 1
-            self._world.count("state: tenants wait for each other")
         elif over < log.over or not over:
             log.passed_over = 0
         log.over = over
