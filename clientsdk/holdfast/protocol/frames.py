@@ -40,6 +40,16 @@ class Kind(enum.IntEnum):
     """From level 3 on: a delegated hold is an ordinary one from here on, under this token of its range."""
     RECALL = 15
     """Servers only, from level 3 on: somebody needs to know of a delegated hold."""
+    MARK = 16
+    """From level 4 on, like the next four: set or raise a mark of a name."""
+    WITHDRAW = 17
+    """End the offer of a name."""
+    UNMARK = 18
+    """Remove all marks of a name, whatever relies on them."""
+    CLAIM = 19
+    """Acquire any one of several names."""
+    PROCLAIM = 20
+    """Change the metadata of a hold."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -48,6 +58,12 @@ class Kind(enum.IntEnum):
     SESSIONS = 37
     AUDIT = 38
     """Meta group: a page of the audit log."""
+    WAITERS = 39
+    """The queue of a name: ``list[WaiterView]``."""
+    HISTORY = 40
+    """The last holds of a name, newest first: ``list[PastHold]``."""
+    CONTENDED = 41
+    """The names under a prefix that callers waited for most: ``list[Contention]``."""
 
 
 FIRST_READ = int(Kind.GET)
@@ -89,6 +105,20 @@ class Mode(enum.IntEnum):
     SHARED = 1
     PERMITS = 2
     CACHE = 3
+    TREE = 4
+    """From level 4 on: exclusive, and it excludes the tree locks above and below. Views show it as ``EXCLUSIVE``."""
+    TREE_SHARED = 5
+
+
+class MarkKind(enum.IntEnum):
+    """A mark is a number that a group keeps with a name. It belongs to no client and needs no keepalive."""
+
+    GATE = 0
+    """The highest token that has passed. The same token passes again."""
+    WINDOW = 1
+    """The start of the last window in which a job ran. Only a later one passes."""
+    OFFER = 2
+    """Claims by prefix may get the name."""
 
 
 class Reason(enum.IntEnum):
@@ -170,7 +200,8 @@ class Options(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     quota_share: QuotaShare | None = None
     change: bytes = b""
     """With CHANGE: an encoded :class:`holdfast.protocol.changes.Change`; with REPORT, the encoded report; with
-    AUDIT, an encoded :class:`holdfast.protocol.changes.AuditFilter`, or nothing."""
+    AUDIT, an encoded :class:`holdfast.protocol.changes.AuditFilter`, or nothing; with an ACQUIRE in a batch of
+    ``EACH_CALLER``, its caller."""
     request: bytes = b""
     """With ACQUIRE: 16 bytes, the same for every copy of one request through whatever client; empty for none."""
 
@@ -197,6 +228,16 @@ class Stamped(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     tenant: int
     slots: bytes
     batch: OperationBatch
+
+
+class Attributed(Stamped, array_like=True, gc=False, forbid_unknown_fields=True):
+    """From level 4 on a router adds who sent the batch: the id of the API key, a space and the address."""
+
+    caller: str = ""
+
+
+EACH_CALLER: Final = "*"
+"""As the caller of a router's own batch: each acquire names its caller in ``Options.change``."""
 
 
 class StampedRaw(Struct, array_like=True, gc=False):
@@ -258,6 +299,44 @@ class HolderView(Struct, array_like=True, gc=False):
     count: int = 1
     delegated: bool = False
     """The group does not know who uses it, or whether anybody does: it may be under any token from this one on."""
+    caller: str = ""
+    """As in :class:`Attributed`; empty when it is not known."""
+    tree: bool = False
+
+
+class WaiterView(Struct, array_like=True, gc=False):
+    mode: int
+    permits: int
+    client: int
+    session: bytes
+    metadata: bytes
+    waited_ms: int
+    caller: str
+    tree: bool
+
+
+class MarkView(Struct, array_like=True, gc=False):
+    kind: int
+    value: int
+    remaining_ms: int
+    """0: it is kept for ever."""
+
+
+class PastHold(Struct, array_like=True, gc=False):
+    """A hold that has ended."""
+
+    token: int
+    mode: int
+    client: int
+    caller: str
+    waited_ms: int
+    held_ms: int
+    ago_ms: int
+    """Since its end."""
+    reason: int
+    text: str
+    delegated: bool
+    """An agent had it, and may have granted it to many processes."""
 
 
 class LockView(Struct, array_like=True, gc=False):
@@ -271,6 +350,40 @@ class LockView(Struct, array_like=True, gc=False):
     """Remaining lock delay."""
     held: int = 0
     """Number of holders, of whom ``holders`` are the first ``HOLDERS_SHOWN_MAX``."""
+    marks: tuple[MarkView, ...] = ()
+
+
+class Contention(Struct, array_like=True, gc=False):
+    """A name as it is now, and what the sample of the last minute has of it."""
+
+    lock: LockView
+    waits: int
+    """Acquires that have waited, or still do."""
+    waited_ms: int
+    """Of all of them together."""
+    busy: int
+    """Tries that failed."""
+
+
+DURATION_BUCKETS: Final = 28
+
+
+class Totals(Struct, array_like=True, gc=False):
+    """What a tenant has done in a group since level 4. The figures are replicated and never fall."""
+
+    writes: int
+    """Operations that were applied, each counted once."""
+    grants: int
+    lock_ms: int
+    """The time of all holds together, those that still last included."""
+    waits: list[int]
+    """Grants by their wait. Bucket ``n`` counts whole milliseconds below ``2**n``; the last one has all the rest."""
+    waited_ms: int
+    holds: list[int]
+    """Ended holds by their length, likewise."""
+    held_ms: int
+    ends: list[int]
+    """Ended holds by :class:`Reason`."""
 
 
 class LockPage(Struct, array_like=True, gc=False):
@@ -365,6 +478,7 @@ def decoder(kind: type[T]) -> Callable[[bytes], T]:
 
 decode_batch = decoder(OperationBatch)
 decode_group_request = decoder(list[Stamped])
+decode_attributed = decoder(list[Attributed])
 decode_answers = decoder(Answers)
 decode_answer_list = decoder(list[Answers])
 decode_raw_list = decoder(list[msgspec.Raw])
@@ -375,8 +489,11 @@ decode_events = decoder(list[Event])
 # ask it: SDKs, which send such operations apart from what was refused, and in routers the rate limiter and the queues.
 
 PRIORITY: Final = bytes(
-    [Kind.RELEASE, Kind.SETTLE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.HOLDS, Kind.TICKETS]
-)
+    [
+        Kind.RELEASE, Kind.SETTLE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.WITHDRAW, Kind.HOLDS,
+        Kind.TICKETS,
+    ]
+)  # fmt: skip
 """Kinds of operations that have priority: all but an END that says a session's id, for that is another's; from a router
 that has seen by what stands for the session that it is its caller's own (``vouched``), all."""
 

@@ -13,7 +13,9 @@ OLDEST: Final = 1
 DELEGATING: Final = 3
 """Delegated holds. Level 2 brought token floors, releases that tell whoever believes, and losses, freeing and audit
 records apart for each tenant."""
-NEWEST: Final = DELEGATING
+COORDINATING: Final = 4
+"""Marks, claims, tree locks, metadata that changes; who holds, history, and the usage of tenants and keys."""
+NEWEST: Final = COORDINATING
 
 KNOWN: Final = (OLDEST, NEWEST)
 

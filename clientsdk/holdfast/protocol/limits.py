@@ -34,6 +34,28 @@ DELEGATED_HOLDS_MAX: Final = 10_000
 SETTLE_MS_MAX: Final = 2_000
 """How long others wait for the answer to a recall. After that its hold is taken for one whose user nobody knows."""
 
+MARK_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
+"""Longest life of a mark that is not kept for ever: more than a window of a year."""
+CLAIM_NAMES_MAX: Final = 256
+"""Names that one claim chooses from."""
+CLAIM_NAMES_PER_BATCH_MAX: Final = 4096
+"""Names that the claims of one batch may look at. Claims beyond that are told to ask again."""
+POOLS_MAX: Final = 1024
+"""Different prefixes and sets of names that a tenant's claims wait for in one group."""
+DEPTH_MAX: Final = 32
+"""Folders above the name of a tree lock or of an offer."""
+WAITERS_SHOWN_MAX: Final = 256
+"""Waiters of one lock that an inspector is shown."""
+
+HISTORY_MAX: Final = 512
+"""Ended holds that a group remembers of a tenant in each of four classes: lost, and released within a second, within a
+minute or later. Busy names do not displace the history of rare, long or lost holds."""
+CONTENTION_MAX: Final = 1024
+CONTENTION_MS: Final = 60_000
+"""Of so many waits and failed tries of a tenant, and for so long, a replica remembers the names."""
+CONTENDED_SHOWN_MAX: Final = 100
+CALLER_CHARS_MAX: Final = 128
+
 PERMITS_MAX: Final = 1_000_000
 REENTRANCY_MAX: Final = 1_000_000
 
