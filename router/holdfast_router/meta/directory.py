@@ -28,6 +28,8 @@ from holdfast.protocol.messages import Beat, MetaDelta, MetaRecord
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant, TenantState
 from holdfast.servers.connections import FailedLogins
 
+from ..admission.meters import Meters
+
 replace = msgspec.structs.replace
 
 _NOBODY = ApiKey("", "", KeyRole.READ, "", bytes(SALT_BYTES), bytes(DIGEST_BYTES), 0)
@@ -61,6 +63,7 @@ class Directory:
         self.tenants: dict[int, Tenant] = {}
         self.quotas = _QuotasOfAll()
         """By tenant; the same object for as long as the tenant does not change."""
+        self.meters = Meters(clock)
         self._by_id: dict[str, Tenant] = {}
         self._keys: dict[str, tuple[Tenant, ApiKey]] = {}
         self._failed_logins = FailedLogins(clock)

@@ -1,0 +1,110 @@
+"""Counts what each API key does on this router, for the meta group and for metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import nlargest
+from operator import itemgetter, sub
+
+from holdfast.protocol.errors import Code
+from holdfast.protocol.limits import CALLER_CHARS_MAX
+from holdfast.protocol.messages import Refusal
+from holdfast.protocol.tenants import Principal
+from holdfast.protocol.usage import ADDRESSES_MAX, NO_COUNTS, ROUTER_REFUSALS, KeyCounts, TenantReport
+
+_CAUSES: dict[int, str] = {Code.OVERLOADED: "overloaded", Code.FORBIDDEN: "forbidden"}
+
+
+class KeyMeter:
+    """Counts since the router's start. The fields are public so that counting a batch takes no call."""
+
+    __slots__ = ("_taken", "addresses", "administration", "reads", "refusals", "writes")
+
+    def __init__(self) -> None:
+        self.reads = self.writes = self.administration = 0
+        self.refusals = dict.fromkeys(ROUTER_REFUSALS, 0)
+        self.addresses: dict[str, float] = {}
+        """When each was last seen since :meth:`take`, by the event loop's clock. Whoever counts sets it."""
+        self._taken = NO_COUNTS
+
+    @property
+    def counts(self) -> tuple[int, ...]:
+        return (self.reads, self.writes, self.administration, *self.refusals.values())
+
+    def seen(self, host: str, now: float) -> None:
+        self.addresses[host] = now
+        if len(self.addresses) > 2 * ADDRESSES_MAX:
+            self.addresses = self._latest()
+
+    def refused(self, refusal: Refusal) -> bool:
+        """Count a request if it was refused by a quota, for load or for lack of rights. Returns whether it was."""
+        cause = _CAUSES.get(refusal.code, refusal.quota)
+        if cause not in self.refusals:
+            return False
+        self.refusals[cause] += 1
+        return True
+
+    def take(self, key: str, unix_offset_s: float) -> KeyCounts:
+        """What was counted since the last call."""
+        before, self._taken = self._taken, self.counts
+        latest, self.addresses = self._latest(), {}
+        addresses = {host[:CALLER_CHARS_MAX]: max(int(1000 * (at + unix_offset_s)), 0) for host, at in latest.items()}
+        return KeyCounts(key, tuple(map(sub, self._taken, before)), addresses)
+
+    def _latest(self) -> dict[str, float]:
+        return dict(nlargest(ADDRESSES_MAX, self.addresses.items(), key=itemgetter(1)))
+
+
+class _TenantMeter:
+    def __init__(self, now: float) -> None:
+        self.keys: dict[str, KeyMeter] = {}
+        self.of_dropped = 0
+        self.samples = ((now, 0), (now, 0))
+        """Time and operations at the last two ticks. The rate is measured from the older one."""
+
+    @property
+    def operations(self) -> int:
+        return self.of_dropped + sum(meter.reads + meter.writes for meter in self.keys.values())
+
+
+class Meters:
+    """One meter for each key that was used here. ``clock``: the event loop's."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self.tenants: dict[int, _TenantMeter] = {}
+
+    def use(self, principal: Principal, host: str) -> KeyMeter:
+        """The key is used now from this host. Its meter stays the same for as long as the key is valid."""
+        now = self._clock()
+        tenant = self.tenants.get(principal.tenant)
+        if tenant is None:
+            tenant = self.tenants[principal.tenant] = _TenantMeter(now)
+        meter = tenant.keys.get(principal.key)
+        if meter is None:
+            meter = tenant.keys[principal.key] = KeyMeter()
+        meter.seen(host, now)
+        return meter
+
+    def take(self, number: int, unix_s: float, keys_max: int) -> TenantReport | None:
+        """What a tenant's keys did since the last call; None if nothing. Keys beyond ``keys_max`` are left."""
+        tenant, now = self.tenants.get(number), self._clock()
+        if tenant is None:
+            return None
+        used = [key for key, meter in tenant.keys.items() if meter.addresses][:keys_max]
+        if not used:
+            return None
+        since, operations = tenant.samples[0]
+        rate = round((tenant.operations - operations) / max(now - since, 1.0))
+        return TenantReport(number, rate, [tenant.keys[key].take(key, unix_s - now) for key in used])
+
+    def tick(self, is_valid: Callable[[str], object]) -> None:
+        """Begin the next interval of rates, and drop meters of revoked keys that have nothing to report."""
+        now = self._clock()
+        for number, tenant in list(self.tenants.items()):
+            tenant.samples = (tenant.samples[1], (now, tenant.operations))
+            for key in [key for key, meter in tenant.keys.items() if not meter.addresses and not is_valid(key)]:
+                meter = tenant.keys.pop(key)
+                tenant.of_dropped += meter.reads + meter.writes
+            if not tenant.keys:
+                del self.tenants[number]
