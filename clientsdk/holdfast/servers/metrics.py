@@ -1,7 +1,7 @@
-"""What the metrics of routers and nodes have in common: OpenTelemetry's instruments, on a page for Prometheus.
+"""What the metrics of routers and nodes have in common: OpenTelemetry's instruments, for Prometheus and for OTLP.
 
 Every value is read from where it is kept anyway, at the moment in which somebody asks: operations pay nothing for it.
-OpenTelemetry has no histograms that are read so, hence :class:`Durations` go to the page directly.
+OpenTelemetry has no histograms that are read so, hence :class:`Durations` are converted here.
 """
 
 from __future__ import annotations
@@ -19,13 +19,28 @@ from pathlib import Path
 from typing import Final
 
 from opentelemetry.metrics import Observation
-from opentelemetry.sdk.metrics import MeterProvider, ObservableCounter, ObservableGauge
-from opentelemetry.sdk.metrics.export import InMemoryMetricReader, Metric, NumberDataPoint, Sum
+from opentelemetry.sdk.metrics import Exemplar, MeterProvider, ObservableCounter, ObservableGauge
+from opentelemetry.sdk.metrics.export import (
+    AggregationTemporality,
+    Histogram,
+    HistogramDataPoint,
+    InMemoryMetricReader,
+    Metric,
+    MetricsData,
+    NumberDataPoint,
+    ResourceMetrics,
+    ScopeMetrics,
+    Sum,
+)
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from .durations import BOUNDS_S, Durations
 from .expiry import certificate_ends
 
 MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
+OPENMETRICS: Final = "application/openmetrics-text"
+"""The format that has exemplars."""
 _ESCAPED: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 _PROC: Final = Path("/proc/self")
@@ -47,9 +62,18 @@ def single(value: Callable[[], float]) -> Observe:
 
 class Instruments:
     """Create it on the event loop of the server. ``points_max``: values of one instrument. ``certificates``: the files
-    in use."""
+    in use. ``look`` runs on the event loop before each collection; the instruments' callbacks run in a thread."""
 
-    def __init__(self, scope: str, points_max: int, certificates: Callable[[], Iterable[Path]]) -> None:
+    def __init__(
+        self,
+        scope: str,
+        points_max: int,
+        certificates: Callable[[], Iterable[Path]],
+        look: Callable[[], None] | None = None,
+    ) -> None:
+        self.look = look or (lambda: None)
+        self._scope = InstrumentationScope(scope)
+        self._started_ns = time.time_ns()
         self._reader = InMemoryMetricReader(
             cardinality_limits={ObservableCounter: points_max, ObservableGauge: points_max}
         )
@@ -79,7 +103,7 @@ class Instruments:
         self._meter.create_observable_gauge(f"{of}.{name}", [lambda options: observe()], description=description)
 
     def histogram(self, name: str, measured: Callable[[], Measured], description: str) -> None:
-        self._histograms.append((f"holdfast.{name}".replace(".", "_"), measured, description))
+        self._histograms.append((f"holdfast.{name}", measured, description))
 
     def _observe_python(self) -> None:
         def of_generations(what: str) -> Observe:
@@ -103,17 +127,38 @@ class Instruments:
         gauge("open_fds", single(lambda: len(os.listdir(_PROC / "fd"))), "Open files and connections")
         gauge("max_fds", single(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0]), "How many may be open")
 
-    def exposition(self) -> bytes:
+    async def page(self, accept: str) -> tuple[str, bytes]:
+        """Media type and body of the answer to a request with this ``Accept``."""
+        self.look()
+        openmetrics = OPENMETRICS in accept
+        body = await asyncio.to_thread(self.exposition, openmetrics=openmetrics)
+        return f"{OPENMETRICS}; version=1.0.0; charset=utf-8" if openmetrics else MEDIA_TYPE, body
+
+    def exposition(self, *, openmetrics: bool = False) -> bytes:
         """In the text format of Prometheus. With thousands of tenants it takes a while: to be called in a thread."""
         lines: list[str] = []
+        for metric in self._observed():
+            lines += _metric_lines(metric, openmetrics)
+        for name, measured, description in self._histograms:
+            lines += _histogram_lines(name.replace(".", "_"), measured(), description, openmetrics)
+        if openmetrics:
+            lines.append("# EOF\n")
+        return "".join(lines).encode(errors="replace")
+
+    def collect(self, source: Resource) -> MetricsData:
+        """For an exporter; likewise in a thread."""
+        metrics = list(self._observed())
+        for name, measured, description in self._histograms:
+            points = [_histogram_point(labels, durations, self._started_ns) for labels, durations in measured()]
+            if points:
+                metrics.append(Metric(name, description, "s", Histogram(points, AggregationTemporality.CUMULATIVE)))
+        return MetricsData([ResourceMetrics(source, [ScopeMetrics(self._scope, metrics, "")], "")])
+
+    def _observed(self) -> Iterator[Metric]:
         data = self._reader.get_metrics_data()
         for source in data.resource_metrics if data is not None else ():
             for scope in source.scope_metrics:
-                for metric in scope.metrics:
-                    lines += _metric_lines(metric)
-        for name, measured, description in self._histograms:
-            lines += _histogram_lines(name, measured(), description)
-        return "".join(lines).encode(errors="replace")
+                yield from scope.metrics
 
     def close(self) -> None:
         self._loop_watch.close()
@@ -125,23 +170,47 @@ def _stat(field: int) -> int:
     return int((_PROC / "stat").read_bytes().rpartition(b")")[2].split()[field - 3])
 
 
-def _metric_lines(metric: Metric) -> Iterator[str]:
+def _metric_lines(metric: Metric, openmetrics: bool) -> Iterator[str]:
     kind, suffix = ("counter", "_total") if isinstance(metric.data, Sum) else ("gauge", "")
     name = metric.name.replace(".", "_") + suffix
-    yield f"# HELP {name} {metric.description}\n# TYPE {name} {kind}\n"
+    family = name.removesuffix(suffix) if openmetrics else name
+    yield f"# HELP {family} {metric.description}\n# TYPE {family} {kind}\n"
     for point in metric.data.data_points:
         if isinstance(point, NumberDataPoint):
             yield _sample(name, point.attributes or {}, point.value)
 
 
-def _histogram_lines(name: str, measured: Measured, description: str) -> Iterator[str]:
+def _histogram_lines(name: str, measured: Measured, description: str, exemplars: bool) -> Iterator[str]:
     yield f"# HELP {name} {description}\n# TYPE {name} histogram\n"
     for labels, durations in measured:
         counts = list(accumulate(durations.counts))
-        for bound, count in zip((*BOUNDS_S, "+Inf"), counts, strict=True):
-            yield _sample(f"{name}_bucket", {**labels, "le": bound}, count)
+        for at, bound in enumerate((*BOUNDS_S, "+Inf")):
+            line = _sample(f"{name}_bucket", {**labels, "le": bound}, counts[at])
+            if exemplars and (one := durations.exemplars.get(at)):
+                span = f'trace_id="{one.trace_id:032x}",span_id="{one.span_id:016x}"'
+                line = f"{line[:-1]} # {{{span}}} {one.seconds} {one.unix_s:.3f}\n"
+            yield line
         yield _sample(f"{name}_count", labels, counts[-1])
         yield _sample(f"{name}_sum", labels, durations.sum_s)
+
+
+def _histogram_point(labels: Mapping[str, object], durations: Durations, started_ns: int) -> HistogramDataPoint:
+    counts = list(durations.counts)
+    return HistogramDataPoint(
+        attributes={name: value if isinstance(value, int) else str(value) for name, value in labels.items()},
+        start_time_unix_nano=started_ns,
+        time_unix_nano=time.time_ns(),
+        count=sum(counts),
+        sum=durations.sum_s,
+        bucket_counts=counts,
+        explicit_bounds=BOUNDS_S,
+        min=None,  # type: ignore[arg-type]  # optional in OTLP, and not kept
+        max=None,  # type: ignore[arg-type]
+        exemplars=[
+            Exemplar({}, one.seconds, int(one.unix_s * 1e9), one.span_id, one.trace_id)
+            for one in list(durations.exemplars.values())
+        ],
+    )
 
 
 def _sample(name: str, labels: Mapping[str, object], value: float) -> str:

@@ -15,6 +15,7 @@ import socket
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -27,6 +28,7 @@ from holdfast.protocol.redact import REDACTED
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+TRACES_PER_SECOND: Final = 20
 _NO_SETTING: Final = re.compile(f"PASSED|{SET_BY_KUBERNETES}")
 """What an agent leaves for its next run, too."""
 
@@ -84,6 +86,27 @@ def _count(text: str) -> int:
     if not (text.isascii() and text.isdecimal()):
         raise ValueError(f"{text!r} is not a whole number of 0 or more")
     return int(text)
+
+
+def ratio(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 <= float(text) <= 1:
+            return float(text)
+    raise ValueError(f"{text!r} is not a number from 0 to 1, such as 0.01 for one in a hundred")
+
+
+def collector_url(text: str) -> str:
+    if "@" in text or "?" in text:
+        raise ValueError(
+            "settings are logged, so the URL takes no credentials or query: use OTEL_EXPORTER_OTLP_HEADERS"
+        )
+    with contextlib.suppress(ValueError):
+        url = urlsplit(text)
+        if url.scheme in ("http", "https") and url.hostname and url.port != 0:
+            if url.path.endswith(("/v1/traces", "/v1/metrics")):
+                return text.rpartition("/v1/")[0]
+            return text
+    raise ValueError(f"{text!r} is not the URL of a collector, such as http://localhost:4318")
 
 
 def _mode(text: str) -> str:
@@ -167,7 +190,7 @@ SETTINGS: Final = (
         "advertise", (NODE,), "where others find it, if that is not where it listens", "HOST:PORT",
         read=reachable_address,
     ),
-    Setting("metrics", (NODE,), "serve /metrics for Prometheus there", "HOST:PORT", read=listening_address),
+    Setting("metrics", (NODE, AGENT), "serve /metrics for Prometheus there", "HOST:PORT", read=listening_address),
     Setting(
         "http", (ROUTER,), "for HTTP; default: the port after --listen's; '' for off", "HOST:PORT", may_be_empty=True
     ),
@@ -216,6 +239,20 @@ SETTINGS: Final = (
     Setting(
         "max-hold", (AGENT,), "how long a stopped process keeps its locks", "SECONDS",
         read=_seconds(0, MAX_HOLD_MS_MAX / 1000), of=float, default=MAX_HOLD_MS_DEFAULT // 1000,
+    ),
+    Setting(
+        "otlp-endpoint", SERVERS,
+        "send telemetry to this collector, by OTLP over HTTP; else to $OTEL_EXPORTER_OTLP_ENDPOINT, if that is set",
+        "URL", read=collector_url,
+    ),
+    Setting(
+        "trace-ratio", (ROUTER,),
+        "the part of requests without a trace context to trace, 0 to 1; else by $OTEL_TRACES_SAMPLER, or none",
+        "RATIO", read=ratio, of=float,
+    ),
+    Setting(
+        "trace-rate", (ROUTER,), "traces a second of one tenant at most; 0 turns tracing off", "N", read=_count, of=int,
+        default=TRACES_PER_SECOND,
     ),
     Setting("log-level", SERVERS, "log messages from this level on: " + ", ".join(LOG_LEVELS), "LEVEL", read=_log_level,
             default="info"),

@@ -1,0 +1,84 @@
+"""The port where Prometheus gets the metrics of a node or an agent."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from typing import Final
+
+from holdfast.protocol.addresses import join_address
+from holdfast.protocol.tls import Certificates
+
+from .connections import Acceptor
+from .logs import LogThrottle
+from .metrics import Instruments
+
+CALLERS_MAX: Final = 16
+HEAD_BYTES_MAX: Final = 8192
+REQUEST_S: Final = 10.0
+"""How long one request may take, from the connection to the end of the answer."""
+
+_ACCEPT: Final = re.compile(rb"\r\naccept:([^\r]*)", re.IGNORECASE)
+
+log = logging.getLogger("holdfast.telemetry")
+
+
+class MetricsServer:
+    """Answers ``GET /metrics``, one request per connection. With TLS, callers need a certificate of the cluster's
+    authority."""
+
+    def __init__(self, instruments: Instruments, tls: Certificates | None) -> None:
+        self._instruments = instruments
+        self._log_throttle = LogThrottle()
+        self._acceptor = Acceptor(
+            self._protocol, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._on_failed
+        )
+        self._callers: set[asyncio.StreamWriter] = set()
+        self.address = ""
+
+    async def listen(self, host: str, port: int) -> None:
+        """Raises ``OSError`` when the port is taken."""
+        self.address = join_address(*await self._acceptor.listen(host, port))
+
+    def _protocol(self) -> asyncio.StreamReaderProtocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(HEAD_BYTES_MAX), self._serve)
+
+    def _on_failed(self, address: str, why: str) -> None:
+        if self._log_throttle.due(address):
+            log.warning("refused a caller", extra={"address": address, "why": why})
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._callers) >= CALLERS_MAX:
+            writer.close()
+            return
+        self._callers.add(writer)
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                head = await reader.readuntil(b"\r\n\r\n")
+                writer.write(await self._answer(head))
+                await writer.drain()
+        except (EOFError, asyncio.LimitOverrunError, TimeoutError, ConnectionError):
+            pass  # no request, or nobody who reads the answer
+        finally:
+            self._callers.remove(writer)
+            writer.close()
+
+    async def _answer(self, head: bytes) -> bytes:
+        asked = head.split(b"\r\n", 1)[0].split(b" ")
+        if len(asked) == 3 and asked[0] == b"GET" and asked[1].split(b"?")[0] == b"/metrics":
+            accept = b",".join(_ACCEPT.findall(head)).decode("latin-1")
+            return _response("200 OK", *await self._instruments.page(accept))
+        return _response("404 Not Found", "text/plain", b"this port has GET /metrics alone\n")
+
+    def close(self) -> None:
+        self._acceptor.close()
+        for writer in self._callers:
+            writer.close()
+
+
+def _response(status: str, media_type: str, body: bytes) -> bytes:
+    head = (
+        f"HTTP/1.1 {status}\r\nContent-Type: {media_type}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    )
+    return head.encode() + body

@@ -1,0 +1,160 @@
+"""Export of traces and metrics by OTLP over HTTP. :func:`holdfast.servers.telemetry.exporting` imports it on demand.
+
+Only daemon threads talk to the collector, and their queues are bounded. So one that is dead costs nothing but the data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import Final
+
+from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
+
+import holdfast
+from holdfast.protocol.limits import LINK_COMPLAINT_S
+
+from .metrics import Instruments
+from .spans import Span
+
+CLOSE_S: Final = 0.5
+"""How long a server that stops waits for its last export."""
+METRIC_INTERVAL_MS: Final = 60_000
+"""OpenTelemetry's default."""
+SPANS_PER_EXPORT: Final = 128
+"""Fewer than OpenTelemetry's default: the thread that encodes them keeps the event loop waiting."""
+
+_SAMPLED: Final = TraceFlags(TraceFlags.SAMPLED)
+_UNSET: Final = Status()
+
+log = logging.getLogger("holdfast.telemetry")
+
+
+class Otlp:
+    """``traces``, ``metrics``: the URL of each signal, or empty. Raises ``ValueError`` for unusable variables."""
+
+    def __init__(self, server: str, instance: str, traces: str, metrics: str) -> None:
+        self._server = server
+        self._scope = InstrumentationScope(f"holdfast.{server}", holdfast.__version__)
+        self._resource = Resource.create(_identity(server, instance)).merge(OTELResourceDetector().detect())
+        self._others: dict[tuple[str, str], Resource] = {}
+        self._interval_s = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or METRIC_INTERVAL_MS) / 1000
+        if not 0 < self._interval_s < inf:
+            raise ValueError("OTEL_METRIC_EXPORT_INTERVAL is a number of milliseconds above 0")
+        library = logging.getLogger("opentelemetry")
+        library.handlers, library.propagate = [_ThrottledLog(logging.WARNING)], False
+        sized = os.environ.keys() & {"OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "OTEL_BSP_MAX_QUEUE_SIZE"}
+        self._spans = (
+            BatchSpanProcessor(OTLPSpanExporter(traces), max_export_batch_size=None if sized else SPANS_PER_EXPORT)
+            if traces
+            else None
+        )
+        self._metrics = OTLPMetricExporter(metrics) if metrics else None
+        self._instruments: Instruments | None = None
+        self._sender: threading.Thread | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def tracer_provider(self) -> TracerProvider:
+        """For a server that makes its spans with a tracer."""
+        provider = TracerProvider(resource=self._resource, shutdown_on_exit=False)
+        if self._spans is not None:
+            provider.add_span_processor(self._spans)
+        return provider
+
+    def send_spans(self, spans: Iterable[Span]) -> None:
+        if self._spans is not None:
+            for span in spans:
+                self._spans.on_end(self._readable(span))
+
+    def _readable(self, span: Span) -> ReadableSpan:
+        state = TraceState.from_header([span.tracestate]) if span.tracestate else None
+        remote = span.kind == "SERVER"
+        return ReadableSpan(
+            span.name,
+            SpanContext(span.trace_id, span.span_id, False, _SAMPLED, state),
+            SpanContext(span.trace_id, span.parent_id, remote, _SAMPLED) if span.parent_id else None,
+            self._resource_of(span),
+            span.attributes,
+            links=[Link(SpanContext(*link, False, _SAMPLED)) for link in span.links],
+            kind=SpanKind[span.kind],
+            status=Status(StatusCode.ERROR, span.error) if span.error else _UNSET,
+            start_time=span.start_ns,
+            end_time=span.end_ns,
+            instrumentation_scope=self._scope,
+        )
+
+    def _resource_of(self, span: Span) -> Resource:
+        if span.service == self._server:
+            return self._resource
+        key = span.service, span.instance
+        if key not in self._others:
+            # It is in the same deployment, but not on the same host.
+            own = self._resource.attributes
+            shared = {name: own[name] for name in own if name.startswith(("deployment.", "service.namespace"))}
+            self._others[key] = Resource({**shared, **_identity(*key)})
+        return self._others[key]
+
+    def send_metrics(self, instruments: Instruments) -> None:
+        """From now on, at every interval. Call it on the event loop."""
+        self._instruments = instruments
+        self._timer = asyncio.get_running_loop().call_later(self._interval_s, self._ring, instruments)
+
+    def _ring(self, instruments: Instruments) -> None:
+        self.send_metrics(instruments)
+        self._collect()
+
+    def _collect(self) -> None:
+        """Not while the last export is still under way. Values are cumulative, so the next one makes up for it."""
+        exporter, instruments = self._metrics, self._instruments
+        if exporter is not None and instruments is not None and not (self._sender and self._sender.is_alive()):
+            instruments.look()
+            self._sender = _started(lambda: exporter.export(instruments.collect(self._resource)))
+
+    async def close(self) -> None:
+        """Send what is left, for ``CLOSE_S`` at most. Close the instruments afterwards."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._collect()
+        ends = time.monotonic() + CLOSE_S
+        for thread in (self._sender, self._spans and _started(self._spans.shutdown)):
+            if thread is not None:
+                await asyncio.to_thread(thread.join, max(ends - time.monotonic(), 0.0))
+
+
+def _identity(server: str, instance: str) -> dict[str, str]:
+    return {"service.name": f"holdfast-{server}", "service.instance.id": instance}
+
+
+def _started(work: Callable[[], object]) -> threading.Thread:
+    def run() -> None:
+        try:
+            work()
+        except Exception:
+            log.exception("cannot export telemetry")
+
+    thread = threading.Thread(target=run, name="otlp", daemon=True)
+    thread.start()
+    return thread
+
+
+class _ThrottledLog(logging.Handler):
+    """The library logs every retry and every span that it drops. One line a minute says as much."""
+
+    _quiet_until = 0.0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        # The library's API complains of a caller's bad tracestate, which is no trouble of the operator's.
+        if time.monotonic() >= self._quiet_until and not record.name.startswith("opentelemetry.trace"):
+            self._quiet_until = time.monotonic() + LINK_COMPLAINT_S
+            log.warning("cannot export telemetry", extra={"why": record.getMessage()})

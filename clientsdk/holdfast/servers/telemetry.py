@@ -1,0 +1,103 @@
+"""What servers need for traces whether or not they export any. It does not import OpenTelemetry."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Hashable, Mapping
+from typing import TYPE_CHECKING, Final
+
+from .settings import SettingError, ratio
+
+if TYPE_CHECKING:
+    from .otlp import Otlp
+
+BURST_S: Final = 5.0
+"""A tenant may use the traces of so many seconds at once."""
+BUSY_TENANTS: Final = 10
+"""All tenants together get the traces of so many."""
+BUCKETS_MAX: Final = 10_000
+
+log = logging.getLogger("holdfast.telemetry")
+
+
+def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
+    """The export of one process; None unless the setting ``endpoint`` or a standard variable names a collector. Raises
+    :class:`SettingError`."""
+    traces, metrics = _url("traces", endpoint), _url("metrics", endpoint)
+    if not traces and not metrics:
+        return None
+    try:
+        from .otlp import Otlp  # noqa: PLC0415 - slow to import, and an extra of the agent
+    except ImportError:
+        why = "OTLP needs more packages: pip install 'holdfast-locks[telemetry]'"
+        if endpoint:
+            raise SettingError(why) from None
+        # Platforms set the standard variables for all programs. That must not keep a server from starting.
+        log.warning("cannot export telemetry", extra={"why": why})
+        return None
+    try:
+        return Otlp(server, instance, traces, metrics)
+    except (ValueError, OSError) as error:
+        raise SettingError(f"cannot export by OTLP: {error}; check the OTEL_* variables") from None
+
+
+def _url(signal: str, endpoint: str | None) -> str:
+    """Where a signal goes; empty for nowhere."""
+    said, name = os.environ.get, signal.upper()
+    if said("OTEL_SDK_DISABLED", "").lower() == "true" or "otlp" not in (said(f"OTEL_{name}_EXPORTER") or "otlp"):
+        return ""
+    base = endpoint or said("OTEL_EXPORTER_OTLP_ENDPOINT")
+    url = f"{base.rstrip('/')}/v1/{signal}" if base else ""
+    if endpoint:
+        return url
+    url = said(f"OTEL_EXPORTER_OTLP_{name}_ENDPOINT") or url
+    if url and (said(f"OTEL_EXPORTER_OTLP_{name}_PROTOCOL") or said("OTEL_EXPORTER_OTLP_PROTOCOL")) == "grpc":
+        why = f"{signal} go by OTLP over HTTP, not gRPC: set otlp-endpoint to the collector's port 4318"
+        log.warning("cannot export telemetry", extra={"why": why})
+        return ""
+    return url
+
+
+def standard_ratio(environment: Mapping[str, str] = os.environ) -> float:
+    """The part of requests without a context that ``OTEL_TRACES_SAMPLER`` wants traced."""
+    sampler = environment.get("OTEL_TRACES_SAMPLER", "").lower().removeprefix("parentbased_")
+    if sampler != "traceidratio":
+        return float(sampler == "always_on")
+    try:
+        return ratio(environment.get("OTEL_TRACES_SAMPLER_ARG") or "1")
+    except ValueError as error:
+        log.warning("OTEL_TRACES_SAMPLER_ARG is ignored", extra={"why": str(error)})
+        return 0.0
+
+
+class TraceBudget:
+    """Token buckets that bound traces a second: one for each tenant, and one for all.
+
+    The second half of the common bucket is kept for tenants that have asked for little lately.
+    """
+
+    def __init__(self, per_second: float) -> None:
+        self._per_second = per_second
+        self._burst = per_second * BURST_S
+        self._buckets: dict[Hashable, tuple[float, float]] = {}
+        """Tokens, and when they were counted."""
+        self._common = (self._burst * BUSY_TENANTS, 0.0)
+
+    def take(self, tenant: Hashable, now_s: float) -> bool:
+        """Whether one more operation may be traced."""
+        burst = self._burst
+        own, at_s = self._buckets.get(tenant, (burst, now_s))
+        own = min(own + (now_s - at_s) * self._per_second, burst)
+        if own < 1:
+            return False
+        if len(self._buckets) >= BUCKETS_MAX and tenant not in self._buckets:
+            del self._buckets[next(iter(self._buckets))]
+        # Also when the common bucket refuses: a tenant that keeps asking must not look quiet.
+        self._buckets[tenant] = own - 1, now_s
+        common, at_s = self._common
+        common = min(common + (now_s - at_s) * self._per_second * BUSY_TENANTS, burst * BUSY_TENANTS)
+        if common < (1 if own > burst / 2 else burst * BUSY_TENANTS / 2):
+            return False
+        self._common = common - 1, now_s
+        return True
