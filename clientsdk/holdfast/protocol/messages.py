@@ -63,6 +63,10 @@ class Msg(enum.IntEnum):
     with None once that is on the node's disk, or with a :class:`Refusal`."""
     RISE = 22
     """Router to a group's leader: the level to raise the group to. Answered as REQUIRE, once that is applied."""
+    TIMES = 23
+    """Leader to router, before ANSWERS to a traced group request: :class:`holdfast.protocol.tracing.LeaderTimes`."""
+    TENANT_IDS = 24
+    """Balancer to node, from level 4 on: ``dict[int, str]``, the ids of all tenants by number, for metrics."""
 
 
 class Role(enum.StrEnum):
@@ -244,6 +248,7 @@ decode_welcome = decoder(Welcome)
 decode_refusal = decoder(Refusal)
 decode_level = decoder(int)
 decode_tenants = decoder(list[int])
+decode_tenant_ids = decoder(dict[int, str])
 decode_outcome: Callable[[bytes], Refusal | None] = decoder(Refusal | None)  # type: ignore[arg-type]  # one to msgspec
 decode_request = decoder(Request)
 decode_group_request_body = decoder(GroupRequestBody)

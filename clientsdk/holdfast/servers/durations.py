@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
@@ -21,19 +22,20 @@ class Exemplar(NamedTuple):
 class Durations:
     """A histogram. One thread adds, any may read."""
 
-    __slots__ = ("counts", "exemplars", "sum_s")
+    __slots__ = ("bounds_s", "counts", "exemplars", "sum_s")
 
-    def __init__(self) -> None:
-        self.counts = [0] * (len(BOUNDS_S) + 1)
+    def __init__(self, bounds_s: Sequence[float] = BOUNDS_S) -> None:
+        self.bounds_s = bounds_s
+        self.counts = [0] * (len(bounds_s) + 1)
         """Of each bucket alone; the last has no bound."""
         self.sum_s = 0.0
         self.exemplars: dict[int, Exemplar] = {}
         """The latest of each bucket."""
 
     def add(self, seconds: float) -> None:
-        self.counts[bisect_left(BOUNDS_S, seconds)] += 1
+        self.counts[bisect_left(self.bounds_s, seconds)] += 1
         self.sum_s += seconds
 
     def keep(self, exemplar: Exemplar) -> None:
         """Of a duration that is added, too."""
-        self.exemplars[bisect_left(BOUNDS_S, exemplar.seconds)] = exemplar
+        self.exemplars[bisect_left(self.bounds_s, exemplar.seconds)] = exemplar

@@ -35,8 +35,9 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from .durations import BOUNDS_S, Durations
+from .durations import Durations
 from .expiry import certificate_ends
+from .recent import recent_durations
 
 MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text"
@@ -80,14 +81,14 @@ class Instruments:
         self._provider = MeterProvider([self._reader], shutdown_on_exit=False)
         self._meter = self._provider.get_meter(scope)
         self._histograms: list[tuple[str, Callable[[], Measured], str]] = []
-        self._loop_watch = LoopWatch()
+        self.loop_watch = LoopWatch()
         self._observe_python()
         if _PROC.exists():
             self._observe_process()
         self.histogram(
-            "event_loop.late_seconds", lambda: [({}, self._loop_watch.late)], "How late the event loop runs what is due"
+            "event_loop.late_seconds", lambda: [({}, self.loop_watch.late)], "How late the event loop runs what is due"
         )
-        self.counter("clock.steps", single(lambda: self._loop_watch.clock_steps), "Jumps of the machine's wall clock")
+        self.counter("clock.steps", single(lambda: self.loop_watch.clock_steps), "Jumps of the machine's wall clock")
         self.gauge(
             "certificate.expiry_timestamp_seconds",
             lambda: (
@@ -161,7 +162,7 @@ class Instruments:
                 yield from scope.metrics
 
     def close(self) -> None:
-        self._loop_watch.close()
+        self.loop_watch.close()
         self._provider.shutdown()
 
 
@@ -184,7 +185,7 @@ def _histogram_lines(name: str, measured: Measured, description: str, exemplars:
     yield f"# HELP {name} {description}\n# TYPE {name} histogram\n"
     for labels, durations in measured:
         counts = list(accumulate(durations.counts))
-        for at, bound in enumerate((*BOUNDS_S, "+Inf")):
+        for at, bound in enumerate((*durations.bounds_s, "+Inf")):
             line = _sample(f"{name}_bucket", {**labels, "le": bound}, counts[at])
             if exemplars and (one := durations.exemplars.get(at)):
                 span = f'trace_id="{one.trace_id:032x}",span_id="{one.span_id:016x}"'
@@ -203,7 +204,7 @@ def _histogram_point(labels: Mapping[str, object], durations: Durations, started
         count=sum(counts),
         sum=durations.sum_s,
         bucket_counts=counts,
-        explicit_bounds=BOUNDS_S,
+        explicit_bounds=durations.bounds_s,
         min=None,  # type: ignore[arg-type]  # optional in OTLP, and not kept
         max=None,  # type: ignore[arg-type]
         exemplars=[
@@ -223,6 +224,7 @@ class LoopWatch:
 
     def __init__(self) -> None:
         self.late = Durations()
+        self.recent = recent_durations()
         self.clock_steps = 0
         self._ahead_s = _wall_ahead_s()
         self._loop = asyncio.get_running_loop()
@@ -234,7 +236,9 @@ class LoopWatch:
         self._timer = self._loop.call_later(LOOP_LOOK_S, self._look)
 
     def _look(self) -> None:
-        self.late.add(max(time.monotonic() - self._due, 0.0))
+        late_s = max(time.monotonic() - self._due, 0.0)
+        self.late.add(late_s)
+        self.recent.append(late_s)
         ahead_s = _wall_ahead_s()
         if abs(ahead_s - self._ahead_s) > CLOCK_STEP_S:
             # Once more: the process may have been held up between the two clocks.

@@ -12,6 +12,8 @@ from holdfast.protocol.permissions import kinds_allowed
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 
+from ..admission.meters import KeyMeter
+
 OUTSTANDING_MAX = 256
 """Requests in flight of one connection. Beyond, the router stops reading until half of them are answered."""
 
@@ -26,9 +28,11 @@ class ClientConnection:
         "admitted",
         "changing",
         "connection",
+        "host",
         "is_router",
         "kinds_allowed",
         "last_word",
+        "meter",
         "number",
         "outstanding",
         "paused",
@@ -45,6 +49,9 @@ class ClientConnection:
         """None until HELLO is accepted."""
         self.kinds_allowed = b""
         """What :func:`kinds_allowed` says of it."""
+        self.host = ""
+        self.meter = KeyMeter()
+        """Of its key, once it is welcomed. What the router sends itself is counted elsewhere."""
         self.outstanding = 0
         self.admitted = 0
         """Operations in flight that the rate limiter admitted."""
@@ -112,6 +119,8 @@ class ClientConnection:
 
     def refuse(self, group: int, request: int, refusal: Refusal) -> None:
         self.connection.send(Msg.REFUSED, group, request, encode(refusal))
+        if self.meter.refused(refusal):
+            self.meter.seen(self.host, asyncio.get_running_loop().time())
         if refusal.retry_after_ms and not self.penalized and not self.is_router:
             loop = asyncio.get_running_loop()
             if self.retry_abuse.refused(group, refusal.retry_after_ms, loop.time()):

@@ -227,6 +227,8 @@ class ClientListener:
             self._turn_away(connection, refusal_of(error))
             return
         caller.welcomed(principal)
+        caller.host = host_of(connection)
+        caller.meter = self._directory.meters.use(principal, caller.host)
         for kind in _BATCHES:
             connection.receivers[kind] = partial(self._on_batch, caller, kind)
         connection.body_bytes_max = REQUEST_BYTES_MAX

@@ -42,6 +42,7 @@ from .watches import Watches
 
 _REGISTER: Final = bytes([Kind.REGISTER])
 _BREAK: Final = int(Kind.FORCE)
+_UNMARK: Final = int(Kind.UNMARK)
 _END: Final = int(Kind.END)
 _ANSWERS: Final = int(Msg.ANSWERS)
 _READ: Final = int(Msg.READ)
@@ -158,6 +159,12 @@ class Requests:
                 self._limiter.ended(batch.tenant, batch.operations, 0.0)
             caller.refuse(group, batch.request, refusal_of(error))
             return
+        meter = caller.meter
+        meter.addresses[caller.host] = batch.arrived
+        if batch.kind == _READ:
+            meter.reads += batch.operations
+        else:
+            meter.writes += batch.operations
         if batch.kind == _READ and kinds.translate(None, LOOKING_AT_MANY) != kinds:
             batch.looks = kinds
         if kinds == _REGISTER:
@@ -165,8 +172,8 @@ class Requests:
         elif kinds[0] < FIRST_READ or kinds[0] in PRIVATE_READS:
             batch.client = decoded.client
         # For callers of HTTP and gRPC, the audit log was written before.
-        suspect = (decoded.options or _BREAK in kinds) and principal.role == KeyRole.ADMIN and not caller.is_router
-        if suspect and acts_of(decoded):
+        suspect = decoded.options or _BREAK in kinds or _UNMARK in kinds
+        if suspect and principal.role == KeyRole.ADMIN and not caller.is_router and acts_of(decoded):
             self._auditor.carry_noted(group, batch, decoded, max(batch.deadline - self._loop.time(), 0.0))
         else:
             self._groups.submit(group, batch, looked=looked)
@@ -218,6 +225,8 @@ class Requests:
             if decision is not None:
                 raise decision.error()
             self._watches.begin(caller, group, request, tenant, asked)
+            caller.meter.reads += 1
+            caller.meter.seen(caller.host, self._loop.time())
         except HoldfastError as error:
             caller.refuse(group, request, refusal_of(error))
 

@@ -26,9 +26,11 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.messages import Refusal, decode_group_request_body
 from holdfast.servers.durations import Durations
+from holdfast.servers.recent import recent_durations
 
 from ..machine import Control, EntryResult, LockMachine, Machine, ReadBudget, build_entry
 from ..raft import Applied, NotLeader, Proposal
+from .handovers import Handovers
 from .watches import Notice, Watches
 
 ENTRIES_IN_FLIGHT_MAX = 4
@@ -184,6 +186,8 @@ class GroupService:
         """By index, ascending: what was proposed here and is not resolved."""
         self.commits: Durations | None = None
         """From the proposal of an entry until it was committed, if the node has metrics."""
+        self.recent_commits = recent_durations()
+        self.handovers = Handovers()
         self.due_at = 0.0
         """When to give this group its next turn, unless its replica changes before: seconds, as turns are told."""
         self._quiet_until = (0, 0.0)
@@ -255,6 +259,11 @@ class GroupService:
             for group_request in (*proposed.group_requests, *proposed.reads):
                 self._refuse(group_request)
         elif proposed is not None:
+            if result.events and ready:
+                # An expiry has no request, and the node's own requests have no time of arrival.
+                arrived = proposed.group_requests[0].arrived if proposed.group_requests else 0.0
+                self.handovers.add(result.events, now - (arrived or proposed.proposed_at))
+            self.recent_commits.append(now - proposed.proposed_at)
             if self.commits is not None:
                 self.commits.add(now - proposed.proposed_at)
             for group_request, answers in zip(proposed.group_requests, result.answers, strict=True):
