@@ -12,6 +12,7 @@ from holdfast.protocol.frames import FIRST_READ, Options, Status
 from .client import ClientCore
 from .lease import ELSEWHERE_MS, GroupClient, valid_until
 from .runtime import Waiter, fail, settle
+from .trace import TraceContext
 
 _MOVED = int(Status.MOVED)
 _UNREGISTERED = int(Status.UNREGISTERED)
@@ -36,7 +37,8 @@ class Call:
     """The waiter's result is an :data:`Answer`. Without a ``group`` the name says which, also after it has moved."""
 
     __slots__ = (
-        "_core", "_deadline_ms", "_group", "_kind", "_lease", "_name", "_options", "_token", "_ttl_ms", "_waiter",
+        "_core", "_deadline_ms", "_group", "_kind", "_lease", "_name", "_options", "_token", "_trace", "_ttl_ms",
+        "_waiter",
     )  # fmt: skip
 
     def __init__(
@@ -50,6 +52,7 @@ class Call:
         group: GroupClient | None = None,
         ttl_ms: int = 0,
         lease: int = 0,
+        trace: TraceContext | None = None,
     ) -> None:
         self._core = core
         self._waiter = waiter
@@ -60,6 +63,7 @@ class Call:
         self._group = group
         self._ttl_ms = ttl_ms
         self._lease = lease
+        self._trace = trace
         self._deadline_ms = core.clock() + core.timeout_ms
         self._issue()
 
@@ -71,7 +75,9 @@ class Call:
             return
         group = self._group or self._core.group_of(self._name)
         channel = group.reads if self._kind >= FIRST_READ else group.writes
-        channel.call(self, self._kind, self._name, self._lease, self._token, self._ttl_ms, 0, self._options)
+        batch = channel.call(self, self._kind, self._name, self._lease, self._token, self._ttl_ms, 0, self._options)
+        if self._trace is not None:
+            batch.trace_last(self._trace)
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float

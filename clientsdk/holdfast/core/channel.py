@@ -22,8 +22,10 @@ from holdfast.protocol.limits import (
     OPERATIONS_PER_BATCH_MAX,
 )
 from holdfast.protocol.messages import Msg, Refusal, Request
+from holdfast.protocol.tracing import encode_traced_request
 
 from .runtime import RETRY_MS_MAX, Runtime
+from .trace import TraceContext
 
 _OPERATION_BYTES: Final = 64
 """Room for the numbers of one operation; names and options are counted apart."""
@@ -96,7 +98,8 @@ class Batch:
 
     __slots__ = (
         "attempts", "begun_ms", "callers", "client", "deadline_ms", "encoded", "expired", "full", "kinds", "leases",
-        "maybe", "names", "options", "resend_ms", "sent_ms", "seqs", "size", "throttled", "tokens", "ttls", "waits",
+        "maybe", "names", "options", "resend_ms", "sent_ms", "seqs", "size", "throttled", "tokens", "traces", "ttls",
+        "waits",
     )  # fmt: skip
 
     def __init__(self, begun_ms: float, deadline_ms: float) -> None:
@@ -107,6 +110,8 @@ class Batch:
         self.ttls: list[int] = []
         self.waits: list[int] = []
         self.options: dict[int, Options] = {}
+        self.traces: dict[int, TraceContext] = {}
+        """Of the sampled operations, by position."""
         self.callers: list[Caller] = []
         self.size = 0
         self.full = False
@@ -153,12 +158,17 @@ class Batch:
         self.callers.append(caller)
         self.full = len(self.callers) >= OPERATIONS_PER_BATCH_MAX or self.size >= _FULL_BYTES
 
+    def trace_last(self, trace: TraceContext) -> None:
+        self.traces[len(self.callers) - 1] = trace
+
     def add_from(self, batch: Batch, at: int) -> None:
         """The operation that stands there in ``batch``."""
         self.add(
             batch.callers[at], batch.kinds[at], batch.names[at], batch.leases[at], batch.tokens[at], batch.ttls[at],
             batch.waits[at], batch.options.get(at),
         )  # fmt: skip
+        if at in batch.traces:
+            self.trace_last(batch.traces[at])
 
     def priority(self, vouched: bool) -> list[int]:
         """Where operations stand that are never refused for load, and somebody waits for."""
@@ -179,6 +189,7 @@ class Batch:
         self.ttls = [self.ttls[at] for at in kept]
         self.waits = [self.waits[at] for at in kept]
         self.options = {now: self.options[at] for now, at in enumerate(kept) if at in self.options}
+        self.traces = {now: self.traces[at] for now, at in enumerate(kept) if at in self.traces}
         self.callers = [self.callers[at] for at in kept]
         return [self.seqs[at] for at in kept]
 
@@ -190,6 +201,7 @@ class Batch:
     def take_back(self, at: int) -> None:
         """Nobody waits for this operation any more. One that has not left becomes one that changes nothing."""
         self.callers[at] = NOBODY
+        self.traces.pop(at, None)
         if not self.sent_ms:
             self.kinds[at] = RELEASE
             self.leases[at] = self.tokens[at] = 0
@@ -331,13 +343,20 @@ class ReadChannel:
         batch.attempts += 1
         if batch.attempts == 1:
             runtime.retries.sent += 1
+        elif runtime.on_retry is not None:
+            why = "throttled" if batch.throttled is not None else "unanswered" if batch.maybe else "refused"
+            runtime.on_retry(why, len(batch.callers))
         if batch.throttled is not None and not batch.maybe:
             # All copies before this one were refused: none can have been carried out.
             batch.sent_ms = now_ms
         left_ms = runtime.timeout_ms if batch.expired else batch.deadline_ms - now_ms
         time_left_ms = int(min(max(left_ms, TIME_LEFT_MS_MIN), DEADLINE_MS_MAX))
         batch.resend_ms = now_ms + time_left_ms + OVERDUE_MS
-        body = encode(Request(time_left_ms, msgspec.Raw(batch.encoded)))
+        if batch.traces:
+            traced = [trace.sent(at, now_ms) for at, trace in batch.traces.items()]
+            body = encode_traced_request(time_left_ms, batch.encoded, traced)
+        else:
+            body = encode(Request(time_left_ms, msgspec.Raw(batch.encoded)))
         self._in_flight[runtime.transmit(self, self.message, self.group, body)] = batch
 
     # Receiving.

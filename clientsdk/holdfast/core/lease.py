@@ -23,6 +23,7 @@ from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
 from .channel import NOBODY, OVERDUE_MS, ReadChannel, WriteChannel
 from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Waiter, Wheel, fail, settle
+from .trace import TraceContext
 
 ELSEWHERE_MS: Final = 20.0
 """Pause before an operation is sent again that met another slot table, for the table to arrive."""
@@ -241,13 +242,15 @@ class Lease:
             else:
                 self.renew()
 
-    def renew(self, waiter: Waiter | None = None) -> None:
+    def renew(self, waiter: Waiter | None = None, trace: TraceContext | None = None) -> None:
         """Send a keepalive, or join the one under way."""
         if waiter is not None:
             self._waiters += (waiter,)
         if not self._busy and not self._fetching:
             self._busy = self.ttl_ms
-            self.group.writes.call(self, KEEPALIVE, self.name, self.number, self.change, self.ttl_ms)
+            batch = self.group.writes.call(self, KEEPALIVE, self.name, self.number, self.change, self.ttl_ms)
+            if trace is not None:
+                batch.trace_last(trace)
             self.group.wheel.add(self, self.until_ms)
 
     def _renew_again(self) -> None:

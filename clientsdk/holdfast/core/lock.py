@@ -38,6 +38,7 @@ from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, AbstractHold, Leas
 from .refusals import refusal, share_pause_ms
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, fail, settle
 from .saved import SavedHold
+from .trace import TraceContext
 
 
 class State(enum.IntEnum):
@@ -103,7 +104,7 @@ class Hold(AbstractHold):
     __slots__ = (
         "_asking", "_at", "_batch", "_has_taken", "_listener", "_out_of_share", "_until_ms", "_wait_until_ms",
         "_waiter", "core", "group", "lease", "name", "options", "reason", "renews", "seq", "session", "state", "text",
-        "token", "ttl_ms", "wait_ms",
+        "token", "trace", "ttl_ms", "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -128,6 +129,8 @@ class Hold(AbstractHold):
         self.lease: LockLease | None = None
         self.reason: Reason = NO_REASON
         self.text = ""
+        self.trace: TraceContext | None = None
+        """Travels with every acquire and release that is issued while it is set."""
         self.bucket = UNTIMED
         self._listener: Listener | None = None
         """Only while something can be lost: a lock that is not in use makes no cycle with its hold, which would be left
@@ -208,6 +211,8 @@ class Hold(AbstractHold):
             self, ACQUIRE, self.name, lease, 0 if apart else self._mark, self.ttl_ms, wait_ms, options
         )
         self._at = len(batch.callers) - 1
+        if self.trace is not None:
+            batch.trace_last(self.trace)
 
     @property
     def _mark(self) -> int:
@@ -650,7 +655,9 @@ class Hold(AbstractHold):
         self._send_release()
 
     def _send_release(self) -> None:
-        self.group.writes.call(self, RELEASE, self.name, 0, self.token)
+        batch = self.group.writes.call(self, RELEASE, self.name, 0, self.token)
+        if self.trace is not None:
+            batch.trace_last(self.trace)
 
     @property
     def releasing(self) -> Waiter | None:

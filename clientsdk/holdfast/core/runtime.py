@@ -80,6 +80,8 @@ class Runtime:
         self.trouble = "there is no connection"
         """The last thing that went wrong on the way, for error messages."""
         self.retries = RetryPace(self.now_ms)
+        self.on_retry: Callable[[str, int], None] | None = None
+        """Hears why operations are sent again, and how many."""
         self.vouched = False
         """Whether sessions said by their ids are our callers' own: of a router's other fronts."""
         self._requests: dict[int, Receiver] = {}
