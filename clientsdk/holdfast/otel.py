@@ -1,0 +1,313 @@
+"""Spans and metrics of the SDK, through the application's OpenTelemetry providers (``docs/sdk.md``, Telemetry).
+
+A span or a histogram record costs about as much as the SDK's share of an operation. So calls under an unsampled span
+start none, totals are plain numbers that the provider reads, and histograms get a sample.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from threading import get_ident
+from time import time_ns
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+try:
+    from opentelemetry import metrics, trace
+    from opentelemetry.context import get_current
+    from opentelemetry.metrics import Histogram, MeterProvider, Observation
+    from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider, get_current_span
+except ModuleNotFoundError as missing:
+    raise ModuleNotFoundError("holdfast.otel needs OpenTelemetry: pip install 'holdfast-locks[otel]'") from missing
+
+from holdfast.core.lock import Hold, Listener
+from holdfast.core.trace import TraceContext
+from holdfast.errors import InvalidArgument, LockTimeout
+from holdfast.protocol.frames import Reason
+from holdfast.protocol.tracing import TRACESTATE_CHARS_MAX, Hop, format_traceparent
+
+__all__ = ["Telemetry"]
+
+SCOPE: Final = "holdfast"
+BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30,
+                   60, 300, 3600)  # fmt: skip
+PENDING_MAX: Final = 10_000
+"""Spans and records that wait for the next call of a thread. Beyond, the oldest are dropped."""
+
+_random: Final = Random().random  # noqa: S311 - no secret; and the program's own sequence stays as it was seeded
+_reporting: Final[set[int]] = set()
+"""Threads that are in a provider. A signal handler that entered it again would wait for a mutex of its own thread."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Telemetry:
+    """Where a client reports: ``connect(telemetry=Telemetry(...))``. A provider that is left out is the global one,
+    whenever that is set.
+
+    ``roots_per_second``: about how many calls outside any span are offered to the sampler as new traces.
+    ``records_per_second``: about how many durations each histogram gets. Both may be 0 or ``math.inf``.
+    """
+
+    tracer_provider: TracerProvider | None = None
+    meter_provider: MeterProvider | None = None
+    roots_per_second: float = 100
+    records_per_second: float = 200
+
+    def __post_init__(self) -> None:
+        for name in ("roots_per_second", "records_per_second"):
+            rate = getattr(self, name)
+            if not (isinstance(rate, int | float) and rate >= 0):
+                raise InvalidArgument(f"{name} is a number from 0 on, not {rate!r}")
+        for name, kind in (("tracer_provider", TracerProvider), ("meter_provider", MeterProvider)):
+            if not isinstance(getattr(self, name), kind | None):
+                raise InvalidArgument(f"{name} is a {kind.__name__} of OpenTelemetry, not {getattr(self, name)!r}")
+
+
+def has_global_providers() -> bool:
+    """Whether the application has set one. The API's own providers do nothing."""
+    providers = (trace.get_tracer_provider(), metrics.get_meter_provider())
+    return not all(
+        type(each).__module__.startswith(("opentelemetry.trace", "opentelemetry.metrics")) for each in providers
+    )
+
+
+def context_of(span: Span, service: str, name: str, now_ms: float, outer: tuple[Hop, ...] = ()) -> TraceContext | None:
+    """What travels with the operation of a span that starts now; None unless it is sampled."""
+    context = span.get_span_context()
+    if not context.trace_flags.sampled:
+        return None
+    state = context.trace_state.to_header()
+    return TraceContext(
+        format_traceparent(context.trace_id, context.span_id), state if len(state) <= TRACESTATE_CHARS_MAX else "",
+        (*outer, Hop(service, name, context.span_id, 0)), now_ms,
+    )  # fmt: skip
+
+
+def outcome_of(error: BaseException) -> str:
+    """A lock that others have, and a caller that gives up, are no errors."""
+    if isinstance(error, LockTimeout):
+        return "timeout"
+    return "error" if isinstance(error, Exception) else "cancelled"
+
+
+def end_span(span: Span, end_ns: int, error: BaseException | None, token: int = 0) -> None:
+    outcome = "ok" if error is None else outcome_of(error)
+    span.set_attribute("holdfast.outcome", outcome)
+    if token:
+        span.set_attribute("holdfast.lock.token", token)
+    if outcome == "error":
+        span.set_attribute("error.type", type(error).__name__)
+        span.set_status(StatusCode.ERROR, str(error))
+    span.end(end_ns)
+
+
+class _Sample:
+    """Picks about ``rate`` events a second, at random: the first ones after a stall would all be slow ones."""
+
+    __slots__ = ("_before", "_began_ms", "_rate", "_seen")
+
+    def __init__(self, rate: float) -> None:
+        self._rate = rate
+        self._began_ms = 0.0
+        self._seen = 0.0
+        self._before = 0.0
+        """Events a second before ``_began_ms``."""
+
+    def picks(self, now_ms: float) -> bool:
+        passed_ms = now_ms - self._began_ms
+        if passed_ms > 1000.0:
+            self._before, self._seen, self._began_ms = self._seen * 1000.0 / passed_ms, 0.0, now_ms
+        seen = self._seen = self._seen + 1.0
+        return _random() * (seen if seen > self._before else self._before) < self._rate
+
+
+class _Instruments:
+    """Those of all clients of one provider, which would ignore a second instrument of the same name."""
+
+    def __init__(self, provider: MeterProvider) -> None:
+        meter = provider.get_meter(SCOPE)
+
+        def counter(name: str, unit: str, label: str, description: str) -> defaultdict[str, float]:
+            totals: defaultdict[str, float] = defaultdict(float)
+            meter.create_observable_counter(
+                f"holdfast.client.{name}", [lambda options: _observed(totals, label)], unit, description
+            )
+            return totals
+
+        def histogram(name: str, description: str) -> Histogram:
+            return meter.create_histogram(
+                f"holdfast.client.{name}", "s", description, explicit_bucket_boundaries_advisory=BOUNDS_S
+            )
+
+        self.acquires = counter("acquires", "{acquire}", "outcome", "Acquires that have ended")
+        self.waited_s = counter("wait.time", "s", "outcome", "The time of all acquires together")
+        self.holds = counter("holds", "{hold}", "outcome", "Holds that have ended")
+        self.held_s = counter("hold.time", "s", "outcome", "The time of all ended holds together")
+        self.losses = counter("losses", "{hold}", "reason", "Locks that were lost while they were held")
+        self.retries = counter("retries", "{operation}", "reason", "Operations that were sent again")
+        self.wait = histogram("wait.duration", "How long acquires took; a sample")
+        self.hold = histogram("hold.duration", "How long locks were held; a sample")
+        # An alert on an increase misses the first loss of a series that did not exist before.
+        self.holds["lost"] = 0.0
+
+
+def _observed(totals: Mapping[str, float], label: str) -> list[Observation]:
+    return [Observation(total, {label: value}) for value, total in dict(totals).items()]
+
+
+_instruments: Final[WeakKeyDictionary[MeterProvider, _Instruments]] = WeakKeyDictionary()
+_GLOBAL: Final = metrics.NoOpMeterProvider()
+"""The key of the global provider, which is another object before and after the application sets it."""
+
+
+def _instruments_of(given: MeterProvider | None) -> _Instruments:
+    provider = given or metrics.get_meter_provider()
+    key = _GLOBAL if provider is metrics.get_meter_provider() else provider
+    if key not in _instruments:
+        _instruments[key] = _instruments.get(provider) or _Instruments(provider)
+    return _instruments[key]
+
+
+class Reporter:
+    """Carries out the calls of one link, and reports them. Once it is made, errors of providers stay here."""
+
+    def __init__(
+        self, telemetry: Telemetry, clock: Callable[[], float], log: Callable[..., None], *, defers: bool
+    ) -> None:
+        """``defers``: spans end and durations are recorded only in :meth:`flush`."""
+        self._tracer = (telemetry.tracer_provider or trace.get_tracer_provider()).get_tracer(SCOPE)
+        self._instruments = _instruments_of(telemetry.meter_provider)
+        self._roots = _Sample(telemetry.roots_per_second)
+        self._waits = _Sample(telemetry.records_per_second)
+        self._holds = _Sample(telemetry.records_per_second)
+        self._clock = clock
+        self._log = log
+        self._defers = defers
+        self._has_failed = False
+        self.pending: deque[Callable[[], None]] = deque(maxlen=PENDING_MAX)
+
+    async def acquire(self, hold: Hold, waiter: Any, listener: Listener) -> float:
+        """Returns when it was granted."""
+        began_ms = self._clock()
+        span, hold.trace = self._start("acquire", hold.name, began_ms)
+        outcome = "ok"
+        try:
+            hold.acquire(waiter, listener)
+            await waiter
+        except BaseException as error:
+            outcome = outcome_of(error)
+            self._end(span, error)
+            raise
+        finally:
+            hold.trace = None
+            now_ms, instruments = self._clock(), self._instruments
+            seconds = (now_ms - began_ms) / 1000
+            instruments.acquires[outcome] += 1
+            instruments.waited_s[outcome] += seconds
+            if self._waits.picks(now_ms):
+                self._record(instruments.wait, seconds, outcome, span)
+        if span is not None:
+            self._end(span, None, hold.token)
+        return now_ms
+
+    def release(self, hold: Hold, waiter: Any, granted_ms: float) -> Awaitable[None]:
+        now_ms = self._clock()
+        span, hold.trace = self._start("release", hold.name, now_ms)
+        try:
+            hold.release(waiter)
+        finally:
+            hold.trace = None
+        self._hold_ended("released", granted_ms, now_ms, span)
+        return waiter if span is None else self._until(waiter, span, hold.token)  # type: ignore[no-any-return]
+
+    def call(self, operation: str, name: str, waiter: Any, send: Callable[[TraceContext | None], object]) -> Any:
+        """Any other call. ``send`` issues it. Returns what to await in the place of ``waiter``."""
+        span, context = self._start(operation, name, self._clock())
+        send(context)
+        return waiter if span is None else self._until(waiter, span, 0)
+
+    def lost(self, reason: Reason, granted_ms: float) -> None:
+        """A hold has ended other than through its lock object."""
+        if reason != Reason.RELEASED:
+            self._instruments.losses[reason.name.lower()] += 1
+        now_ms = self._clock()
+        self._hold_ended("released" if reason == Reason.RELEASED else "lost", granted_ms or now_ms, now_ms, None)
+
+    def retried(self, reason: str, operations: int) -> None:
+        self._instruments.retries[reason] += operations
+
+    def flush(self) -> None:
+        """Hand over to the providers, which may block."""
+        me = get_ident()
+        if me in _reporting:
+            return
+        try:
+            _reporting.add(me)
+            while self.pending:
+                try:
+                    self.pending.popleft()()
+                except IndexError:
+                    pass  # another thread took the last one
+                except Exception as error:  # noqa: BLE001 - no provider breaks a lock
+                    self._failed(error)
+        finally:
+            _reporting.discard(me)
+
+    def _start(self, operation: str, name: str, now_ms: float) -> tuple[Span | None, TraceContext | None]:
+        try:
+            current = get_current()
+            parent = get_current_span(current).get_span_context() if current else None
+            if parent is not None and parent.is_valid:
+                if not parent.trace_flags.sampled:
+                    return None, None
+            elif not self._roots.picks(now_ms):
+                return None, None
+            attributes = {"rpc.system.name": "holdfast", "rpc.method": operation}
+            if name:
+                attributes["holdfast.lock.name"] = name
+            title = f"holdfast {operation}"
+            span = self._tracer.start_span(title, current, SpanKind.CLIENT, attributes)
+            return span if span.is_recording() else None, context_of(span, "sdk", title, now_ms)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._failed(error)
+            return None, None
+
+    async def _until(self, waiter: Any, span: Span, token: int) -> Any:
+        try:
+            result = await waiter
+        except BaseException as error:
+            self._end(span, error, token)
+            raise
+        self._end(span, None, token)
+        return result
+
+    def _end(self, span: Span | None, error: BaseException | None, token: int = 0) -> None:
+        if span is not None:
+            self._report(partial(end_span, span, time_ns(), error, token))
+
+    def _hold_ended(self, outcome: str, granted_ms: float, now_ms: float, span: Span | None) -> None:
+        instruments, seconds = self._instruments, (now_ms - granted_ms) / 1000
+        instruments.holds[outcome] += 1
+        instruments.held_s[outcome] += seconds
+        if self._holds.picks(now_ms):
+            self._record(instruments.hold, seconds, outcome, span)
+
+    def _record(self, histogram: Histogram, seconds: float, outcome: str, span: Span | None) -> None:
+        # The exemplar is this call's span, not that of the thread that happens to record it.
+        context = trace.set_span_in_context(span or trace.INVALID_SPAN)
+        self._report(partial(histogram.record, seconds, {"outcome": outcome}, context))
+
+    def _report(self, report: Callable[[], None]) -> None:
+        self.pending.append(report)
+        if not self._defers:
+            self.flush()
+
+    def _failed(self, error: Exception) -> None:
+        if not self._has_failed:
+            self._has_failed = True
+            self._log(logging.WARNING, "an OpenTelemetry provider failed; further failures are not logged: %r", error)
