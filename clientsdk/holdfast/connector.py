@@ -66,6 +66,8 @@ class Connector:
         self._tls = (tls or client_context()) if address.tls else None
         self._timeout_s = timeout_s
         self._clock_ms = clock_ms
+        self.wall_ms = wall
+        """Unix time. Read it here and not from the system: the test kit turns it."""
         self.rng = rng or SystemRandom()
         """Jitter, but session ids too: nobody may guess another's."""
         self._hosts = address.ways
