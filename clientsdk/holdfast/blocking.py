@@ -18,6 +18,7 @@ import ssl
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterable
+from contextvars import copy_context
 from functools import partial
 from math import ceil, inf
 from socket import socketpair
@@ -101,10 +102,12 @@ class Waiter:
 class BlockingCall(Generic[T]):
     """A coroutine that goes on in turns, whoever takes them, while one thread waits for its end."""
 
-    __slots__ = ("_bell", "_error", "_on_end", "_result", "_work", "awaits", "is_over")
+    __slots__ = ("_bell", "_context", "_error", "_on_end", "_result", "_work", "awaits", "is_over")
 
     def __init__(self, work: Coroutine[Any, Any, T], on_end: Callable[[], None] | None = None) -> None:
         self._work = work
+        self._context = copy_context()
+        """The caller's, with its current span: another thread may take the turn."""
         self._on_end = on_end
         self._bell: threading.Lock | None = None
         self._result: T
@@ -117,7 +120,7 @@ class BlockingCall(Generic[T]):
         if self.is_over:
             return
         try:
-            waiter = self._work.send(None) if error is None else self._work.throw(error)
+            waiter = self._context.run(self._work.send, None) if error is None else self._work.throw(error)
         except StopIteration as end:
             self._result = end.value
         except BaseException as failure:  # noqa: BLE001 - it is told to whoever waits
@@ -241,6 +244,8 @@ class BlockingLink(Connector):
             self._leave(call, me, nested=nested)
         if self._keeper is None and (self.core.is_engaged or self._listeners):
             self._start_keeper()
+        if self.reporter is not None and self.reporter.pending:
+            self.reporter.flush()  # outside the turn: an exporter that blocks must not hold up renewals
         return call.result()
 
     def _see_through(self, call: BlockingCall[Any], me: int) -> None:

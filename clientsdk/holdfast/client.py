@@ -39,8 +39,12 @@ from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Reason, 
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
+from holdfast.reporting import add_reporter, check_telemetry
 from holdfast.session import Session
 from holdfast.wait_for_release import until_let_go
+
+if TYPE_CHECKING:
+    from holdfast.otel import Telemetry
 
 T = TypeVar("T")
 
@@ -484,6 +488,7 @@ def connect(
     timeout: Seconds = 5.0,
     tls: ssl.SSLContext | None = None,
     lazy: bool = False,
+    telemetry: Telemetry | bool = True,
 ) -> Connecting:
     """A client of the service: ``async with connect(...) as client``, or ``client = await connect(...)``.
 
@@ -491,13 +496,17 @@ def connect(
     uses TLS, with ``tls`` or the system's certificates. ``api_key`` is else ``HOLDFAST_API_KEY``. Without either, the
     cluster that ``holdfast up`` runs on this machine is used. ``timeout`` is how many seconds any answer may take;
     waiting for a lock that others hold is not an answer's time. ``lazy=True`` does not wait for the service: the
-    program starts without it, and calls raise what connecting else would.
+    program starts without it, and calls raise what connecting else would. ``telemetry``: True reports spans and
+    metrics if the program has set OpenTelemetry's global providers; a :class:`holdfast.otel.Telemetry` names others.
 
     Connecting raises :class:`Unavailable` when no router answers in time, :class:`Unauthenticated` for a wrong key,
     :class:`Forbidden` for that of a suspended tenant. What the key's role or name prefix does not allow raises
     :class:`Forbidden`, too, before anything is sent.
     """
-    return Connecting(Link(*way_to_service(url, api_key, timeout, tls)), lazy=lazy)
+    check_telemetry(telemetry)
+    link = Link(*way_to_service(url, api_key, timeout, tls))
+    add_reporter(link, telemetry)
+    return Connecting(link, lazy=lazy)
 
 
 def way_to_service(

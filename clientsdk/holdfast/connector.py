@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from math import inf
 from random import Random, SystemRandom
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.address import Address
 from holdfast.core.call import Answer, Call
@@ -31,6 +31,9 @@ from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
 from holdfast.protocol.tls import CA_VARIABLE, client_context
+
+if TYPE_CHECKING:
+    from holdfast.otel import Reporter
 
 DIAL_S: Final = 2.0
 """Longest try of one router before the next has its turn."""
@@ -82,6 +85,9 @@ class Connector:
         self._refusal: HoldfastError | None = None
         """Why the key is not taken."""
         self._listeners: list[Callable[[bool], object]] = []
+
+    reporter: Reporter | None = None
+    """Set while the application has telemetry."""
 
     says_farewell = True
     """Whether the end of a program that did not close it gives back what it keeps alive."""
@@ -194,7 +200,11 @@ class Connector:
         self.core.check_open()
         self.core.check_permission(kind, name, options)
         waiter = self.waiter()
-        Call(self.core, waiter, int(kind), name, token, options, group)
+        if self.reporter is None:
+            Call(self.core, waiter, int(kind), name, token, options, group)
+        else:
+            call = partial(Call, self.core, waiter, int(kind), name, token, options, group)
+            waiter = self.reporter.call(kind.name.lower(), name, waiter, lambda trace: call(trace=trace))
         answer: Answer = await waiter
         return answer
 

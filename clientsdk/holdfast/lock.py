@@ -78,6 +78,7 @@ class Lock(Shared[_Task]):
         "_cancelled",
         "_cancelling",
         "_cancelling_behind",
+        "_granted_ms",
         "_hold",
         "_is_named",
         "_link",
@@ -117,6 +118,8 @@ class Lock(Shared[_Task]):
         """Ends with the release by LockID through this client; set until the object's own release comes."""
         self._is_named = False
         """Whether somebody knows its LockID, who may release it."""
+        self._granted_ms = 0.0
+        """Kept only with telemetry."""
 
     def __del__(self) -> None:
         hold = getattr(self, "_hold", None)
@@ -343,10 +346,14 @@ class Lock(Shared[_Task]):
             self._lost = None
         self._released_by_id, self.handed_out = None, False
         waiter = self._link.waiter()
-        # It knows of this object only weakly: see __del__.
-        hold.acquire(waiter, weakref.proxy(self))
+        listener = weakref.proxy(self)  # see __del__
         try:
-            await waiter
+            if self._link.reporter is None:
+                hold.acquire(waiter, listener)
+                await waiter
+            else:
+                self._granted_ms = 0.0
+                self._granted_ms = await self._link.reporter.acquire(hold, waiter, listener)
         except BaseException:
             hold.give_up()
             raise
@@ -387,7 +394,10 @@ class Lock(Shared[_Task]):
             self.let_go()
             raise lost
         waiter = self._link.waiter()
-        hold.release(waiter)
+        if self._link.reporter is None:
+            hold.release(waiter)
+        else:
+            waiter = self._link.reporter.release(hold, waiter, self._granted_ms)
         if self._lost is not None:
             self._lost.set(Reason.RELEASED)
         await waiter
@@ -409,7 +419,10 @@ class Lock(Shared[_Task]):
         if hold.lease is None or hold.state is not HELD:
             raise mine._not_held()
         waiter = self._link.waiter()
-        hold.lease.renew(waiter)
+        if self._link.reporter is None:
+            hold.lease.renew(waiter)
+        else:
+            waiter = self._link.reporter.call("renew", hold.name, waiter, partial(hold.lease.renew, waiter))
         await waiter
         if hold.state is not HELD:
             raise mine._not_held()
@@ -512,7 +525,10 @@ class Lock(Shared[_Task]):
         hold.check_clock()
         if hold.state is HELD:
             waiter = self._link.waiter()
-            hold.release(waiter)
+            if self._link.reporter is None:
+                hold.release(waiter)
+            else:
+                waiter = self._link.reporter.release(hold, waiter, self._granted_ms)
             if self._lost is not None:
                 self._lost.set(Reason.RELEASED)
             try:
@@ -534,6 +550,9 @@ class Lock(Shared[_Task]):
     # The core's listener.
 
     def hold_lost(self, reason: Reason, text: str) -> None:
+        if self._link.reporter is not None:
+            # A session that its owner ends lets go of its locks, which is no loss.
+            self._link.reporter.lost(reason if self._hold.state is LOST else Reason.RELEASED, self._granted_ms)
         if reason != Reason.RELEASED:
             why = f"{reason.name}{f' ({text})' if text else ''}"
             self._link.log(logging.WARNING, "lost lock %r: %s", self.name, why)

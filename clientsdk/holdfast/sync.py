@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import partial, wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, overload
 
 import holdfast.client
 import holdfast.lock
@@ -38,6 +38,10 @@ from holdfast.lock_per_task import Shared
 from holdfast.process import ProcessClient, ThreadLink, client_of
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import LIST_PAGE_MAX, WAIT_MS_MAX
+from holdfast.reporting import add_reporter, check_telemetry
+
+if TYPE_CHECKING:
+    from holdfast.otel import Telemetry
 
 __all__ = ["connect", "Client", "Lock", "Session"]
 
@@ -638,15 +642,23 @@ def connect(
     timeout: Seconds = 5.0,
     tls: ssl.SSLContext | None = None,
     lazy: bool = False,
+    telemetry: Telemetry | bool = True,
 ) -> Client:
     """A connected client for threads; arguments and errors as for :func:`holdfast.connect`."""
     way = way_to_service(url, api_key, timeout, tls)
-    process = holder = ProcessClient(lambda: BlockingLink(*way))
+    check_telemetry(telemetry)
+
+    def make() -> BlockingLink:
+        link = BlockingLink(*way)
+        add_reporter(link, telemetry, defers=True)
+        return link
+
+    process = holder = ProcessClient(make)
     address, key, timeout_s, _ = way
     if address.agent:
         from holdfast.agent.blocking import AgentProcess  # noqa: PLC0415 - most programs do without
 
-        holder = AgentProcess(address, key, timeout_s, process)
+        holder = AgentProcess(address, key, timeout_s, process, telemetry)
     client = Client(process, holder)
     try:
         holder.run(holder.link.open(lazy=lazy))

@@ -63,6 +63,7 @@ from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.messages import Hello, Msg, Role, decode_welcome
 from holdfast.protocol.names import check_name
 from holdfast.protocol.stream import Splitter, open_socket, pack
+from holdfast.reporting import reporter_of
 from holdfast.threads import Teller, start_thread
 
 from .hold import AgentHold, ConnectionLost, NotHeard
@@ -71,6 +72,7 @@ from .refusals import error_of
 
 if TYPE_CHECKING:
     from holdfast.core.lease import GroupClient
+    from holdfast.otel import Telemetry
 
 SILENCE_S: Final = 4.0
 """An agent that owes an answer and says nothing for so long is asked whether it lives, and has as long to say so."""
@@ -225,7 +227,9 @@ class AgentLink:
     keeps_alive = False
     """The agent sees the end of the program by itself."""
 
-    def __init__(self, address: Address, api_key: str, timeout_s: float, service: ProcessClient) -> None:
+    def __init__(
+        self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool
+    ) -> None:
         """``service``: for all that is no lock."""
         self.core = self
         self._path = address.agent
@@ -265,6 +269,7 @@ class AgentLink:
         self._looked_ms = boottime_ms()
         self.jumped_ms = 0.0
         """When the machine was last found to have stood still, perhaps."""
+        self.reporter = reporter_of(telemetry, self.log)
 
     @property
     def closed(self) -> bool:
@@ -643,7 +648,9 @@ async def _result_of(waiter: Answered) -> None:
 class AgentProcess(ProcessClient):
     """Locks through the agent; through a router while there is no agent, if the address names one."""
 
-    def __init__(self, address: Address, api_key: str, timeout_s: float, service: ProcessClient) -> None:
+    def __init__(
+        self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool
+    ) -> None:
         self._service = service
         self._agent: AgentLink | None = None
         self._return_ms = inf
@@ -652,7 +659,7 @@ class AgentProcess(ProcessClient):
         def make() -> ThreadLink:
             link = self._agent
             if link is None or link.closed:
-                link = self._agent = AgentLink(address, api_key, timeout_s, service)
+                link = self._agent = AgentLink(address, api_key, timeout_s, service, telemetry)
             if address.hosts and not link.is_there():
                 self._return_ms = boottime_ms() + RETURN_MS
                 return service.link

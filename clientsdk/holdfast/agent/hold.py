@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from math import inf
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 from weakref import WeakValueDictionary
+
+from msgspec.structs import astuple
 
 from holdfast.core.lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
 from holdfast.core.runtime import Waiter, fail
+from holdfast.core.trace import TraceContext
 from holdfast.errors import ClientClosed, HoldfastError, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Unavailable
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Release, decode_held
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
+
+if TYPE_CHECKING:
+    from holdfast.otel import Reporter
 
 LOOK_AFTER: Final = 2 / 3
 """Of the time for which a lock may be relied on: from then on the agent is asked for how long it may be now."""
@@ -38,6 +44,7 @@ class LinkOfHolds(Protocol):
     closing: bool
     timeout_ms: float
     jumped_ms: float
+    reporter: Reporter | None
 
     @property
     def closed(self) -> bool: ...
@@ -60,7 +67,7 @@ class AgentHold:
 
     __slots__ = (
         "__weakref__", "_asked_ms", "_id", "_is_being_lost", "_listener", "_look_ms", "_max_hold_ms", "_waiter", "core",
-        "is_released", "name", "options", "reason", "renews", "session", "state", "text", "token", "ttl_ms",
+        "is_released", "name", "options", "reason", "renews", "session", "state", "text", "token", "trace", "ttl_ms",
         "until_ms_told", "wait_ms",
     )  # fmt: skip
 
@@ -85,6 +92,7 @@ class AgentHold:
         self.token = 0
         self.reason = Reason.NONE
         self.text = ""
+        self.trace: TraceContext | None = None
         self.until_ms_told = 0.0
         """Until when it may be relied on, as the agent said last."""
         self._listener: Listener | None = None
@@ -129,7 +137,8 @@ class AgentHold:
                 self._id, self.name, self.ttl_ms, left_ms, self._max_hold_ms, self.options, self.renews
             )  # fmt: skip
             asked_ms = core.clock()
-            answer = core.ask_agent(AgentMsg.ACQUIRE, encode(asked), left_ms + core.timeout_ms)
+            body = encode(asked) if self.trace is None else self._traced(asked, self.trace)
+            answer = core.ask_agent(AgentMsg.ACQUIRE, body, left_ms + core.timeout_ms)
             if not isinstance(answer, HoldfastError):
                 held = decode_held(answer)
                 self.token = held.token
@@ -152,9 +161,15 @@ class AgentHold:
                 if self.wait_ms and not left_ms:
                     answer = LockTimeout(self.name, self.wait_ms / 1000)
                     break
+            if core.reporter is not None:
+                core.reporter.retried("unanswered", 1)
         if is_left_behind:
             answer.definite = False
         return answer
+
+    def _traced(self, request: Acquire | Release | Look, trace: TraceContext) -> bytes:
+        """With the context as a trailing field, which older agents skip."""
+        return encode((*astuple(request), trace.sent(0, self.core.clock())))
 
     def _cancel(self) -> None:
         """Whatever has become of it comes to nothing."""
@@ -203,12 +218,14 @@ class AgentHold:
             self._look()
         return self.until_ms_told if self.state is HELD else 0.0
 
-    def _look(self, *, renew: bool = False, limit_ms: float = LOOK_LIMIT_MS) -> HoldfastError | None:
+    def _look(
+        self, *, renew: bool = False, limit_ms: float = LOOK_LIMIT_MS, trace: TraceContext | None = None
+    ) -> HoldfastError | None:
         """Ask the agent how long it may be relied on. Returns why that is not known."""
         core = self.core
         asked_ms = core.clock()
         look = Look(self.name, self.token, renew, self.ttl_ms if renew else 0)
-        answer = core.ask_agent(AgentMsg.LOOK, encode(look), limit_ms)
+        answer = core.ask_agent(AgentMsg.LOOK, encode(look) if trace is None else self._traced(look, trace), limit_ms)
         if not isinstance(answer, HoldfastError):
             self.believe(asked_ms, decode_held(answer).remaining_ms)
             return None
@@ -250,8 +267,8 @@ class AgentHold:
         """What is renewed: the agent has the lease itself."""
         return self if self.state is HELD else None
 
-    def renew(self, waiter: Waiter) -> None:
-        error = self._look(renew=True, limit_ms=self.core.timeout_ms)
+    def renew(self, waiter: Waiter, trace: TraceContext | None = None) -> None:
+        error = self._look(renew=True, limit_ms=self.core.timeout_ms, trace=trace)
         if error is None:
             waiter.set_result(None)
         else:
@@ -296,7 +313,9 @@ class AgentHold:
 
     def _let_go(self) -> HoldfastError | None:
         core = self.core
-        error = core.take_back(AgentMsg.RELEASE, encode(Release(self.name, self.token)), core.timeout_ms, self)
+        release = Release(self.name, self.token)
+        body = encode(release) if self.trace is None else self._traced(release, self.trace)
+        error = core.take_back(AgentMsg.RELEASE, body, core.timeout_ms, self)
         # Not before: an agent that is new has to know that we have it.
         core.held.pop((self.name, self.token), None)
         self.state = IDLE

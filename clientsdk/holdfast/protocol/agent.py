@@ -90,6 +90,21 @@ class Look(Struct, array_like=True, gc=False):
     """Renew it for so long, now and later; 0: as before."""
 
 
+class TracedAcquire(Acquire, array_like=True, gc=False):
+    """As the agent reads it, like the next two. The context is decoded apart, so that a bad one fails no request."""
+
+    traced: msgspec.Raw = msgspec.Raw()
+    """A :class:`holdfast.protocol.tracing.Traced`; empty unless the call is sampled."""
+
+
+class TracedRelease(Release, array_like=True, gc=False):
+    traced: msgspec.Raw = msgspec.Raw()
+
+
+class TracedLook(Look, array_like=True, gc=False):
+    traced: msgspec.Raw = msgspec.Raw()
+
+
 class Lost(Struct, array_like=True, gc=False):
     name: str
     token: int
@@ -138,11 +153,11 @@ class LockRefusal(Refusal, array_like=True):
     """Its attributes."""
 
 
-decode_acquire = decoder(Acquire)
+decode_acquire = decoder(TracedAcquire)
 decode_held = decoder(Held)
-decode_release = decoder(Release)
+decode_release = decoder(TracedRelease)
 decode_cancel = decoder(int)
-decode_look = decoder(Look)
+decode_look = decoder(TracedLook)
 decode_lost = decoder(Lost)
 decode_claim = decoder(Claim)
 decode_claimed = decoder(list[Claimed])

@@ -1,0 +1,44 @@
+"""Whether a client has telemetry. OpenTelemetry is imported only by programs that use it."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from holdfast.clock import boottime_ms
+from holdfast.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from holdfast.connector import Connector
+    from holdfast.otel import Reporter, Telemetry
+
+
+def check_telemetry(telemetry: object) -> None:
+    otel = sys.modules.get("holdfast.otel")
+    if not isinstance(telemetry, bool) and not (otel is not None and isinstance(telemetry, otel.Telemetry)):
+        raise InvalidArgument(f"telemetry is True, False or a holdfast.otel.Telemetry, not {telemetry!r}")
+
+
+def reporter_of(telemetry: Telemetry | bool, log: Callable[..., None], *, defers: bool = False) -> Reporter | None:
+    """For a new link. With True there is one if the application has set a global provider by now."""
+    if telemetry is False or not ("opentelemetry.trace" in sys.modules or "opentelemetry.metrics" in sys.modules):
+        return None
+    try:
+        from holdfast.otel import Reporter, Telemetry, has_global_providers  # noqa: PLC0415 - see above
+
+        if telemetry is True:
+            if not has_global_providers():
+                return None
+            telemetry = Telemetry()
+        return Reporter(telemetry, boottime_ms, log, defers=defers)
+    except Exception as error:  # noqa: BLE001 - a provider that fails, or an API that is too old, breaks no lock
+        log(logging.WARNING, "this client has no telemetry, because OpenTelemetry failed: %r", error)
+        return None
+
+
+def add_reporter(link: Connector, telemetry: Telemetry | bool, *, defers: bool = False) -> None:
+    link.reporter = reporter_of(telemetry, link.log, defers=defers)
+    if link.reporter is not None:
+        link.core.on_retry = link.reporter.retried
