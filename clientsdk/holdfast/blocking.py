@@ -21,6 +21,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextvars import copy_context
 from functools import partial
 from math import ceil, inf
+from random import Random
 from socket import socketpair
 from threading import get_ident
 from typing import Any, Final, Generic, TypeVar
@@ -177,8 +178,18 @@ class BlockingLink(Connector):
     """Any thread may use :meth:`run`, :meth:`soon`, :meth:`surely` and :meth:`call_back`; all else belongs to whoever
     has the turn."""
 
-    def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
-        super().__init__(address, api_key, timeout_s, tls, boottime_ms, wall_ms, None)
+    def __init__(
+        self,
+        address: Address,
+        api_key: str,
+        timeout_s: float,
+        tls: ssl.SSLContext | None,
+        *,
+        clock_ms: Callable[[], float] = boottime_ms,
+        wall: Callable[[], float] = wall_ms,
+        rng: Random | None = None,
+    ) -> None:
+        super().__init__(address, api_key, timeout_s, tls, clock_ms, wall, rng)
         self._main = threading.main_thread().ident
         self._using = threading.Lock()
         """The turn."""
