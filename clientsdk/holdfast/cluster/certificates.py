@@ -22,6 +22,8 @@ from holdfast.protocol.tls import node_name, router_name
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3650
+ANY_NODE: Final = "node.holdfast"
+"""A second name of every node. Prometheus expects one name of all targets of a job."""
 CLOCKS_DIFFER: Final = datetime.timedelta(minutes=5)
 """A certificate made here and now is good on a machine whose clock is behind."""
 
@@ -51,7 +53,7 @@ def make_certificates(
     local = ["localhost", "127.0.0.1", "::1"]
     made = [directory / f"{AUTHORITY}.pem"]
     for node in nodes:
-        made += _issue(directory, f"node-{node}", signer, [node_name(node, cluster)], both, days)
+        made += _issue(directory, f"node-{node}", signer, [node_name(node, cluster), ANY_NODE], both, days)
     made += _issue(directory, "router", signer, [router_name(cluster), *local, *hosts], both, days)
     client = [ExtendedKeyUsageOID.CLIENT_AUTH]
     made += _issue(directory, "client", signer, [f"client.{cluster}.holdfast"], client, days)
