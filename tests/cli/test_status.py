@@ -1,10 +1,12 @@
-"""What ``holdfast status`` says of replicas that are behind."""
+"""What ``holdfast status`` says of replicas and servers that are not well."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast.cli import status
 from holdfast.cli.program import run_program
@@ -44,3 +46,63 @@ def test_a_replica_that_does_not_catch_up_is_told(
     monkeypatch.setattr(status, "LOOK_AGAIN_S", 0.01)
     assert run_program(["status"]) == code
     assert told in capfd.readouterr().err
+
+
+def told_of(
+    given: ClusterStatus, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> tuple[int, str]:
+    monkeypatch.setenv("HOLDFAST_URL", "holdfast://127.0.0.1:1")
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", f"hf_{'a' * 12}_{'b' * 43}")
+    monkeypatch.setattr(status, "fetch_status", lambda *_: given)
+    monkeypatch.setattr(status, "CATCH_UP_S", 0)
+    return run_program(["status"]), capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"checkpoints": [(16, "a")]}, ""),
+        ({"checkpoints": [(32, "b")]}, ""),
+        ({"checkpoints": [(16, "b")]}, "group 1: nodes 1 and 2 differ at index 16"),
+        ({"members_diverged": [1]}, "node 1 has lost entries of group 1"),
+        ({"applied": 5}, "node 2 is stuck in group 1"),
+    ],
+)
+@pytest.mark.parametrize("led", [True, False])
+def test_replicas_are_compared_with_or_without_a_leader(
+    changes: dict[str, object], told: str, led: bool, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    first, second = (node.groups for node in given.nodes)
+    first[0] = replace(first[0], ready=led, checkpoints=[(16, "a")])
+    second[0] = replace(second[0], **changes)
+    code, said = told_of(given, monkeypatch, capfd)
+    assert code == (0 if led and not told else 1)
+    assert told in said
+
+
+@pytest.mark.parametrize(
+    ("field", "limit", "beyond", "told"),
+    [
+        ("sync_ms", (1, 100), (1, 101), "slow disk"),
+        ("loop_late_ms", (1, 250), (1, 251), "slow event loop"),
+        ("clock_ahead_s", -1, -1.1, "wrong clock: -1.1 s"),
+        ("certificates", {"a": time.time() + 31 * 86400}, {"a": time.time() + 29 * 86400}, "certificate that ends"),
+        ("certificates", {}, {"a": 0}, "certificate that ended on 1970-01-01"),
+    ],
+)
+def test_warnings_leave_the_exit_code_alone(
+    field: str,
+    limit: object,
+    beyond: object,
+    told: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    given = cluster(9)
+    setattr(given.nodes[1], field, limit)
+    assert told_of(given, monkeypatch, capfd) == (0, "")
+    setattr(given.nodes[1], field, beyond)
+    code, said = told_of(given, monkeypatch, capfd)
+    assert code == 0
+    assert f"warning: node 2 has a {told}" in said

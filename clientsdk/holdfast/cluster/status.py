@@ -17,6 +17,9 @@ from holdfast.protocol.messages import Hello, Msg, Role, decode_refusal
 from holdfast.protocol.stream import Splitter, open_socket, pack
 from holdfast.protocol.tls import client_context
 
+Percentiles = tuple[float, float] | None
+"""Median and 99th percentile of the latest measurements. None if there are none, or the server does not say."""
+
 
 class GroupStatus(msgspec.Struct):
     """One replica of a group. ``leader`` is a node, 0 when unknown; ``ready`` is true on a leader that serves. A tenant
@@ -39,6 +42,15 @@ class GroupStatus(msgspec.Struct):
     waiters: int = 0
     sessions: int = 0
     clients: int = 0
+    commit_ms: Percentiles = None
+    apply_ms: Percentiles = None
+    leader_changes: int | None = None
+    """Since the node started."""
+    checkpoints: list[tuple[int, str]] = []
+    """Earlier indexes with their digests."""
+    members_away: list[int] = []
+    members_diverged: list[int] = []
+    """Nodes that lost what they had acknowledged to this leader."""
 
 
 class NodeStatus(msgspec.Struct):
@@ -56,6 +68,11 @@ class NodeStatus(msgspec.Struct):
     syncs: int = 0
     compiled: bool = False
     groups: list[GroupStatus] = []
+    sync_ms: Percentiles = None
+    loop_late_ms: Percentiles = None
+    clock_ahead_s: float | None = None
+    certificates: dict[str, float] = {}
+    """File -> when its first certificate ends, in Unix time."""
 
 
 class RouterStatus(msgspec.Struct):
@@ -64,6 +81,8 @@ class RouterStatus(msgspec.Struct):
     address: str
     pid: int = 0
     received: int = 0
+    loop_late_ms: Percentiles = None
+    certificates: dict[str, float] = {}
 
 
 class ClusterStatus(msgspec.Struct):
@@ -85,14 +104,14 @@ class ClusterStatus(msgspec.Struct):
     def diverged(self) -> list[str]:
         """Groups whose replicas had different digests at the same index; empty as long as all is well."""
         seen: dict[tuple[int, int], tuple[int, str]] = {}
-        found = []
+        found: dict[tuple[int, int, int], int] = {}
         for node in self.nodes:
             for group in node.groups:
-                at = (group.group, group.digest_index)
-                other, digest = seen.setdefault(at, (node.node, group.digest))
-                if digest != group.digest:
-                    found.append(f"group {at[0]}: nodes {other} and {node.node} differ at index {at[1]}")
-        return found
+                for index, digest in sorted([*group.checkpoints, (group.digest_index, group.digest)]):
+                    other, others_digest = seen.setdefault((group.group, index), (node.node, digest))
+                    if digest != others_digest:
+                        found.setdefault((group.group, other, node.node), index)
+        return [f"group {at[0]}: nodes {at[1]} and {at[2]} differ at index {index}" for at, index in found.items()]
 
 
 _decode = msgspec.msgpack.Decoder(ClusterStatus).decode

@@ -1,23 +1,18 @@
-"""The metrics of a node, and the port where Prometheus gets them.
+"""The metrics of a node.
 
 Groups are labels; tenants are not, for routers tell of those, and names of locks never are.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from opentelemetry.metrics import Observation
 
-from holdfast.protocol.addresses import join_address
 from holdfast.protocol.tls import Certificates
-from holdfast.servers.connections import Acceptor
 from holdfast.servers.durations import Durations
-from holdfast.servers.logs import LogThrottle
-from holdfast.servers.metrics import MEDIA_TYPE, Instruments, Measured, Observe, single
+from holdfast.servers.metrics import Instruments, Measured, Observe, single
 
 from ..machine import Machine
 from ..raft.host import MultiRaftHost, Replica
@@ -27,12 +22,8 @@ from .surroundings import Clocks
 
 POINTS_MAX: Final = 10_000
 """Values of one instrument: far more groups than a node has."""
-CALLERS_MAX: Final = 16
-HEAD_BYTES_MAX: Final = 8192
-REQUEST_S: Final = 10.0
-"""How long one request may take, from the connection to the end of the answer."""
-
-log = logging.getLogger("holdfast.node")
+DIGEST_BYTES: Final = 6
+"""Of a digest in a metric: a float holds so many exactly."""
 
 
 class Watched(Protocol):
@@ -52,23 +43,24 @@ class NodeMetrics:
         self._leadership = leadership
         self._clocks = clocks
         self._counts: dict[int, dict[str, int]] = {}
+        self._checkpoints: dict[int, dict[int, tuple[int, bytes]]] = {}
         self._clock_ahead_s = 0.0
-        self._instruments = Instruments(
-            "holdfast.node", POINTS_MAX, lambda: tls.files.certificates if tls is not None else ()
+        self.instruments = Instruments(
+            "holdfast.node", POINTS_MAX, lambda: tls.files.certificates if tls is not None else (), look=self._look
         )
         self._create()
 
-    async def exposition(self) -> bytes:
-        # Here, because it looks at what changes with each entry; the rest in a thread, because it takes a while.
+    def _look(self) -> None:
+        """Copies what changes with each entry, on the event loop. Instruments are read in a thread."""
         self._counts = {group: machine.counts() for group, machine in self._engine.machines.items()}
+        self._checkpoints = {
+            group: {1: (machine.digest_index, machine.digest)}
+            for group, machine in self._engine.machines.items()
+        }
         self._clock_ahead_s = self._clocks.ahead_s()
-        return await asyncio.to_thread(self._instruments.exposition)
-
-    def close(self) -> None:
-        self._instruments.close()
 
     def _create(self) -> None:
-        counter, gauge, histogram = self._instruments.counter, self._instruments.gauge, self._instruments.histogram
+        counter, gauge, histogram = self.instruments.counter, self.instruments.gauge, self.instruments.histogram
         engine, replicas = self._engine, self._replicas
         syncs = engine.syncs = Durations()
         commits: dict[int, Durations] = {}
@@ -94,6 +86,7 @@ class NodeMetrics:
             lambda: (Observation(count, {"group": group}) for group, count in self._leadership.changes.items()),
             "Leaders elected after the first one that the node has known",
         )
+        gauge("group.members", replicas(lambda one: len(one.peers) + 1), "Replicas of the group")
         gauge(
             "group.members_away",
             replicas(lambda one: sum(not one.reachable(peer) for peer in one.peers)),
@@ -107,6 +100,16 @@ class NodeMetrics:
         gauge("group.committed_index", replicas(lambda one: one.commit_index), "Last entry known to be committed")
         gauge("group.applied_index", replicas(lambda one: one.applied_index), "Last entry applied")
         gauge("group.durable_index", replicas(lambda one: one.durability.index), "Last entry on this node's disk")
+        gauge(
+            "group.digest_index",
+            self._at_checkpoints(lambda index, _: index),
+            "Last applied entry whose index is a multiple of the stride",
+        )
+        gauge(
+            "group.digest",
+            self._at_checkpoints(lambda _, digest: int.from_bytes(digest[:DIGEST_BYTES])),
+            "Beginning of the digest at that entry",
+        )
         gauge("group.log_bytes", replicas(lambda one: one.log.size_bytes), "Log in memory")
         gauge("group.snapshot_bytes", replicas(_snapshot_bytes), "Newest snapshot")
         for name, kind in (("held", "Holds of locks"), ("waiters", "Acquires that wait"), ("sessions", "Sessions")):
@@ -121,6 +124,13 @@ class NodeMetrics:
         replicas = self._engine.host.replicas
         return lambda: (Observation(int(value(one)), {"group": group}) for group, one in replicas.items())
 
+    def _at_checkpoints(self, value: Callable[[int, bytes], int]) -> Observe:
+        return lambda: (
+            Observation(value(*checkpoint), {"group": group, "stride": stride})
+            for group, checkpoints in self._checkpoints.items()
+            for stride, checkpoint in checkpoints.items()
+        )
+
     def _counted(self, name: str) -> Observe:
         return lambda: (Observation(counts[name], {"group": group}) for group, counts in self._counts.items())
 
@@ -132,63 +142,3 @@ def _by_group(durations: Mapping[int, Durations]) -> Measured:
 def _snapshot_bytes(replica: Replica) -> int:
     snapshot = replica.compaction.snapshot
     return snapshot.size if snapshot is not None else 0
-
-
-class MetricsServer:
-    """Answers ``GET /metrics``, one request per connection. With TLS, callers need a certificate of the cluster's
-    authority, as for the node's other port."""
-
-    def __init__(self, metrics: NodeMetrics, tls: Certificates | None) -> None:
-        self._metrics = metrics
-        self._log_throttle = LogThrottle()
-        self._acceptor = Acceptor(
-            self._protocol, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._on_failed
-        )
-        self._callers: set[asyncio.StreamWriter] = set()
-        self.address = ""
-
-    async def listen(self, host: str, port: int) -> None:
-        """Raises ``OSError`` when the port is taken."""
-        self.address = join_address(*await self._acceptor.listen(host, port))
-
-    def _protocol(self) -> asyncio.StreamReaderProtocol:
-        return asyncio.StreamReaderProtocol(asyncio.StreamReader(HEAD_BYTES_MAX), self._serve)
-
-    def _on_failed(self, address: str, why: str) -> None:
-        if self._log_throttle.due(address):
-            log.warning("refused a caller", extra={"address": address, "why": why})
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._callers) >= CALLERS_MAX:
-            writer.close()
-            return
-        self._callers.add(writer)
-        try:
-            async with asyncio.timeout(REQUEST_S):
-                head = await reader.readuntil(b"\r\n\r\n")
-                writer.write(await self._answer(head))
-                await writer.drain()
-        except (EOFError, asyncio.LimitOverrunError, TimeoutError, ConnectionError):
-            pass  # no request, or nobody who reads the answer
-        finally:
-            self._callers.remove(writer)
-            writer.close()
-
-    async def _answer(self, head: bytes) -> bytes:
-        asked = head.split(b"\r\n", 1)[0].split(b" ")
-        if len(asked) == 3 and asked[0] == b"GET" and asked[1].split(b"?")[0] == b"/metrics":
-            return _response("200 OK", MEDIA_TYPE, await self._metrics.exposition())
-        return _response("404 Not Found", "text/plain", b"this port has GET /metrics alone\n")
-
-    def close(self) -> None:
-        self._acceptor.close()
-        for writer in self._callers:
-            writer.close()
-        self._metrics.close()
-
-
-def _response(status: str, media_type: str, body: bytes) -> bytes:
-    head = (
-        f"HTTP/1.1 {status}\r\nContent-Type: {media_type}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
-    )
-    return head.encode() + body

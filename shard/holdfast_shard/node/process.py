@@ -25,6 +25,8 @@ from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.stream import turn_end
 from holdfast.protocol.tls import Certificates, watch_certificates
 from holdfast.servers.durations import Durations
+from holdfast.servers.expiry import certificate_ends
+from holdfast.servers.recent import percentiles_ms, recent_durations
 
 from ..formation import (
     FRESH_FILE,
@@ -51,7 +53,8 @@ from .service import GroupService, Told
 from .surroundings import Clocks, Surroundings
 
 if TYPE_CHECKING:
-    from .metrics import MetricsServer
+    from holdfast.servers.metrics import Instruments
+    from holdfast.servers.metrics_server import MetricsServer
 
 SNAPSHOT_STEP_S = 0.002
 """How long one step of writing a snapshot may hold the loop."""
@@ -106,6 +109,9 @@ class EngineLoop:
         """When the journal had something to sync last."""
         self.syncs: Durations | None = None
         """How long they took, if the node has metrics."""
+        self.recent_syncs = recent_durations()
+        self.recent_lateness = recent_durations()
+        """How late the timer rang."""
         members = formation.members_of(node)
         self.machines: dict[int, Machine] = {
             group: MetaMachine(formation.meta(), formation.first_level)
@@ -173,6 +179,7 @@ class EngineLoop:
                 journal.flush()
                 journal.sync()
                 now = self._synced_at = self._now()
+                self.recent_syncs.append(now - began_sync)
                 if self.syncs is not None:
                     self.syncs.add(now - began_sync)
                 host.synced(journal.durable, now)
@@ -228,8 +235,9 @@ class EngineLoop:
             self._timer = self._loop.call_later(max(at - now, TIMER_MIN_S), self._ring)
 
     def _ring(self) -> None:
-        self._timer, self._rings_at = None, inf
         now = self._now()
+        self.recent_lateness.append(max(now - self._rings_at, 0.0))
+        self._timer, self._rings_at = None, inf
         # Often that was all.
         self.host.count_time(now)
         self._arm(now)
@@ -415,13 +423,18 @@ class Node:
         self.engine.wake()
         return address
 
+    def instruments(self) -> Instruments:
+        """Begin to measure. The caller closes them."""
+        # Imported late: it takes a while, and needs memory, that nodes without metrics can do without.
+        from .metrics import NodeMetrics  # noqa: PLC0415
+
+        return NodeMetrics(self.engine, self._leadership, self._clocks, self._tls).instruments
+
     async def listen_metrics(self, host: str, port: int) -> None:
         """Raises ``OSError`` when the port is taken."""
-        # Imported late: it takes a while, and needs memory, that nodes without metrics can do without.
-        from .metrics import MetricsServer, NodeMetrics  # noqa: PLC0415
+        from holdfast.servers.metrics_server import MetricsServer  # noqa: PLC0415
 
-        metrics = NodeMetrics(self.engine, self._leadership, self._clocks, self._tls)
-        self.metrics = MetricsServer(metrics, self._tls)
+        self.metrics = MetricsServer(self.instruments(), self._tls)
         await self.metrics.listen(host, port)
 
     def heed_signals(self) -> None:
@@ -609,7 +622,8 @@ class Node:
         return {m: self.listening if m == self.record.node else self._address_of(m) for m in members}
 
     def status(self, tenants: list[int]) -> dict[str, object]:
-        """With what each of ``tenants`` uses in the groups of this node."""
+        """With what each of ``tenants`` uses in the groups of this node. Without tenants, with its health instead:
+        routers ask for usage all the time, and need no more."""
         table = {}
         for group, replica in self.engine.host.replicas.items():
             machine = self.engine.machines[group]
@@ -627,6 +641,7 @@ class Node:
                 "digest_index": machine.digest_index,
                 "level": machine.level,
                 **machine.counts(),
+                **({} if tenants else self._group_health(group)),
             }
             if tenants and isinstance(machine, LockMachine):
                 table[group]["usage"] = {tenant: machine.usage_of(tenant) for tenant in tenants}
@@ -643,6 +658,26 @@ class Node:
             "received": sum(each.received for each in self.listener.connections | self.peers.connections),
             "syncs": self.engine.journal.syncs,
             "groups": list(table.values()),
+            **({} if tenants else self._health()),
+        }
+
+    def _health(self) -> dict[str, object]:
+        files = self._tls.files.certificates if self._tls is not None else ()
+        return {
+            "sync_ms": percentiles_ms(self.engine.recent_syncs),
+            "loop_late_ms": percentiles_ms(self.engine.recent_lateness),
+            "clock_ahead_s": round(self._clocks.ahead_s(), 3),
+            "certificates": {str(file): end.timestamp() for file, end in certificate_ends(files)},
+        }
+
+    def _group_health(self, group: int) -> dict[str, object]:
+        replica, machine = self.engine.host.replicas[group], self.engine.machines[group]
+        return {
+            "commit_ms": percentiles_ms(self.engine.services[group].recent_commits) if replica.ready else None,
+            "apply_ms": percentiles_ms(replica.applier.recent_runs),
+            "leader_changes": self._leadership.changes[group],
+            "members_away": [peer for peer in replica.peers if not replica.reachable(peer)],
+            "members_diverged": sorted(replica.replication.diverged),
         }
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast.servers.durations import Durations
+from holdfast.servers.recent import recent_durations
 
 from .compaction import Compaction, SnapshotJob, SnapshotTransfer
 from .elections import Elections
@@ -67,6 +68,7 @@ class Applier:
         self._stopwatch = stopwatch
         self.runs: Durations | None = None
         """How long they took, if the node has metrics."""
+        self.recent_runs = recent_durations()
 
     def is_spent(self, bytes_left: int, ends: float) -> bool:
         """Whether the loop must get its turn before more is applied."""
@@ -92,8 +94,11 @@ class Applier:
             left -= len(command)
             if index < limit and self.is_spent(left, ends):
                 break
-        if self.runs is not None and self._stopwatch:
-            self.runs.add(self._stopwatch() - began)
+        if self._stopwatch:
+            took_s = self._stopwatch() - began
+            self.recent_runs.append(took_s)
+            if self.runs is not None:
+                self.runs.add(took_s)
         return index < limit
 
 
