@@ -33,7 +33,7 @@ def check(machine: LockMachine) -> None:
                     assert hold in hold.lease.holds()
                     if isinstance(hold, DelegatedHold):
                         assert hold.token <= hold.last_token <= lock.tenant.last_token
-                        assert hold.marks & BELIEVED, "nobody else ends it"
+                        assert hold.flags & BELIEVED, "nobody else ends it"
                         if not hold.answer_until:
                             delegated.setdefault(tenant, set()).add(hold)
                     if hold.mode != Mode.CACHE and not lock_table.is_over(hold):

@@ -69,7 +69,7 @@ def _says_no_name(self: Hold) -> None:
 def _tells_and_forgets(self: Acquire, lock: Lock, request: bytes) -> Answer | None:
     answer = _AGAIN(self, lock, request)
     for hold in lock.holders:
-        hold.marks &= ~TOLD
+        hold.flags &= ~TOLD
     return answer
 
 

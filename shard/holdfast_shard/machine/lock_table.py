@@ -275,7 +275,7 @@ class LockTable(ClientTable):
         """``client`` is about to extend the lease of the hold, by its token."""
         if hold.lease.client is client:
             hold.kept = None
-        elif hold.marks & BELIEVED:
+        elif hold.flags & BELIEVED:
             kept = hold.kept
             until = kept[1] if kept is not None and kept[0] == client.number else hold.lease.deadline
             hold.kept = (client.number, until)
@@ -426,7 +426,7 @@ class LockTable(ClientTable):
         self.touch_slot(lock.slot)
         self.touch_lease(lease)
         settled = Hold(lock, lease, hold.seq, token, EXCLUSIVE, 1, since)
-        settled.asked, settled.marks, settled.metadata = hold.asked, hold.marks, metadata
+        settled.asked, settled.flags, settled.metadata = hold.asked, hold.flags, metadata
         lock.remove(hold)
         lock.tenant.delegated.pop(hold, None)
         lock.add(settled)
@@ -645,7 +645,7 @@ class LockTable(ClientTable):
         hold.asked = waiter.asked
         hold.metadata, hold.lock_delay = waiter.metadata, waiter.lock_delay
         hold.why, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
-        hold.marks = BELIEVED if waiter.believed else 0
+        hold.flags = BELIEVED if waiter.believed else 0
         lock.note_request(hold)
         lease.change += 1
         deadline = lease.deadline - waiter.asked

@@ -255,7 +255,7 @@ class Acquire:
             if item.revocation is not None:
                 return None
             if lock_table.level >= 2:
-                item.marks |= TOLD
+                item.flags |= TOLD
             return (OK, item.token, item.lease.deadline - lock_table.clock, None)
         if item is not None and not lock_table.is_void(item):
             lock_table.end_ticket(item, Reason.CANCELLED)
@@ -318,7 +318,7 @@ class Acquire:
             if mode == PERMITS:
                 lock.capacity = options.capacity
         if believed:
-            hold.marks = BELIEVED
+            hold.flags = BELIEVED
         return (OK, hold.token, lease.deadline - lock_table.clock, None)
 
     def _delegate(self, lock: Lock, client: Client, seq: int, ttl: int, tokens: int) -> Answer:
@@ -329,7 +329,7 @@ class Acquire:
             return self._out_of_share(tenant)
         lease = lock_table.open_lease(client, seq, ttl)
         hold = lock_table.delegate(lock, lease, seq, tokens)
-        hold.marks = BELIEVED
+        hold.flags = BELIEVED
         return (OK, hold.token, ttl, hold.last_token)
 
     def _out_of_share(self, tenant: Tenant) -> Answer:
@@ -553,7 +553,7 @@ class Operations:
             lease = client.leases.get(number)
             if lease is None or lease.dead:
                 return lease_ended(client, number, lease)
-            if type(lease.only) is not Hold or not lease.only.marks & TOLD:
+            if type(lease.only) is not Hold or not lease.only.flags & TOLD:
                 lock_table.end_lease(lease, Reason.RELEASED)
             return DONE
         wrong = wrong_texts(options, client.tenant)
@@ -623,7 +623,7 @@ class Operations:
         mine = hold.lease is session
         if hold.lease.session and not mine:
             return invalid("another session holds it")
-        if hold.marks & BELIEVED and not mine and hold.lease.client is not client:
+        if hold.flags & BELIEVED and not mine and hold.lease.client is not client:
             return invalid("an SDK's lock object holds it")
         if hold.revocation is not None:
             return _being_revoked(hold.revocation, lock_table.clock)
@@ -758,8 +758,8 @@ class Operations:
         elif _relied_on_until(hold, client) <= lock_table.clock:
             lock_table.touch_slot(slot)
             if number != LEFT:
-                hold.marks &= ~BELIEVED
-            elif hold.marks & BELIEVED:
+                hold.flags &= ~BELIEVED
+            elif hold.flags & BELIEVED:
                 hold.kept = _BY_NOBODY
         return (OK, token, hold.lease.deadline - lock_table.clock, None)
 
@@ -789,7 +789,7 @@ class Operations:
         item = None if lease is None else self._find(lease, token, given, slot, name)
         if item is None:
             item = self._handed_over(client, token, slot, name)
-        if item is None or (isinstance(item, Hold) and item.marks & TOLD):
+        if item is None or (isinstance(item, Hold) and item.flags & TOLD):
             return DONE
         lock = item.lock
         lock_table.touch_slot(lock.slot)
@@ -833,7 +833,7 @@ _BY_NOBODY: Final = (0, 0)
 
 def _relied_on_until(hold: Hold, client: Client) -> int:
     """Until when anybody may rely on the hold that ``client`` lets go of; 0 if nobody else does."""
-    if not hold.marks & BELIEVED or hold.lease.client is client:
+    if not hold.flags & BELIEVED or hold.lease.client is client:
         return 0
     return hold.kept[1] if hold.kept is not None and hold.kept[0] == client.number else hold.lease.deadline
 

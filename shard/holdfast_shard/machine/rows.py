@@ -196,7 +196,7 @@ FREE, QUEUED, STOLEN = 0, 1, 2
 """How a hold was had (``Hold.why``)."""
 
 TOLD: Final = 2
-"""A mark of a hold, beside ``BELIEVED``: another copy of its request was answered with it, so no copy takes it back.
+"""A flag of a hold, beside ``BELIEVED``: another copy of its request was answered with it, so no copy takes it back.
 
 ``BELIEVED`` (``holdfast.protocol.frames``): an object of its client believes in it, and nobody else ends it before that
 has been told, or can believe no more."""
@@ -533,7 +533,7 @@ class Revocation:
 
 class Hold:
     __slots__ = (
-        "asked", "bucket", "count", "kept", "lease", "lock", "lock_delay", "marks", "metadata", "mode", "permits",
+        "asked", "bucket", "count", "flags", "kept", "lease", "lock", "lock_delay", "metadata", "mode", "permits",
         "request", "revocation", "seq", "since", "token", "why",
     )  # fmt: skip
 
@@ -551,7 +551,7 @@ class Hold:
         self.lock_delay = 0
         self.request = b""
         """Given by whoever asked, so that the same request through another client finds this hold."""
-        self.marks = 0
+        self.flags = 0
         """``BELIEVED`` and ``TOLD``; from level 2 on."""
         self.why = FREE
         self.revocation: Revocation | None = None

@@ -313,7 +313,7 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
     if level < 2:
         return row
     origin = hold.lease.origins.get(hold.token) if isinstance(hold.lease, Session) else None
-    row = (*row, bool(hold.marks & BELIEVED), bool(hold.marks & TOLD), origin)
+    row = (*row, bool(hold.flags & BELIEVED), bool(hold.flags & TOLD), origin)
     if isinstance(hold, DelegatedHold):
         return (*row, hold.last_token, hold.answer_until)
     return (*row, 0, 0, hold.kept) if hold.kept is not None else row
@@ -484,7 +484,7 @@ class _Import:
         hold.asked, hold.count, hold.metadata = row.asked, row.count, row.metadata
         hold.lock_delay, hold.why, hold.request = row.lock_delay, row.why, row.request
         hold.kept = row.kept
-        hold.marks = (BELIEVED if row.believed else 0) | (TOLD if row.told else 0)
+        hold.flags = (BELIEVED if row.believed else 0) | (TOLD if row.told else 0)
         if row.origin is not None and isinstance(lease, Session):
             self._lock_table.note_origin(lease, hold, row.origin)
         lock.add(hold)
