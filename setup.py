@@ -23,7 +23,7 @@ COMPILED = {
     """,
     "shard/holdfast_shard": """
         raft/host raft/links raft/log raft/member raft/replication raft/segments
-        machine/expiry machine/lock_table machine/operations machine/rows
+        machine/account machine/claims machine/expiry machine/lock_table machine/operations machine/rows
     """,
     "router/holdfast_router": """
         admission/limiter

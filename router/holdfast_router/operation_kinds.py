@@ -29,12 +29,20 @@ _KINDS: Final = {
     Kind.CANCEL: _Treatment(),
     Kind.FORCE: _Treatment(needs_meta=True),
     Kind.END: _Treatment(),
+    Kind.MARK: _Treatment(needs_meta=True),
+    Kind.WITHDRAW: _Treatment(),
+    Kind.UNMARK: _Treatment(needs_meta=True),
+    Kind.CLAIM: _Treatment(needs_meta=True, names_prefix=True),
+    Kind.PROCLAIM: _Treatment(needs_meta=True),
     Kind.GET: _Treatment(),
     Kind.CHECK: _Treatment(),
     Kind.LIST: _Treatment(names_prefix=True, looks_at_many=True),
     Kind.HOLDS: _Treatment(looks_at_many=True, is_private=True),
     Kind.TICKETS: _Treatment(is_private=True),
     Kind.SESSIONS: _Treatment(looks_at_many=True),
+    Kind.WAITERS: _Treatment(looks_at_many=True),
+    Kind.HISTORY: _Treatment(looks_at_many=True),
+    Kind.CONTENDED: _Treatment(names_prefix=True, looks_at_many=True),
 }
 
 # Bytes, because batches carry their kinds as bytes.

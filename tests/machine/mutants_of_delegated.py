@@ -93,7 +93,7 @@ def free_lock_refused_to_who_may_not_wait(monkeypatch: pytest.MonkeyPatch) -> No
     def contend(self: Acquire, lock: Lock, client: Client, session: Session | None, *more: Any) -> Answer:
         if self._lock_table.unsettled(lock) is None or more[3].steal or more[3].mode == CACHE:
             return real(self, lock, client, session, *more)
-        return self._queue(lock, client, session, *more)
+        return self.queue(lock, client, session, *more)
 
     monkeypatch.setattr(Acquire, "_contend", contend)
 

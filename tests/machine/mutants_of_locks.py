@@ -168,13 +168,13 @@ def heavy_waiter_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def missed_grant_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockTable._grant_ticket
+    real = LockTable.grant_ticket
 
     def grant_ticket(self: LockTable, lock: Lock, waiter: Waiter) -> None:
         real(self, lock, waiter)
         waiter.lease.change -= 1
 
-    monkeypatch.setattr(LockTable, "_grant_ticket", grant_ticket)
+    monkeypatch.setattr(LockTable, "grant_ticket", grant_ticket)
 
 
 # Revocation away.

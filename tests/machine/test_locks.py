@@ -464,7 +464,7 @@ def test_get_shows_the_holder_why_and_since_when(cluster: Cluster, one: Client, 
     one.acquire("a", metadata=b"host-1")
     two.acquire("a", wait=60_000)
     cluster.pass_time(3000)
-    name, _, waiters, holders, closed, count = two.look(Kind.GET, "a").detail
+    name, _, waiters, holders, closed, count, _ = two.look(Kind.GET, "a").detail
     assert (name, waiters, closed, count) == ("a", 1, 0, 1)
     _, _, _, client, _, _, metadata, held, remaining, why, _, _, _ = holders[0]
     assert (metadata, held, remaining, why, client) == (b"host-1", 3000, 7000, "free", one.number)
@@ -525,7 +525,7 @@ def test_a_page_that_ends_early_says_where_to_go_on(one: Client) -> None:
 def test_a_crowd_of_holders_is_shown_in_part(one: Client) -> None:
     for _ in range(HOLDERS_SHOWN_MAX + 1):
         one.shared("a")
-    _, _, _, holders, _, count = one.look(Kind.GET, "a").detail
+    _, _, _, holders, _, count, _ = one.look(Kind.GET, "a").detail
     assert (len(holders), count) == (HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX + 1)
 
 

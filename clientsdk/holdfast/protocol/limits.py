@@ -37,7 +37,8 @@ SETTLE_MS_MAX: Final = 2_000
 MARK_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
 """Longest life of a mark that is not kept for ever: more than a window of a year."""
 CLAIM_NAMES_MAX: Final = 256
-"""Names that one claim chooses from."""
+CLAIM_BYTES_MAX: Final = 16_384
+"""Names that one claim chooses from, and their bytes with a line end between each two."""
 CLAIM_NAMES_PER_BATCH_MAX: Final = 4096
 """Names that the claims of one batch may look at. Claims beyond that are told to ask again."""
 POOLS_MAX: Final = 1024

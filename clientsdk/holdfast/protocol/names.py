@@ -1,4 +1,4 @@
-"""Lock names, tags and slots."""
+"""Lock names, tags, slots and folders."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ import re
 from zlib import crc32
 
 from holdfast.protocol.errors import InvalidName
-from holdfast.protocol.limits import NAME_BYTES_MAX, SLOTS
+from holdfast.protocol.limits import DEPTH_MAX, NAME_BYTES_MAX, SLOTS
 
+SEPARATORS = ("/", ":")
+"""A prefix of offered names ends with one of them."""
+
+_SEPARATOR = re.compile("|".join(SEPARATORS))
+_SLASH = re.compile("/")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _SLOT_MASK = SLOTS - 1
 
@@ -49,3 +54,28 @@ def slot_of(tenant: int, name: str) -> int:
     if "{" in name:
         name = tag_of(name)
     return crc32(name.encode(), tenant) & _SLOT_MASK
+
+
+def check_tree_name(name: str) -> None:
+    """Raise :class:`InvalidName` unless a name that has passed :func:`check_name` can be locked as part of a tree."""
+    if tag_of(name) == name:
+        raise InvalidName("the name of a tree lock has a {tag}, so that its tree lies in one group: '{site}/docs/a'")
+    steps = name[_end_of_tag(name) :].split("/")[1:]
+    if not {"", ".", ".."}.isdisjoint(steps):
+        raise InvalidName("the name of a tree lock has no '//', '.' or '..' and no '/' at its end: normalise the path")
+    if len(steps) > DEPTH_MAX:
+        raise InvalidName(f"a tree lock has at most {DEPTH_MAX} folders above it; this one has {len(steps)}")
+
+
+def folders_of(name: str) -> list[str]:
+    """The names above that of a tree lock: ``{t}`` and ``{t}/a`` for ``{t}/a/b``."""
+    return [name[: found.start()] for found in _SLASH.finditer(name, _end_of_tag(name))]
+
+
+def prefixes_of(name: str) -> list[str]:
+    """The prefixes under which an offered name can be claimed: ``a/`` and ``a/b:`` for ``a/b:1``."""
+    return [name[: found.end()] for found in _SEPARATOR.finditer(name)]
+
+
+def _end_of_tag(name: str) -> int:
+    return name.index("}", name.index("{"))

@@ -13,7 +13,8 @@ from .frames import Kind, Options
 from .tenants import OPERATOR, KeyRole, Principal
 
 _RANKS: Final = {KeyRole.READ: 0, KeyRole.LOCKS: 1, KeyRole.ADMIN: 2}
-_LOOKS: Final = bytes([Kind.GET, Kind.CHECK, Kind.LIST, Kind.SESSIONS])
+_LOOKS: Final = bytes([Kind.GET, Kind.CHECK, Kind.LIST, Kind.SESSIONS, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED])
+_BY_PREFIX: Final = bytes([Kind.LIST, Kind.CLAIM, Kind.CONTENDED])
 
 
 def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
@@ -47,7 +48,7 @@ def check_operations(key: Principal, kinds: bytes, names: Sequence[str], options
             kind, name, more = kinds[at], names[at], options.get(at)
             if kind == Kind.SESSIONS or (more is not None and more.session and kind in (Kind.END, Kind.HOLDS)):
                 name = ""  # A session may hold any names.
-            elif not name and kind != Kind.LIST:
+            elif not name and kind not in _BY_PREFIX:
                 name = key.prefix  # It is about no name.
             check_permission(key, _needed(kind, more), name)
 
@@ -59,10 +60,12 @@ def check_tenant(tenant: int) -> None:
 
 
 def takes_from_others(kind: int, options: Options | None) -> bool:
-    """Whether it breaks a lock, takes one without waiting for its holder, or ends another's session."""
+    """Whether it breaks a lock, takes one without waiting for its holder, removes marks or ends another's session."""
+    if kind in (Kind.FORCE, Kind.UNMARK):
+        return True
     if options is None:
-        return kind == Kind.FORCE
-    return kind == Kind.FORCE or (kind == Kind.END and bool(options.session)) or (kind == Kind.ACQUIRE and options.now)
+        return False
+    return (kind == Kind.END and bool(options.session)) or (kind == Kind.ACQUIRE and options.now)
 
 
 def _needed(kind: int, options: Options | None) -> KeyRole:

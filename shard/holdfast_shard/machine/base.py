@@ -15,7 +15,15 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from holdfast.protocol import levels
-from holdfast.protocol.frames import UNREADABLE, Answers, Event, Stamped, decode_group_request, encode
+from holdfast.protocol.frames import (
+    UNREADABLE,
+    Answers,
+    Event,
+    Stamped,
+    decode_attributed,
+    decode_group_request,
+    encode,
+)
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import READ_BYTES_PER_GROUP_REQUEST_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX
 
@@ -221,8 +229,9 @@ class BaseMachine(ABC):
             self._lifted()
 
     def _group_request(self, group_request: bytes) -> bytes:
+        decode = decode_attributed if self.level >= levels.COORDINATING else decode_group_request
         try:
-            batches = decode_group_request(group_request)
+            batches: Sequence[Stamped] = decode(group_request)
         except UNREADABLE:
             return encode([])
         return encode(list(map(self._batch, batches)))
@@ -232,7 +241,7 @@ class BaseMachine(ABC):
         ``budget`` has a whole request's share when it is given, and tells afterwards what was used."""
         budget = budget or ReadBudget()
         try:
-            batches = decode_group_request(group_request)
+            batches = decode_attributed(group_request)
         except UNREADABLE:
             return encode([])
         return encode([self._read(stamped, budget) for stamped in batches])

@@ -7,7 +7,7 @@ from collections import deque
 from typing import Final
 
 from .lock_table import EXPIRED, TIMED_OUT, LockTable
-from .rows import CACHE, Client, Hold, Lease, Lock, Session, Tenant, Timed, Waiter
+from .rows import Client, Hold, Lease, Lock, Mark, Session, Tenant, Timed, Waiter
 
 FREED_PER_TURN: Final = 50
 """Holds and waiters of one tenant that are freed before it is the next one's turn."""
@@ -25,6 +25,7 @@ class Expiry:
         opened: list[Lock] = []
         leases: list[Lease] = []
         gone: list[Tenant] = []
+        marks: list[Mark] = []
         for item in due:
             if isinstance(item, Lease):
                 leases.append(item)
@@ -34,6 +35,8 @@ class Expiry:
                 self._mark_waiter(item)
             elif isinstance(item, Lock):
                 opened.append(item)
+            elif isinstance(item, Mark):
+                marks.append(item)
             elif isinstance(item, Tenant):
                 gone.append(item)
             else:
@@ -46,15 +49,19 @@ class Expiry:
             lock_table.touch_slot(lock.slot)
             lock_table.show(lock)
             lock_table.pass_on(lock)
+        for mark in marks:
+            lock_table.remove_mark(mark)
         # After its clients and its names.
         for tenant in gone:
             if tenant.clients:
                 lock_table.watch_gone(tenant, lock_table.clock)
             else:
+                for mark in list(tenant.marks):
+                    lock_table.remove_mark(mark)
                 lock_table.forget_tenant(tenant)
 
     def _mark_hold(self, hold: Hold) -> None:
-        if hold.mode != CACHE and not hold.lease.dead:
+        if hold.counted and not hold.lease.dead:
             hold.lock.tenant.held -= 1
         self._lock_table.over(hold)
 

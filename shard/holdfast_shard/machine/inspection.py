@@ -4,36 +4,45 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import nsmallest
+from itertools import islice
 from typing import Any
 
 from holdfast.protocol.frames import (
     WITHOUT_ROWS,
+    Contention,
     HeldRow,
     HolderView,
     HoldsView,
     Kind,
     LockPage,
     LockView,
+    MarkView,
     Options,
+    PastHold,
     Reason,
     SessionPage,
     SessionView,
     Status,
     TicketRow,
+    WaiterView,
 )
 from holdfast.protocol.limits import (
+    CONTENDED_SHOWN_MAX,
+    CONTENTION_MS,
     ENDED_REASON_MS,
     HOLDERS_SHOWN_MAX,
     HOLDS_PAGE_MAX,
     LIST_PAGE_MAX,
     SESSION_ID_BYTES,
     SLOTS,
+    WAITERS_SHOWN_MAX,
 )
 
+from .account import TRIED
 from .base import ReadBudget
 from .lock_table import LockTable
 from .operations import ASK_AGAIN
-from .rows import CACHE, PERMITS, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session, Tenant, Waiter
+from .rows import CACHE, PERMITS, POOLS, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session, Tenant, Waiter
 
 WHY = ("free", "queued", "stolen")
 SLOTS_PER_ROW = 16
@@ -76,6 +85,12 @@ class Inspection:
                 return self._check(tenant, slot, name, token)
             case Kind.LIST:
                 return _counted(self._list(tenant, name, options, budget), before, budget)
+            case Kind.WAITERS:
+                return _counted((int(Status.OK), 0, 0, self._waiters(tenant, slot, name, budget)), before, budget)
+            case Kind.HISTORY:
+                return _counted((int(Status.OK), 0, 0, self._history(tenant, name, options, budget)), before, budget)
+            case Kind.CONTENDED:
+                return _counted((int(Status.OK), 0, 0, self._contended(tenant, name, options, budget)), before, budget)
             case Kind.SESSIONS:
                 return _counted(self._sessions(tenant, options, budget), before, budget)
             case Kind.HOLDS if options.session:
@@ -125,9 +140,14 @@ class Inspection:
             # Whoever waits for permits may be the last of the queue.
             budget.rows_left -= len(lock.queue or ())
             capacity = capacity if lock.is_semaphore else 0
-        budget.bytes_left -= ROW_BYTES + len(lock.name) + sum(ROW_BYTES + len(row.metadata) for row in holders)
+        marks = tuple(
+            MarkView(kind, mark.value, mark.until and mark.until - clock)
+            for kind, mark in sorted((lock.marks or {}).items())
+        )
+        budget.bytes_left -= ROW_BYTES + len(lock.name)
+        budget.bytes_left -= sum(ROW_BYTES + len(row.metadata) + len(row.caller) for row in holders)
         closed_ms = max(lock.closed_until - clock, 0)
-        return LockView(lock.name, capacity, len(lock.queue or ()), holders, closed_ms, len(living))
+        return LockView(lock.name, capacity, len(lock.queue or ()), holders, closed_ms, len(living), marks)
 
     def _holder(self, hold: Hold) -> HolderView:
         lease, clock = hold.lease, self._lock_table.clock
@@ -135,8 +155,65 @@ class Inspection:
         return HolderView(
             hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
             hold.metadata or lease.metadata, clock - hold.since, ends - clock, WHY[hold.why], leaving, hold.count,
-            isinstance(hold, DelegatedHold),
+            isinstance(hold, DelegatedHold), hold.caller, bool(hold.order),
         )  # fmt: skip
+
+    def _waiters(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> list[WaiterView]:
+        lock = self._lock_table.find(tenant, slot, name)
+        queue = lock.queue.values() if lock is not None and lock.queue is not None else ()
+        views = [
+            WaiterView(
+                waiter.mode, waiter.permits, waiter.lease.client.number, waiter.lease.session,
+                waiter.metadata or waiter.lease.metadata, self._lock_table.clock - waiter.asked, waiter.caller,
+                bool(waiter.order),
+            )
+            for waiter in islice(queue, WAITERS_SHOWN_MAX)
+            if not self._lock_table.is_void(waiter)
+        ]  # fmt: skip
+        budget.rows_left -= len(views)
+        budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) + len(view.caller) for view in views)
+        return views
+
+    def _history(self, tenant: Tenant, name: str, options: Options, budget: ReadBudget) -> list[PastHold]:
+        ended, now = tenant.account.ended_holds(), self._lock_table.wall_ms()
+        last = sorted((row for row in ended if row[0] == name), reverse=True)[: _page_of(options)]
+        holds = [PastHold(*row[1:7], max(now - row[7], 0), *row[8:]) for row in last]
+        budget.rows_left -= len(holds) + len(ended) // SLOTS_PER_ROW
+        budget.bytes_left -= sum(ROW_BYTES + len(hold.caller) + len(hold.text) for hold in holds)
+        return holds
+
+    def _contended(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> list[Contention]:
+        """Longest waits first. A look at them recalls no delegated hold."""
+        clock = self._lock_table.clock
+        sample = [row[1:] for row in tenant.account.contention or () if row[0] > clock - CONTENTION_MS]
+        waiting = (
+            (lock.slot, lock.name, clock - waiter.asked)
+            for lock in tenant.awaited
+            if lock.queue is not None and lock.slot != POOLS
+            for waiter in lock.queue.values()
+        )
+        sample += islice(waiting, max(budget.rows_left, 0))
+        budget.rows_left -= len(sample)
+        found: dict[tuple[int, str], Contention] = {}
+        for slot, name, waited_ms in sample:
+            if name.startswith(prefix):
+                row = found.get((slot, name)) or Contention(LockView(name, 0, 0, []), 0, 0, 0)
+                found[slot, name] = row
+                if waited_ms == TRIED:
+                    row.busy += 1
+                else:
+                    row.waits += 1
+                    row.waited_ms += waited_ms
+        shown: list[Contention] = []
+        for (slot, name), row in nsmallest(min(_page_of(options), CONTENDED_SHOWN_MAX), found.items(), key=_rank):
+            lock = self._lock_table.find(tenant, slot, name)
+            if lock is not None:
+                row.lock = self._view(lock, budget)
+            shown.append(row)
+            budget.bytes_left -= ROW_BYTES + len(name)
+            if budget.bytes_left <= 0:
+                break
+        return shown
 
     def _check(self, tenant: Tenant, slot: int, name: str, token: int) -> Answer:
         lock = self._lock_table.find(tenant, slot, name)
@@ -172,7 +249,7 @@ class Inspection:
             budget.rows_left -= len(names)
             for name in sorted(name for name in names if name > after and name.startswith(prefix)):
                 view = self._view(names[name], budget)
-                if view.holders or view.waiters or view.closed_ms:
+                if view.holders or view.waiters or view.closed_ms or view.marks:
                     found.append(view)
                     if len(found) >= limit or budget.bytes_left <= 0:
                         return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{name}"))
@@ -253,6 +330,11 @@ _NO_CURSOR: Answer = (int(Status.INVALID), 0, 0, "this cursor was not given by a
 def _counted(answer: Answer, before: int, budget: ReadBudget) -> Answer:
     status, _, deadline, detail = answer
     return (status, budget.rows_used - before, deadline, detail)
+
+
+def _rank(found: tuple[tuple[int, str], Contention]) -> tuple[int, int, str]:
+    (_, name), row = found
+    return (-row.waited_ms, -row.waits - row.busy, name)
 
 
 def _page_of(options: Options) -> int:

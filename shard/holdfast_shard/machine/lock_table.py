@@ -11,14 +11,18 @@ from collections import OrderedDict, deque
 from typing import Final, Protocol
 
 from holdfast.protocol.frames import BELIEVED, Event, EventKind, QuotaShare, Reason
-from holdfast.protocol.levels import DELEGATING, NEWEST, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX, SLOTS
+from holdfast.protocol.names import prefixes_of
 
+from .account import Account
 from .rows import (
     CACHE,
     EXCLUSIVE,
     OF_HELD,
+    OFFER,
     PERMITS,
+    POOLS,
     QUEUED,
     STOLEN,
     Client,
@@ -26,6 +30,7 @@ from .rows import (
     Hold,
     Lease,
     Lock,
+    Mark,
     Revocation,
     Session,
     Tenant,
@@ -41,7 +46,7 @@ EXPIRED, RELEASED, TIMED_OUT, REFUSED = (
 Table = dict[int, dict[str, Lock]]
 """Tenant number -> name -> row."""
 
-_SLOT_NUMBERS: Final = tuple(range(SLOTS))
+_SLOT_NUMBERS: Final = tuple(range(POOLS + 1))
 """One object for each, however many rows have it."""
 
 
@@ -188,7 +193,7 @@ class Observer(Protocol):
 class LockTable(ClientTable):
     def __init__(self, clock: int = 0, level: int = NEWEST, stamp: int = 0) -> None:
         super().__init__(clock, level, stamp)
-        self.tables: list[Table] = [{} for _ in range(SLOTS)]
+        self.tables: list[Table] = [{} for _ in _SLOT_NUMBERS]
         self.unfreed: dict[int, deque[Lease | Hold | Waiter]] = {}
         """Over, and still to be freed, by tenant (at level 1 all under 0): dead leases, holds and waiters whose
         deadline has passed, and sessions that are being ended, for their waiters. What was freed meanwhile may still
@@ -202,10 +207,22 @@ class LockTable(ClientTable):
         """Holds and waiters whose time is over that this entry may still free; the rest waits for the next."""
         self.events: list[Event] = []
         self.observer: Observer | None = None
+        self.caller = ""
+        """Of the operation that is being applied."""
+        self.woken: dict[tuple[Tenant, int, str], None] = {}
+        """(tenant, slot, name) that a tree lock or a claim may get now. Empty between entries. To serve them at once
+        would remove rows that the operation at hand still uses."""
+
+    def wall_ms(self) -> int:
+        """Roughly the time since ``levels.EPOCH_S``. Unlike the clock it goes on while the group is down."""
+        return self.stamp * 1000 + self.clock - self.lifted_ms
+
+    def wake(self, tenant: Tenant, slot: int, name: str) -> None:
+        self.woken[tenant, slot, name] = None
 
     def show(self, lock: Lock) -> None:
         """The lock looks different now, or is about to. What runs by itself (ages, remaining times) is not told."""
-        if self.observer is not None:
+        if self.observer is not None and lock.slot != POOLS:
             self.observer.touched(lock)
 
     def rise(self) -> None:
@@ -213,6 +230,9 @@ class LockTable(ClientTable):
         self.level += 1
         if self.level == DELEGATING:
             self.lifted_ms = self.clock
+        if self.level == COORDINATING:
+            for tenant in self.tenants.values():
+                tenant.account = Account(tenant.account.holding, self.clock)
         if self.level != 2:
             return
         over, self.unfreed = self.unfreed, {}
@@ -304,7 +324,7 @@ class LockTable(ClientTable):
         self.touch_lease(lease)
         tenant = lease.client.tenant
         for hold in lease.holds():
-            if hold.mode != CACHE and not self.is_over(hold):
+            if hold.counted and not self.is_over(hold):
                 tenant.held -= 1
         if not lease.revoked:
             self._count_out_waiters(lease)
@@ -360,16 +380,109 @@ class LockTable(ClientTable):
             lock = names[name] = Lock(tenant, _SLOT_NUMBERS[slot], name)
         return lock
 
+    def pool(self, tenant: Tenant, key: str) -> Lock:
+        """The row at which claims wait, made when there is none."""
+        self.touch_slot(POOLS)
+        pool = tenant.pools.get(key)
+        if pool is None:
+            pool = tenant.pools[key] = self.row(tenant, POOLS, key)
+            for name in key.split("\n")[1:]:
+                tenant.wanted.setdefault(name, {})[pool] = None
+        return pool
+
+    def _forget_pool(self, pool: Lock) -> None:
+        wanted = pool.tenant.wanted
+        del pool.tenant.pools[pool.name]
+        for name in pool.name.split("\n")[1:]:
+            del wanted[name][pool]
+            if not wanted[name]:
+                del wanted[name]
+
+    def is_free(self, lock: Lock) -> bool:
+        return lock.held is None and lock.queue is None and lock.closed_until <= self.clock
+
+    def is_claimable(self, lock: Lock) -> bool:
+        """Whether the name is offered, or a claim waits for it."""
+        return lock.name in lock.tenant.wanted or (lock.marks is not None and OFFER in lock.marks)
+
     def drop_if_free(self, lock: Lock) -> None:
-        """A free lock leaves no row."""
-        if lock.held is not None or lock.queue is not None or lock.closed_until > self.clock:
+        """A free lock without marks leaves no row."""
+        if not self.is_free(lock):
             return
         self.timers.discard(lock)
+        if lock.slot == POOLS:
+            self._forget_pool(lock)
+        elif self.is_claimable(lock):
+            self.wake(lock.tenant, lock.slot, lock.name)
+        if lock.marks is not None:
+            return
         table = self.tables[lock.slot]
         names = table[lock.tenant.number]
         del names[lock.name]
         if not names:
             del table[lock.tenant.number]
+
+    # Marks.
+
+    def add_mark(self, mark: Mark) -> None:
+        lock = mark.lock
+        if lock.marks is None:
+            lock.marks = {}
+        lock.marks[mark.kind] = mark
+        lock.tenant.marks[mark] = None
+        lock.tenant.held += 1
+        if mark.until:
+            self.timers.add(mark, mark.until)
+        self.show(lock)
+
+    def raise_mark(self, mark: Mark, value: int, until: int) -> None:
+        """Its life never gets shorter: an earlier caller relies on it."""
+        self.touch_slot(mark.lock.slot)
+        if value != mark.value:
+            self.show(mark.lock)
+        mark.value = value
+        mark.until = max(mark.until, until) if mark.until and until else 0
+        if not mark.until:
+            self.timers.discard(mark)
+
+    def remove_mark(self, mark: Mark) -> None:
+        lock = mark.lock
+        assert lock.marks is not None
+        self.touch_slot(lock.slot)
+        self.timers.discard(mark)
+        self.unlist(mark)
+        del lock.marks[mark.kind]
+        lock.marks = lock.marks or None
+        del lock.tenant.marks[mark]
+        lock.tenant.held -= 1
+        for hold in lock.holders if mark.kind == OFFER else []:
+            if not hold.counted and hold.mode != CACHE:
+                hold.counted = True
+                if not self.is_over(hold):
+                    lock.tenant.held += 1
+        self.show(lock)
+        self.drop_if_free(lock)
+
+    def enlist(self, offer: Mark, order: int) -> None:
+        """Claims get the name after those that were free before."""
+        self.touch_slot(offer.lock.slot)
+        offer.order = order
+        offered = offer.lock.tenant.offered
+        for prefix in prefixes_of(offer.lock.name):
+            if prefix not in offered:
+                offered[prefix] = OrderedDict()
+            offered[prefix][offer] = None
+
+    def unlist(self, offer: Mark) -> None:
+        if not offer.order:
+            return
+        self.touch_slot(offer.lock.slot)
+        offer.order = 0
+        offered = offer.lock.tenant.offered
+        for prefix in prefixes_of(offer.lock.name):
+            del offered[prefix][offer]
+            if not offered[prefix]:
+                del offered[prefix]
 
     # Holds.
 
@@ -384,6 +497,11 @@ class LockTable(ClientTable):
         lease.attach(hold)
         if mode != CACHE:
             tenant.held += 1
+            hold.caller = self.caller
+            account = tenant.account
+            account.grants += 1
+            account.holding += 1
+            account.lock_ms -= self.clock
         if self.observer is not None:
             self.show(lock)
         return hold
@@ -399,6 +517,11 @@ class LockTable(ClientTable):
         lease.attach(hold)
         tenant.held += 1
         tenant.delegated[hold] = None
+        hold.caller = self.caller
+        account = tenant.account
+        account.grants += 1
+        account.holding += 1
+        account.lock_ms -= self.clock
         if self.observer is not None:
             self.show(lock)
         return hold
@@ -427,6 +550,7 @@ class LockTable(ClientTable):
         self.touch_lease(lease)
         settled = Hold(lock, lease, hold.seq, token, EXCLUSIVE, 1, since)
         settled.asked, settled.flags, settled.metadata = hold.asked, hold.flags, metadata
+        settled.caller = hold.caller
         lock.remove(hold)
         lock.tenant.delegated.pop(hold, None)
         lock.add(settled)
@@ -458,7 +582,7 @@ class LockTable(ClientTable):
         session.origins[hold.token] = origin
         self.handed_over[(hold.lock.tenant.number, *origin)] = hold
 
-    def free(self, hold: Hold, reason: int) -> None:
+    def free(self, hold: Hold, reason: int, text: str = "") -> None:
         """End a hold; the lock is not yet passed on."""
         lock, lease = hold.lock, hold.lease
         self.touch_slot(lock.slot)
@@ -468,8 +592,12 @@ class LockTable(ClientTable):
         if isinstance(hold, DelegatedHold):
             lock.tenant.delegated.pop(hold, None)
         self.timers.discard(hold)
-        if hold.mode != CACHE and not self.is_over(hold):
+        if hold.counted and not self.is_over(hold):
             lock.tenant.held -= 1
+        if hold.mode != CACHE:
+            self._note_end(hold, reason, text)
+        if hold.order:
+            self._leave_tree(lock, hold.order, hold.mode)
         self.show(lock)
         if hold.lock_delay and reason == EXPIRED:
             self._close(lock, hold.lock_delay)
@@ -478,6 +606,28 @@ class LockTable(ClientTable):
         lease.detach(hold)
         if not lease.session or (lease.dead and lease.size() == 0):
             self.remove_lease(lease)
+
+    def _note_end(self, hold: Hold, reason: int, text: str) -> None:
+        lease, account = hold.lease, hold.lock.tenant.account
+        account.holding -= 1
+        account.lock_ms += self.clock
+        if self.level < COORDINATING:
+            return
+        # A holder that was told to let go did not release of its own accord.
+        if hold.revocation is not None:
+            reason, text = hold.revocation.reason, hold.revocation.text
+        elif isinstance(lease, Session) and (lease.revoked or lease.dead):
+            reason, text = lease.revoked or reason, lease.text
+        waited_ms = hold.since - hold.asked if hold.why else 0
+        ended = (
+            hold.lock.name, hold.token, hold.mode, lease.client.number, hold.caller, waited_ms, self.clock - hold.since,
+            self.wall_ms(), int(reason), text, isinstance(hold, DelegatedHold),
+        )  # fmt: skip
+        account.note_end(ended)
+
+    def _leave_tree(self, lock: Lock, order: int, mode: int) -> None:
+        for name in lock.tenant.tree.remove(lock.name, order, mode == EXCLUSIVE):
+            self.wake(lock.tenant, lock.slot, name)
 
     def _close(self, lock: Lock, delay: int) -> None:
         """Nobody gets the name for ``delay`` milliseconds (lock delay: Chubby, OSDI'06, 2.4)."""
@@ -527,7 +677,7 @@ class LockTable(ClientTable):
         """The hold ends at once, whatever its holder believes."""
         if hold.revocation is None:
             self.lose(hold, reason, text)
-        self.free(hold, reason)
+        self.free(hold, reason, text)
 
     def is_over(self, hold: Hold) -> bool:
         return hold.lease.dead != 0 or (hold.revocation is not None and hold.revocation.until <= self.clock)
@@ -556,6 +706,8 @@ class LockTable(ClientTable):
         queue = lock.queue
         if queue is None:
             queue = lock.queue = OrderedDict()
+            lock.tenant.awaited[lock] = None
+        waiter.caller = self.caller
         lock.note_request(waiter)
         key = (waiter.lease.client.number, waiter.seq)
         queue[key] = waiter
@@ -566,11 +718,16 @@ class LockTable(ClientTable):
         self.timers.add(waiter, waiter.until)
         self.show(lock)
         if len(queue) == 1:
-            for hold in lock.holders:
-                if hold.mode == CACHE:
-                    self._tell(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
-                elif isinstance(hold, DelegatedHold):
+            self.recall_unused(lock)
+
+    def recall_unused(self, lock: Lock) -> None:
+        """Somebody wants the name: ask it back from negative caches, or from the agent that has it."""
+        for hold in lock.holders:
+            if hold.mode != CACHE:
+                if isinstance(hold, DelegatedHold):
                     self.recall(hold)
+                return
+            self._tell(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
 
     def is_void(self, waiter: Waiter) -> bool:
         """Whether the waiter is to get nothing any more."""
@@ -587,6 +744,11 @@ class LockTable(ClientTable):
         lock.forget_request(waiter)
         if not queue:
             lock.queue = None
+            del lock.tenant.awaited[lock]
+        if lock.slot != POOLS:
+            lock.tenant.account.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.asked)
+            if waiter.order:
+                self._leave_tree(lock, waiter.order, waiter.mode)
         self.show(lock)
         self.timers.discard(waiter)
         if not self.is_void(waiter):
@@ -601,12 +763,13 @@ class LockTable(ClientTable):
         if reason != RELEASED and not (lease.session and (lease.dead or lease.revoked)):
             lease.change += 1
             self.remember(lease.client, waiter.seq, reason)
-            self._tell(lease, EventKind.ENDED, waiter.seq, waiter.lock.name, 0, 0, reason)
+            name = waiter.lock.name if waiter.lock.slot != POOLS else ""
+            self._tell(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason)
         if not lease.session:
             self.remove_lease(lease)
 
     def pass_on(self, lock: Lock) -> None:
-        """Grant to the living at the head of the queue, as far as it fits; then drop_if_free the row."""
+        """Grant to the living at the head of the queue, as far as it fits; then drop the row if it is free."""
         if lock.closed_until <= self.clock:
             while lock.queue is not None:
                 waiter = next(iter(lock.queue.values()))
@@ -616,6 +779,8 @@ class LockTable(ClientTable):
                         break
                     self.budget -= 1
                     self.end_ticket(waiter, TIMED_OUT)
+                elif waiter.order and self._is_blocked(waiter):
+                    break
                 elif not self.fits(lock, waiter.mode, waiter.permits):
                     if waiter.patient or lock.holders[0].mode == CACHE or self.unsettled(lock) is not None:
                         break
@@ -624,10 +789,15 @@ class LockTable(ClientTable):
                     self.note_refusal(lock.tenant, OF_HELD)
                     self.end_ticket(waiter, REFUSED)
                 else:
-                    self._grant_ticket(lock, waiter)
+                    self.grant_ticket(lock, waiter)
         if lock.queue is None and lock.held is None:
             lock.capacity = 0
         self.drop_if_free(lock)
+
+    def _is_blocked(self, waiter: Waiter) -> bool:
+        """Whether it waits for another name than that of its row: a claim, or a tree lock."""
+        lock = waiter.lock
+        return lock.slot == POOLS or lock.tenant.tree.blocks(lock.name, waiter.order, waiter.mode == EXCLUSIVE)
 
     def fits(self, lock: Lock, mode: int, permits: int) -> bool:
         """Whether such a hold can stand beside those there are."""
@@ -638,11 +808,17 @@ class LockTable(ClientTable):
             return False
         return mode != PERMITS or lock.used + permits <= lock.capacity
 
-    def _grant_ticket(self, lock: Lock, waiter: Waiter) -> None:
+    def grant_ticket(self, lock: Lock, waiter: Waiter) -> Hold:
         lease = waiter.lease
+        order = 0
+        if waiter.order and waiter.lock is lock:
+            # The hold takes over its place in the tree.
+            self.touch_slot(lock.slot)
+            order, waiter.order = waiter.order, 0
         self.dequeue(waiter)
         hold = self.grant(lock, lease, waiter.seq, waiter.mode, waiter.permits)
-        hold.asked = waiter.asked
+        hold.asked, hold.caller, hold.order = waiter.asked, waiter.caller, order
+        lock.tenant.account.note_wait(self.clock - waiter.asked)
         hold.metadata, hold.lock_delay = waiter.metadata, waiter.lock_delay
         hold.why, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
         hold.flags = BELIEVED if waiter.believed else 0
@@ -650,6 +826,7 @@ class LockTable(ClientTable):
         lease.change += 1
         deadline = lease.deadline - waiter.asked
         self._tell(lease, EventKind.GRANTED, waiter.seq, lock.name, hold.token, deadline, 0)
+        return hold
 
     def _tell(
         self, lease: Lease, kind: int, seq: int, name: str, token: int, deadline: int, reason: int, text: str = ""

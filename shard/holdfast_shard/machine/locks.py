@@ -9,7 +9,9 @@ from typing import Any
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
+    EACH_CALLER,
     Answers,
+    Attributed,
     Event,
     Kind,
     LockView,
@@ -18,16 +20,26 @@ from holdfast.protocol.frames import (
     QuotaShare,
     Stamped,
     Status,
+    Totals,
     encode,
 )
-from holdfast.protocol.levels import DELEGATING, NEWEST
-from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, OPERATIONS_PER_BATCH_MAX, SLOTS
+from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST
+from holdfast.protocol.limits import (
+    ANSWERS_PER_CLIENT_MAX,
+    CALLER_CHARS_MAX,
+    CLAIM_NAMES_PER_BATCH_MAX,
+    OPERATIONS_PER_BATCH_MAX,
+    SLOTS,
+)
 
 from . import snapshot
+from .account import Account
 from .base import BaseMachine, ReadBudget, all_answered, whole
+from .claims import Claims
 from .expiry import Expiry
 from .inspection import Inspection, Place
 from .lock_table import LockTable, Observer
+from .marks import Marks
 from .operations import NAMED, PLAIN_OPTIONS, Operations, invalid, refused
 from .quota_shares import Amounts, Usage
 from .rows import Answer, Client, Tenant
@@ -68,8 +80,15 @@ class LockMachine(BaseMachine):
         lock_table.noteworthy = self.noteworthy
         self.timers = lock_table.timers
         self._expiry = Expiry(lock_table)
-        self._operations = Operations(lock_table)
         self._inspection = Inspection(lock_table)
+        self._claims = Claims(lock_table, self._owned)
+        self._take_handlers()
+
+    def _take_handlers(self) -> None:
+        """Those of the present level."""
+        self._handlers = Operations(self._lock_table).handlers
+        if self.level >= COORDINATING:
+            self._handlers |= {**Marks(self._lock_table).handlers, int(Kind.CLAIM): self._claims.claim}
 
     # BaseMachine.
 
@@ -85,7 +104,7 @@ class LockMachine(BaseMachine):
 
     def _raised(self) -> None:
         self._lock_table.rise()
-        self._operations = Operations(self._lock_table)
+        self._take_handlers()
 
     def _lifted(self) -> None:
         self._lock_table.lift(self.stamp)
@@ -93,6 +112,8 @@ class LockMachine(BaseMachine):
     def _finish(self) -> list[Event]:
         if self._lock_table.unfreed:
             self._expiry.settle()
+        if self._lock_table.woken:
+            self._claims.serve()
         events, self._lock_table.events = self._lock_table.events, []
         return events
 
@@ -120,11 +141,16 @@ class LockMachine(BaseMachine):
         client.seen = self.clock_ms
         if batch.watermark > client.watermark:
             _raise_watermark(client, batch.watermark)
+        caller = stamped.caller if isinstance(stamped, Attributed) else ""
+        if caller != client.caller:
+            client.caller = caller[:CALLER_CHARS_MAX]
+        self._lock_table.caller = client.caller
+        self._claims.names_left = CLAIM_NAMES_PER_BATCH_MAX
         return self._operate(client, batch, memoryview(stamped.slots).cast("H"))
 
     def _operate(self, client: Client, batch: OperationBatch, slots: memoryview) -> Answers:
         """The inner loop: one turn for each operation."""
-        handlers = self._operations.handlers
+        handlers, relays, answered_before = self._handlers, client.caller == EACH_CALLER, len(client.answers)
         owned, answered, watermark = self._owned, client.answers, client.watermark
         ceiling = watermark + ANSWERS_PER_CLIENT_MAX
         options = batch.options
@@ -151,12 +177,15 @@ class LockMachine(BaseMachine):
                     answer = refused(Status.MOVED)
                 else:
                     given = options.get(position, PLAIN_OPTIONS) if options else PLAIN_OPTIONS
+                    if relays:
+                        self._lock_table.caller = given.change[:CALLER_CHARS_MAX].decode(errors="replace")
                     answer = answered[seq] = handler(client, seq, slot, name, lease, token, ttl, wait, given)
             statuses.append(answer[0])
             tokens.append(answer[1])
             deadlines.append(answer[2])
             if answer[3] is not None:
                 details[position] = answer[3]
+        client.tenant.account.writes += len(answered) - answered_before
         return Answers(bytes(statuses), tokens, deadlines, details)
 
     def _newcomer(self, tenant: int, batch: OperationBatch) -> Answers:
@@ -220,6 +249,11 @@ class LockMachine(BaseMachine):
         tenant.refused = [0, 0, 0]
         return Usage(number, tenant.version, self.usage_of(number), (held, waiters, sessions))
 
+    def totals_of(self, number: int) -> Totals:
+        """What the tenant has done here, as of the last entry. Nothing is counted below level 4."""
+        tenant = self._lock_table.tenants.get(number)
+        return (tenant.account if tenant and self.level >= COORDINATING else Account()).totals(self.clock_ms)
+
     def share_of(self, number: int) -> Amounts:
         """What the tenant may use here."""
         tenant = self._lock_table.tenants.get(number) or Tenant(number)
@@ -264,7 +298,7 @@ class LockMachine(BaseMachine):
         if budget.spent:
             return refused(Status.AGAIN)
         kind = batch.kinds[at]
-        if kind in (Kind.GET, Kind.CHECK) and (slot >= SLOTS or not self._owned[slot]):
+        if kind in (Kind.GET, Kind.CHECK, Kind.WAITERS, Kind.HISTORY) and (slot >= SLOTS or not self._owned[slot]):
             return refused(Status.MOVED)
         given: Options = batch.options.get(at, PLAIN_OPTIONS)
         return self._inspection.answer(

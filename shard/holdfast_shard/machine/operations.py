@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from holdfast.protocol.errors import InvalidName
-from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Options, Reason, Status
-from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Mode, Options, Reason, Status
+from holdfast.protocol.levels import COORDINATING, DELEGATING
 from holdfast.protocol.limits import (
     CACHE_TTL_MS_MAX,
     DELEGATED_HOLDS_MAX,
@@ -30,8 +32,9 @@ from holdfast.protocol.limits import (
     TTL_MS_MIN,
     WAIT_MS_MAX,
 )
-from holdfast.protocol.names import check_name
+from holdfast.protocol.names import check_name, check_tree_name
 
+from .account import TRIED
 from .lock_table import LockTable
 from .rows import (
     CACHE,
@@ -41,6 +44,7 @@ from .rows import (
     OF_SESSIONS,
     OF_WAITERS,
     PERMITS,
+    SHARED,
     STOLEN,
     TOLD,
     Answer,
@@ -61,6 +65,8 @@ Handler = Callable[[Client, int, int, str, int, int, int, int, Options], Answer]
 from this entry's reading. A refusal changes nothing."""
 
 PLAIN_OPTIONS: Final = Options()
+TREE: Final = int(Mode.TREE)
+TREE_SHARED: Final = int(Mode.TREE_SHARED)
 OK, QUEUED, BUSY, CHANGED = int(Status.OK), int(Status.QUEUED), int(Status.BUSY), int(Status.CHANGED)
 DONE: Final[Answer] = (OK, 0, 0, None)
 NOT_HELD: Final[Answer] = (int(Status.NOT_HELD), 0, 0, None)
@@ -149,7 +155,7 @@ class Acquire:
             if tokens > DELEGATED_TOKENS_MAX:
                 return invalid(f"a delegated hold has 1 to {DELEGATED_TOKENS_MAX} tokens")
             believed = True
-        wrong = self._check(client, session, seq, ttl, wait, options)
+        wrong = self.check(client, session, seq, ttl, wait, options)
         if wrong is not None:
             return wrong
         if options.session and session is None:
@@ -171,6 +177,16 @@ class Acquire:
                 return again
         # Freeing may have tidied the row away, and a refusal leaves none.
         lock = lock_table.row(client.tenant, slot, name)
+        if options is not PLAIN_OPTIONS and options.mode >= TREE:
+            answer = self._in_tree(lock, client, session, seq, ttl, wait, options, believed)
+            lock_table.drop_if_free(lock)
+            return answer
+        if (lock.marks is not None or client.tenant.wanted) and lock_table.is_claimable(lock):
+            # Claims would pass over a name that an agent or a negative cache keeps unused.
+            tokens = 0
+            if options.mode == CACHE:
+                lock_table.drop_if_free(lock)
+                return (BUSY, 0, 0, self._obstacle(lock))
         if lock.held is not None or lock.queue is not None or lock.closed_until > lock_table.clock:
             return self._contend(lock, client, session, seq, ttl, wait, options, believed)
         if tokens > 0 and session is None and _may_be_delegated(client.tenant, ttl, options):
@@ -181,7 +197,7 @@ class Acquire:
             lock_table.drop_if_free(lock)
         return answer
 
-    def _check(
+    def check(
         self, client: Client, session: Session | None, seq: int, ttl: int, wait: int, options: Options
     ) -> Answer | None:
         if session is None:
@@ -194,7 +210,50 @@ class Acquire:
                 return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
         if wait < 0 or wait > WAIT_MS_MAX:
             return invalid(f"wait is 0 to {WAIT_MS_MAX} ms")
-        return None if options is PLAIN_OPTIONS else _check_options(options, session, ttl, client.tenant)
+        if options is PLAIN_OPTIONS:
+            return None
+        return _check_options(options, session, ttl, client.tenant, self._lock_table.level)
+
+    def _in_tree(
+        self,
+        lock: Lock,
+        client: Client,
+        session: Session | None,
+        seq: int,
+        ttl: int,
+        wait: int,
+        options: Options,
+        believed: bool,
+    ) -> Answer:
+        """An exclusive or shared acquire that also waits for earlier tree locks above and below its name."""
+        try:
+            check_tree_name(lock.name)
+        except InvalidName as error:
+            return invalid(str(error))
+        tenant, exclusive = client.tenant, options.mode == TREE
+        options = replace(options, mode=EXCLUSIVE if exclusive else SHARED)
+        if tenant.tree.blocks(lock.name, tenant.last_order + 1, exclusive):
+            mine = self._mine(lock, session, options) if session is not None else None
+            if mine is not None or not wait:
+                return mine or self._busy(lock)
+            answer = self.queue(lock, client, session, seq, ttl, wait, options, believed)
+        elif self._lock_table.is_free(lock):
+            answer = self._grant_free(lock, client, session, seq, ttl, options, FREE, believed)
+        else:
+            answer = self._contend(lock, client, session, seq, ttl, wait, options, believed)
+        if answer[0] == OK:
+            lock.holders[-1].order = tenant.next_order()
+        elif answer[0] == QUEUED:
+            assert lock.queue is not None
+            lock.queue[client.number, seq].order = tenant.next_order()
+        else:
+            return answer
+        tenant.tree.add(lock.name, tenant.last_order, exclusive)
+        return answer
+
+    def _busy(self, lock: Lock) -> Answer:
+        lock.tenant.account.note_contention(self._lock_table.clock, lock.slot, lock.name, TRIED)
+        return (BUSY, 0, 0, self._obstacle(lock))
 
     def _contend(
         self,
@@ -224,7 +283,7 @@ class Acquire:
         if delegated is not None:
             # Whether anybody uses the lock is not known here: to refuse a try would be to refuse a free one.
             if mode != CACHE and not options.steal:
-                answer = self._queue(lock, client, session, seq, ttl, wait, options, believed)
+                answer = self.queue(lock, client, session, seq, ttl, wait, options, believed)
                 if answer[0] == QUEUED:
                     return answer
             lock_table.recall(delegated)
@@ -239,12 +298,14 @@ class Acquire:
             if mode != EXCLUSIVE and len(holders) >= HOLDERS_PER_LOCK_MAX and holders[0].mode == mode:
                 return refused(Status.TOO_MANY_HOLDERS, HOLDERS_PER_LOCK_MAX)
             if mode != CACHE and holders[0].mode == CACHE:
-                return self._queue(lock, client, session, seq, ttl, wait, options, believed)
+                return self.queue(lock, client, session, seq, ttl, wait, options, believed)
         if options.steal and not (holders and holders[0].mode == CACHE):
             return self._steal(lock, client, session, seq, ttl, wait, options, believed)
-        if mode == CACHE or wait == 0:
+        if mode == CACHE:
             return (BUSY, 0, 0, self._obstacle(lock))
-        return self._queue(lock, client, session, seq, ttl, wait, options, believed)
+        if wait == 0:
+            return self._busy(lock)
+        return self.queue(lock, client, session, seq, ttl, wait, options, believed)
 
     def _again(self, lock: Lock, request: bytes) -> Answer | None:
         """The answer when this very request holds the name already. One that waits leaves the queue: whoever asks again
@@ -336,7 +397,7 @@ class Acquire:
         self._lock_table.note_refusal(tenant, OF_HELD)
         return refused(Status.QUOTA_HELD, tenant.held_max)
 
-    def _queue(
+    def queue(
         self,
         lock: Lock,
         client: Client,
@@ -397,12 +458,12 @@ class Acquire:
     ) -> Answer:
         lock_table = self._lock_table
         if not options.now:
-            answer = self._queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, believed)
+            answer = self.queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, believed)
             if answer[0] == QUEUED:
                 for hold in lock.holders:
                     lock_table.revoke(hold, Reason.STOLEN, options.reason)
             return answer
-        if client.tenant.held - len(lock.holders) >= client.tenant.held_max:
+        if client.tenant.held - sum(hold.counted for hold in lock.holders) >= client.tenant.held_max:
             return self._out_of_share(client.tenant)
         if session is not None and session.size() >= LOCKS_PER_SESSION_MAX:
             return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
@@ -424,10 +485,12 @@ def _may_be_delegated(tenant: Tenant, ttl: int, options: Options) -> bool:
     )
 
 
-def _check_options(options: Options, session: Session | None, ttl: int, tenant: Tenant) -> Answer | None:
-    mode = options.mode
-    if not 0 <= mode <= CACHE:
-        return invalid(f"mode is 0 to {CACHE}")
+def _check_options(options: Options, session: Session | None, ttl: int, tenant: Tenant, level: int) -> Answer | None:
+    mode, last_mode = options.mode, TREE_SHARED if level >= COORDINATING else CACHE
+    if not 0 <= mode <= last_mode:
+        return invalid(f"mode is 0 to {last_mode}")
+    if mode >= TREE and (options.steal or options.reentrant or options.lock_delay_ms):
+        return invalid("a tree lock does not steal, is not reentrant and has no lock delay")
     if mode == PERMITS and not 1 <= options.permits <= options.capacity <= PERMITS_MAX:
         return invalid(f"permits is 1 to capacity, capacity at most {PERMITS_MAX}")
     if len(options.request) not in (0, REQUEST_ID_BYTES):
@@ -441,7 +504,13 @@ def _check_options(options: Options, session: Session | None, ttl: int, tenant: 
     return wrong_texts(options, tenant)
 
 
-NAMED = frozenset({int(Kind.ACQUIRE), int(Kind.RELEASE), int(Kind.FORCE), int(Kind.RENEW), int(Kind.SETTLE)})
+NAMED = frozenset(
+    int(kind)
+    for kind in (
+        Kind.ACQUIRE, Kind.RELEASE, Kind.FORCE, Kind.RENEW, Kind.SETTLE, Kind.MARK, Kind.WITHDRAW, Kind.UNMARK,
+        Kind.PROCLAIM,
+    )
+)  # fmt: skip
 """Kinds that need a slot of this group."""
 
 
@@ -462,6 +531,8 @@ class Operations:
         }
         if lock_table.level >= DELEGATING:
             self.handlers[int(Kind.SETTLE)] = self._settle
+        if lock_table.level >= COORDINATING:
+            self.handlers[int(Kind.PROCLAIM)] = self._proclaim
 
     # Leases.
 
@@ -632,6 +703,29 @@ class Operations:
                 return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
             lock_table.hand_over(hold, session)
         return (OK, hold.token, session.deadline - lock_table.clock, None)
+
+    def _proclaim(
+        self, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Change the metadata of the hold with this token."""
+        lock_table = self._lock_table
+        wrong = wrong_name(name) or wrong_texts(options, client.tenant)
+        if wrong is not None:
+            return wrong
+        lock = lock_table.find(client.tenant, slot, name)
+        hold = None if lock is None else lock.hold_of(token)
+        if hold is None or hold.mode == CACHE or lock_table.is_over(hold):
+            return NOT_HELD
+        if hold.revocation is not None or hold.lease.revoked:
+            return NOT_HELD
+        if isinstance(hold, DelegatedHold):
+            lock_table.recall(hold)
+            return ASK_AGAIN
+        lock_table.touch_slot(slot)
+        hold.metadata = options.metadata
+        lock_table.show(hold.lock)
+        return DONE
 
     # Letting go.
 

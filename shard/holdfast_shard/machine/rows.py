@@ -11,9 +11,12 @@ from heapq import heappop, heappush
 from operator import attrgetter, itemgetter
 from typing import Any, Final, Protocol
 
-from holdfast.protocol.frames import GONE, Mode, QuotaShare
+from holdfast.protocol.frames import GONE, MarkKind, Mode, QuotaShare
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
-from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
+from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, SLOTS, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
+
+from .account import Account
+from .tree import Tree
 
 Key = tuple[int, int, int, int, int, str]
 """(due, kind, tenant, …): unique among timed items and made of state alone, so that every replica, restored or not,
@@ -184,6 +187,11 @@ KIND_HOLD: Final = 2
 KIND_CLOSING: Final = 3
 KIND_CLIENT: Final = 4
 KIND_TENANT: Final = 5
+KIND_MARK: Final = 6
+
+POOLS: Final = SLOTS
+"""The slot of the rows at which claims wait. No name has it."""
+OFFER: Final = int(MarkKind.OFFER)
 
 EXCLUSIVE, SHARED, PERMITS, CACHE = (int(mode) for mode in (Mode.EXCLUSIVE, Mode.SHARED, Mode.PERMITS, Mode.CACHE))
 
@@ -204,12 +212,12 @@ has been told, or can believe no more."""
 
 class Tenant:
     """Exact counts of one tenant in this group, and its quota share: nothing until it is told. What is over is not
-    counted, also before its row is gone; cache holds never are."""
+    counted, also before its row is gone; cache holds never are. Marks count as held."""
 
     __slots__ = (
-        "bucket", "clients", "delegated", "held", "held_max", "last_client", "last_token", "metadata_max", "number",
-        "refused", "seen", "sessions", "sessions_max", "ttl_max", "version", "waiters", "waiters_max",
-        "waiters_per_lock",
+        "account", "awaited", "bucket", "clients", "delegated", "held", "held_max", "last_client", "last_order",
+        "last_token", "marks", "metadata_max", "number", "offered", "pools", "refused", "seen", "sessions",
+        "sessions_max", "tree", "ttl_max", "version", "waiters", "waiters_max", "waiters_per_lock", "wanted",
     )  # fmt: skip
 
     def __init__(self, number: int, stamp: int = 0) -> None:
@@ -222,7 +230,7 @@ class Tenant:
         self.delegated: dict[DelegatedHold, None] = {}
         """Those that are not recalled, in no order that means anything."""
         self.clients = 0
-        """Rows of clients. Invariant: when there are none, nothing else is left: a client outlives what it had, and a
+        """Rows of clients. Invariant: when there are none, only marks are left: a client outlives what it had, and a
         lock delay is shorter than that."""
         self.seen = 0
         """Of one that is gone: when it was told so, or had clients last."""
@@ -236,6 +244,24 @@ class Tenant:
         self.metadata_max = METADATA_BYTES_MAX
         self.refused = [0, 0, 0]
         """Locks, waiters and sessions that found the share used up, since a leader asked last: no part of the state."""
+        self.account = Account()
+        self.last_order = 0
+        """Numbers tree locks, waiting claims and free offers in the order in which they came."""
+        # Indexes, which follow from the rows. Only ``tree`` and ``offered`` have an order that means something.
+        self.tree = Tree()
+        self.marks: dict[Mark, None] = {}
+        self.offered: dict[str, OrderedDict[Mark, None]] = {}
+        """Offers whose names may be free, under each of their prefixes."""
+        self.pools: dict[str, Lock] = {}
+        """By a prefix of offers, or by names with a line end before each."""
+        self.wanted: dict[str, dict[Lock, None]] = {}
+        """The pools that have a name."""
+        self.awaited: dict[Lock, None] = {}
+        """Rows with a queue."""
+
+    def next_order(self) -> int:
+        self.last_order += 1
+        return self.last_order
 
     def lift(self, stamp: int) -> None:
         """Above every token and number that the group gave before ``stamp``, also if its state was put back since."""
@@ -273,7 +299,7 @@ class Client:
     """Known by its tenant and its number. Invariant: ``answers`` holds exactly the answered operations from
     ``watermark`` on; at most 4,096."""
 
-    __slots__ = ("answers", "bucket", "ended", "leases", "number", "seen", "tenant", "watermark")
+    __slots__ = ("answers", "bucket", "caller", "ended", "leases", "number", "seen", "tenant", "watermark")
 
     def __init__(self, number: int, tenant: Tenant, seen: int) -> None:
         self.number = number
@@ -285,6 +311,8 @@ class Client:
         """Number of a lease, or seq of a ticket, that ended otherwise than its owner said -> (when, reason, text)."""
         self.seen = seen
         """When it last sent an operation or lost its last lease."""
+        self.caller = ""
+        """Of its last batch, so that its holds share one string. Not part of the state."""
         self.bucket: Bucket | None = None
 
     def due_key(self) -> Key:
@@ -407,9 +435,11 @@ class Session(Lease):
 
 
 class Lock:
-    """A name that is held, awaited or closed; a free lock has no row."""
+    """A name that is held, awaited, closed or marked; other names have no row."""
 
-    __slots__ = ("bucket", "capacity", "closed_until", "held", "name", "queue", "requests", "slot", "tenant", "used")
+    __slots__ = (
+        "bucket", "capacity", "closed_until", "held", "marks", "name", "queue", "requests", "slot", "tenant", "used",
+    )  # fmt: skip
 
     def __init__(self, tenant: Tenant, slot: int, name: str) -> None:
         self.tenant = tenant
@@ -426,7 +456,12 @@ class Lock:
         self.closed_until = 0
         self.requests: dict[bytes, Hold | Waiter] | None = None
         """Holds and waiters that can be asked for again, by their request ids; None when there was none."""
+        self.marks: dict[int, Mark] | None = None
+        """By kind; None when it has none."""
         self.bucket: Bucket | None = None
+
+    def mark(self, kind: int) -> Mark | None:
+        return None if self.marks is None else self.marks.get(kind)
 
     @property
     def holders(self) -> list[Hold]:
@@ -490,10 +525,29 @@ class Lock:
         return (self.closed_until, KIND_CLOSING, self.tenant.number, 0, 0, self.name)
 
 
+class Mark:
+    """See ``MarkKind``. The value of an offer is the last token that was given before it."""
+
+    __slots__ = ("bucket", "kind", "lock", "order", "until", "value")
+
+    def __init__(self, lock: Lock, kind: int, value: int, until: int) -> None:
+        self.lock = lock
+        self.kind = kind
+        self.value = value
+        self.until = until
+        """0: for ever."""
+        self.order = 0
+        """Of an offer, while it stands in ``Tenant.offered``."""
+        self.bucket: Bucket | None = None
+
+    def due_key(self) -> Key:
+        return (self.until, KIND_MARK, self.lock.tenant.number, self.kind, 0, self.lock.name)
+
+
 class Waiter:
     __slots__ = (
-        "asked", "believed", "bucket", "capacity", "lease", "lock", "lock_delay", "metadata", "mode", "patient",
-        "permits", "request", "seq", "steals", "until",
+        "asked", "believed", "bucket", "caller", "capacity", "lease", "lock", "lock_delay", "metadata", "mode", "order",
+        "patient", "permits", "request", "seq", "steals", "until",
     )  # fmt: skip
 
     def __init__(self, lock: Lock, lease: Lease, seq: int, asked: int, until: int) -> None:
@@ -514,6 +568,9 @@ class Waiter:
         """As of the hold that it may become."""
         self.patient = True
         """False for a try: it waits for cachers alone."""
+        self.caller = ""
+        self.order = 0
+        """Of a tree lock or a claim."""
         self.bucket: Bucket | None = None
 
     def due_key(self) -> Key:
@@ -533,8 +590,8 @@ class Revocation:
 
 class Hold:
     __slots__ = (
-        "asked", "bucket", "count", "flags", "kept", "lease", "lock", "lock_delay", "metadata", "mode", "permits",
-        "request", "revocation", "seq", "since", "token", "why",
+        "asked", "bucket", "caller", "count", "counted", "flags", "kept", "lease", "lock", "lock_delay", "metadata",
+        "mode", "order", "permits", "request", "revocation", "seq", "since", "token", "why",
     )  # fmt: skip
 
     def __init__(self, lock: Lock, lease: Lease, seq: int, token: int, mode: int, permits: int, since: int) -> None:
@@ -554,6 +611,11 @@ class Hold:
         self.flags = 0
         """``BELIEVED`` and ``TOLD``; from level 2 on."""
         self.why = FREE
+        self.counted = mode != CACHE
+        """Whether it uses the tenant's quota. A claimed name does not, as long as its offer does."""
+        self.caller = ""
+        self.order = 0
+        """Of a tree lock."""
         self.revocation: Revocation | None = None
         self.kept: tuple[int, int] | None = None
         """Of a hold that is ``BELIEVED``: the number of another client that keeps it alive, and the last deadline that

@@ -1,9 +1,10 @@
 """Snapshots of the lock table: the form of their rows, how they are written while entries are applied, and read.
 
-A snapshot is written piece by piece: globals, 256 buckets of clients with their sessions, 4,096 slots. A piece that is
-about to change meanwhile is encoded first (the table's ``keeper``), so that the whole is the state of one index. It is
-written in chunks of bounded size, for one tag may put any number of names in one slot. Plain leases are written with
-their lock, sessions apart from their client. Counts and timers are not written: rows say all that they are made of.
+A snapshot is written piece by piece: globals, 256 buckets of clients with their sessions, 4,096 slots, the pools of
+claims, the history of each tenant. A piece that is about to change meanwhile is encoded first (the table's ``keeper``),
+so that the whole is the state of one index. It is written in chunks of bounded size, for one tag may put any number of
+names in one slot. Plain leases are written with their lock, sessions apart from their client. Counts, indexes and
+timers are not written: they follow from the rows.
 """
 
 from __future__ import annotations
@@ -16,17 +17,33 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.frames import BELIEVED, UNREADABLE, QuotaShare, decoder, encode
-from holdfast.protocol.levels import NEWEST
+from holdfast.protocol.frames import BELIEVED, UNREADABLE, QuotaShare, Totals, decoder, encode
+from holdfast.protocol.levels import COORDINATING, NEWEST
 
+from .account import EndedHold
 from .base import NewerRelease
 from .lock_table import CLIENT_BUCKETS, LockTable
-from .rows import CACHE, TOLD, Answer, Client, DelegatedHold, Hold, Lease, Lock, Revocation, Session, Waiter
+from .rows import (
+    CACHE,
+    EXCLUSIVE,
+    POOLS,
+    TOLD,
+    Answer,
+    Client,
+    DelegatedHold,
+    Hold,
+    Lease,
+    Lock,
+    Mark,
+    Revocation,
+    Session,
+    Waiter,
+)
 
 VERSION: Final = 4
 VERSION_OF_LEVEL_1: Final = 3
 
-GLOBALS, CLIENTS, LOCKS, SESSIONS = 0, 1, 2, 3
+GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY = 0, 1, 2, 3, 4
 """Kinds of chunks."""
 
 
@@ -58,10 +75,14 @@ class TenantRow(Row):
     last_token: int
     last_client: int
     seen: int
+    # From level 4 on:
+    last_order: int = 0
+    totals: Totals | None = None
 
 
 class UnfreedRow(Row):
-    """A lease when ``name`` is empty; else its hold or its waiter of that name, by token or by seq."""
+    """A lease when ``name`` is empty; else its hold or its waiter of that name, by token or by seq. With
+    the slot ``POOLS`` the claim that waits under the lease: the name of a pool may be long."""
 
     tenant: int
     client: int
@@ -135,6 +156,10 @@ class HoldRow(Row):
     answer_until: int = 0
     # Of one that another client keeps alive:
     kept: tuple[int, int] | None = None
+    # From level 4 on:
+    caller: str = ""
+    order: int = 0
+    counted: bool = True
 
 
 class WaiterRow(Row):
@@ -152,6 +177,16 @@ class WaiterRow(Row):
     request: bytes
     # From level 2 on:
     believed: bool = False
+    # From level 4 on:
+    caller: str = ""
+    order: int = 0
+
+
+class MarkRow(Row):
+    kind: int
+    value: int
+    until: int
+    order: int
 
 
 class LockRow(Row):
@@ -161,6 +196,8 @@ class LockRow(Row):
     closed_until: int
     holders: list[HoldRow]
     queue: list[WaiterRow]
+    # From level 4 on:
+    marks: tuple[MarkRow, ...] = ()
 
 
 CHUNK_BYTES: Final = 1 << 20
@@ -184,6 +221,7 @@ class Export:
         self._early: deque[bytes] = deque()
         row = (head, lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table))
         self._early.append(encode((GLOBALS, 0, row)))
+        self._history = _history_rows(lock_table)
         lock_table.keeper = self
 
     def client(self, number: int) -> None:
@@ -223,6 +261,8 @@ class Export:
             for piece in [piece for piece, left in enumerate(self._todo) if left]:
                 self._encode(piece)
                 yield from self._written()
+            for tenant, ended in self._history:
+                yield encode((HISTORY, tenant, ended))
         finally:
             if self._lock_table.keeper is self:
                 self._lock_table.keeper = None
@@ -232,11 +272,20 @@ class Export:
             yield self._early.popleft()
 
 
-def _tenant_rows(lock_table: LockTable) -> list[TenantRow]:
-    return [
-        TenantRow(tenant.quota_share, tenant.last_token, tenant.last_client, tenant.seen)
-        for _, tenant in sorted(lock_table.tenants.items())
-    ]
+def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
+    rows: list[_Fields] = []
+    for _, tenant in sorted(lock_table.tenants.items()):
+        row: _Fields = (tenant.quota_share, tenant.last_token, tenant.last_client, tenant.seen)
+        if lock_table.level >= COORDINATING:
+            row = (*row, tenant.last_order, tenant.account.totals(lock_table.clock))
+        rows.append(row)
+    return rows
+
+
+def _history_rows(lock_table: LockTable) -> list[tuple[int, list[EndedHold]]]:
+    """By tenant. The records never change, so copies of the lists can be encoded later."""
+    tenants = sorted(lock_table.tenants.items())
+    return [(number, tenant.account.ended_holds()) for number, tenant in tenants if tenant.account.history]
 
 
 def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
@@ -251,7 +300,7 @@ def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
                 rows.append(row)
             continue
         lock = item.lock
-        row.slot, row.name = lock.slot, lock.name
+        row.slot, row.name = lock.slot, lock.name if lock.slot != POOLS else ""
         if isinstance(item, Hold):
             row.token = item.token
             if lock_table.hold_of(lock, item.token) is item:
@@ -288,7 +337,7 @@ def _session_row(lease: Session) -> SessionRow:
 def _lock_row(lock: Lock, level: int) -> _Fields:
     """Of a :class:`LockRow`; holds and waiters are most of a snapshot, and those of level 1 have fewer fields."""
     queue = lock.queue.values() if lock.queue is not None else ()
-    return (
+    row = (
         lock.tenant.number,
         lock.name,
         lock.capacity,
@@ -296,6 +345,9 @@ def _lock_row(lock: Lock, level: int) -> _Fields:
         [_hold_row(hold, level) for hold in lock.holders],
         [_waiter_row(waiter, level) for waiter in queue],
     )
+    if lock.marks is None:
+        return row
+    return (*row, [MarkRow(kind, mark.value, mark.until, mark.order) for kind, mark in sorted(lock.marks.items())])
 
 
 def _lease_row(lease: Lease) -> _Fields:
@@ -314,6 +366,9 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
         return row
     origin = hold.lease.origins.get(hold.token) if isinstance(hold.lease, Session) else None
     row = (*row, bool(hold.flags & BELIEVED), bool(hold.flags & TOLD), origin)
+    if level >= COORDINATING:
+        delegation = (hold.last_token, hold.answer_until) if isinstance(hold, DelegatedHold) else (0, 0)
+        return (*row, *delegation, hold.kept, hold.caller, hold.order, hold.counted)
     if isinstance(hold, DelegatedHold):
         return (*row, hold.last_token, hold.answer_until)
     return (*row, 0, 0, hold.kept) if hold.kept is not None else row
@@ -324,6 +379,8 @@ def _waiter_row(waiter: Waiter, level: int) -> _Fields:
         _lease_row(waiter.lease), waiter.seq, waiter.asked, waiter.until, waiter.mode, waiter.permits, waiter.capacity,
         waiter.metadata, waiter.lock_delay, waiter.steals, waiter.patient, waiter.request,
     )  # fmt: skip
+    if level >= COORDINATING:
+        return (*row, waiter.believed, waiter.caller, waiter.order)
     return (*row, waiter.believed) if level >= 2 else row
 
 
@@ -340,6 +397,7 @@ def canonical(lock_table: LockTable) -> Iterator[bytes]:
         for _, names in sorted(table.items()):
             for _, lock in sorted(names.items()):
                 yield encode(_lock_row(lock, lock_table.level))
+    yield from map(encode, _history_rows(lock_table))
 
 
 _decode_piece = decoder(tuple[int, int, msgspec.Raw])
@@ -349,6 +407,7 @@ _decode_globals = decoder(GlobalsRow)
 _decode_clients = decoder(list[ClientRow])
 _decode_sessions = decoder(list[SessionRow])
 _decode_locks = decoder(list[LockRow])
+_decode_history = decoder(list[EndedHold])
 
 
 def read(chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
@@ -383,6 +442,9 @@ class _Import:
         self._locks: list[tuple[int, LockRow]] = []
         self._clients: list[ClientRow] = []
         self._sessions: list[SessionRow] = []
+        self._history: dict[int, list[EndedHold]] = {}
+        self._ordered: list[Hold | Waiter | Mark] = []
+        """Tree locks and free offers: their indexes are filled in the order of their numbers."""
 
     def run(self, chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
         found: GlobalsRow | None = None
@@ -398,6 +460,8 @@ class _Import:
                 self._sessions += _decode_sessions(rows)
             elif kind == LOCKS:
                 self._locks += [(number, row) for row in _decode_locks(rows)]
+            elif kind == HISTORY:
+                self._history[number] = _decode_history(rows)
             else:
                 raise ValueError(f"pieces of kind {kind} of a snapshot are not known here")
         if found is None:
@@ -411,7 +475,21 @@ class _Import:
             self._lock(slot, lock)
         for row in found.unfreed:
             self._lock_table.over(self._dying(row))
+        for item in sorted(self._ordered, key=attrgetter("order")):
+            if isinstance(item, Mark):
+                self._lock_table.enlist(item, item.order)
+            else:
+                item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE)
+        for tenant in found.tenants:
+            self._account(tenant)
         return self._lock_table, found.head
+
+    def _account(self, row: TenantRow) -> None:
+        account = self._lock_table.tenant(row.quota_share.tenant).account
+        if row.totals is not None:
+            account.restore(row.totals, self._lock_table.clock)
+        for ended in self._history.get(row.quota_share.tenant, ()):
+            account.remember(ended)
 
     def _globals(self, row: GlobalsRow) -> None:
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
@@ -419,7 +497,11 @@ class _Import:
         for told in row.tenants:
             tenant = lock_table.tenant(told.quota_share.tenant)
             tenant.allot(told.quota_share)
-            tenant.last_token, tenant.last_client = told.last_token, told.last_client
+            tenant.last_token, tenant.last_client, tenant.last_order = (
+                told.last_token,
+                told.last_client,
+                told.last_order,
+            )
             if tenant.is_gone:
                 lock_table.watch_gone(tenant, told.seen)
 
@@ -460,7 +542,14 @@ class _Import:
 
     def _lock(self, slot: int, row: LockRow) -> None:
         lock_table = self._lock_table
-        lock = lock_table.row(lock_table.tenant(row.tenant), slot, row.name)
+        tenant = lock_table.tenant(row.tenant)
+        lock = lock_table.pool(tenant, row.name) if slot == POOLS else lock_table.row(tenant, slot, row.name)
+        for told in row.marks:
+            mark = Mark(lock, told.kind, told.value, told.until)
+            mark.order = told.order
+            lock_table.add_mark(mark)
+            if mark.order:
+                self._ordered.append(mark)
         lock.capacity, lock.closed_until = row.capacity, row.closed_until
         if lock.closed_until > lock_table.clock:
             lock_table.timers.add(lock, lock.closed_until)
@@ -468,6 +557,7 @@ class _Import:
             self._hold(lock, hold)
         if row.queue:
             lock.queue = OrderedDict()
+            tenant.awaited[lock] = None
         for waiter in row.queue:
             self._waiter(lock, waiter)
 
@@ -483,7 +573,12 @@ class _Import:
             hold = Hold(lock, lease, row.seq, row.token, row.mode, row.permits, row.since)
         hold.asked, hold.count, hold.metadata = row.asked, row.count, row.metadata
         hold.lock_delay, hold.why, hold.request = row.lock_delay, row.why, row.request
-        hold.kept = row.kept
+        hold.kept, hold.caller, hold.order = row.kept, row.caller, row.order
+        if hold.order:
+            self._ordered.append(hold)
+        if hold.mode != CACHE:
+            hold.counted = row.counted
+            lock.tenant.account.holding += 1
         hold.flags = (BELIEVED if row.believed else 0) | (TOLD if row.told else 0)
         if row.origin is not None and isinstance(lease, Session):
             self._lock_table.note_origin(lease, hold, row.origin)
@@ -493,7 +588,7 @@ class _Import:
         if row.revocation is not None:
             hold.revocation = Revocation(*row.revocation)
         over = self._lock_table.is_over(hold)
-        if hold.mode != CACHE and not over:
+        if hold.counted and not over:
             lock.tenant.held += 1
         if hold.revocation is not None and hold.revocation.until > self._lock_table.clock:
             self._lock_table.timers.add(hold, hold.revocation.until)
@@ -504,7 +599,9 @@ class _Import:
         waiter.mode, waiter.permits, waiter.capacity = row.mode, row.permits, row.capacity
         waiter.metadata, waiter.lock_delay = row.metadata, row.lock_delay
         waiter.steals, waiter.patient, waiter.request = row.steals, row.patient, row.request
-        waiter.believed = row.believed
+        waiter.believed, waiter.caller, waiter.order = row.believed, row.caller, row.order
+        if waiter.order and lock.slot != POOLS:
+            self._ordered.append(waiter)
         if not self._lock_table.is_void(waiter):
             # A younger copy of the request may stand before it, which counts.
             lock.note_request(waiter)
@@ -518,6 +615,8 @@ class _Import:
 
     def _dying(self, row: UnfreedRow) -> Lease | Hold | Waiter:
         client = self._client_of(row.tenant, row.client)
+        if row.slot == POOLS:
+            return client.leases[row.lease].waiters()[0]
         if not row.name:
             return client.leases[row.lease]
         lock = self._lock_table.tables[row.slot][client.tenant.number][row.name]

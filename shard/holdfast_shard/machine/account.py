@@ -1,0 +1,92 @@
+"""What a group remembers of a tenant's past: totals for billing, the last holders, and a sample of contention.
+
+Totals and history are replicated from level 4 on. Nothing here decides how an operation is answered.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Totals
+from holdfast.protocol.limits import CONTENTION_MAX, HISTORY_MAX
+
+EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool]
+"""The name, then the fields of a ``PastHold`` with the time of the end in place of its age."""
+
+TRIED: Final = -1
+"""In the sample of contention, in place of a wait."""
+
+_REASONS: Final = 9
+"""Those that level 4 knows."""
+_RELEASED: Final = int(Reason.RELEASED)
+_CANCELLED: Final = int(Reason.CANCELLED)
+_LAST_BUCKET: Final = DURATION_BUCKETS - 1
+
+
+class Account:
+    __slots__ = (
+        "contention", "ends", "grants", "held_ms", "history", "holding", "holds", "lock_ms", "waited_ms", "waits",
+        "writes",
+    )  # fmt: skip
+
+    def __init__(self, holding: int = 0, clock: int = 0) -> None:
+        self.writes = self.grants = self.waited_ms = self.held_ms = 0
+        self.holding = holding
+        """Holds that have a row, without those of negative caches."""
+        self.lock_ms = -holding * clock
+        """The ends of all holds less their beginnings. So time passes without a look at any hold."""
+        self.waits = [0] * DURATION_BUCKETS
+        """Of grants from a queue. The others did not wait."""
+        self.holds = [0] * DURATION_BUCKETS
+        self.ends = [0] * _REASONS
+        self.history: dict[int, deque[EndedHold]] = {}
+        """By the classes of ``HISTORY_MAX``."""
+        self.contention: deque[tuple[int, int, str, int]] | None = None
+        """(when, slot, name, wait) of the last waits and failed tries. Not replicated."""
+
+    def note_wait(self, waited_ms: int) -> None:
+        self.waits[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
+        self.waited_ms += waited_ms
+
+    def note_end(self, ended: EndedHold) -> None:
+        held_ms = ended[6]
+        self.holds[min(held_ms.bit_length(), _LAST_BUCKET)] += 1
+        self.held_ms += held_ms
+        self.ends[ended[8]] += 1
+        self.remember(ended)
+
+    def remember(self, ended: EndedHold) -> None:
+        held_ms, reason = ended[6], ended[8]
+        rank = 3 if reason not in (_RELEASED, _CANCELLED) else 0 if held_ms < 1000 else 1 if held_ms < 60_000 else 2
+        kept = self.history.get(rank)
+        if kept is None:
+            kept = self.history[rank] = deque(maxlen=HISTORY_MAX)
+        kept.append(ended)
+
+    def ended_holds(self) -> list[EndedHold]:
+        ended: list[EndedHold] = []
+        for rank in sorted(self.history):
+            ended.extend(self.history[rank])
+        return ended
+
+    def note_contention(self, clock: int, slot: int, name: str, waited_ms: int) -> None:
+        if self.contention is None:
+            self.contention = deque(maxlen=CONTENTION_MAX)
+        self.contention.append((clock, slot, name, waited_ms))
+
+    def totals(self, clock: int) -> Totals:
+        waits = [self.grants - sum(self.waits[1:]), *self.waits[1:]]
+        return Totals(
+            self.writes, self.grants, self.lock_ms + self.holding * clock, waits, self.waited_ms, list(self.holds),
+            self.held_ms, list(self.ends),
+        )  # fmt: skip
+
+    def restore(self, totals: Totals, clock: int) -> None:
+        """Call it when ``holding`` has been counted."""
+        if not len(totals.waits) == len(totals.holds) == DURATION_BUCKETS or len(totals.ends) != _REASONS:
+            raise ValueError("the totals of a tenant in this snapshot are damaged")
+        self.writes, self.grants = totals.writes, totals.grants
+        self.waited_ms, self.held_ms = totals.waited_ms, totals.held_ms
+        self.waits, self.holds, self.ends = totals.waits, totals.holds, totals.ends
+        self.lock_ms = totals.lock_ms - self.holding * clock

@@ -1,0 +1,183 @@
+"""Claims: acquire any one of some names, or of the names offered under a prefix (``docs/locks.md``, Claims).
+
+Claims that wait for the same names queue at one row, their pool, which is never held. So they time out, are cancelled,
+count for quotas and go into snapshots like all other waiters.
+"""
+
+from __future__ import annotations
+
+from holdfast.protocol.frames import BELIEVED, Options, Status
+from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
+from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of
+
+from .lock_table import REFUSED, TIMED_OUT, LockTable
+from .operations import ASK_AGAIN, BUSY, OK, QUEUED, Acquire, invalid, refused, wrong_name
+from .rows import CACHE, EXCLUSIVE, OF_HELD, OFFER, Answer, Client, Hold, Lock, Tenant, Waiter
+
+
+class Claims:
+    def __init__(self, lock_table: LockTable, owned: bytearray) -> None:
+        self._lock_table = lock_table
+        self._owned = owned
+        self._acquire = Acquire(lock_table)
+        self.names_left = 0
+        """How many names the claims of this batch may still look at."""
+
+    def claim(
+        self, client: Client, seq: int, slot: int, prefix: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """``options.cursor`` has the names, one a line. Without any, the claim is for what is offered."""
+        lock_table, tenant = self._lock_table, client.tenant
+        if number or options.mode or options.session or options.request or options.steal or options.reentrant:
+            return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
+        if options.cursor and self.names_left <= 0:
+            return ASK_AGAIN
+        names = options.cursor.split("\n", CLAIM_NAMES_MAX) if options.cursor else []
+        self.names_left -= len(names)
+        wrong = self._acquire.check(client, None, seq, ttl, wait, options) or _wrong_choice(prefix, names, options)
+        if wrong is not None:
+            return wrong
+        slots = [slot_of(tenant.number, name) for name in names]
+        if not all(self._owned[slot] for slot in slots):
+            return invalid("the names of a claim belong to the group that it is sent to")
+        # Claims that wait come first.
+        self.serve()
+        taken: list[Lock] = []
+        for slot, name in zip(slots, names, strict=True):
+            lock = lock_table.find(tenant, slot, name)
+            if lock is None or lock_table.is_free(lock):
+                return self._grant(client, seq, slot, name, token, ttl, options)
+            taken.append(lock)
+        offered = None if names else self._first_offered(tenant, prefix)
+        if offered is not None:
+            return self._grant(client, seq, offered.slot, offered.name, token, ttl, options)
+        if not wait:
+            unsure = [at for at, lock in enumerate(taken) if self._may_be_unused(lock)]
+            return (BUSY, 0, 0, [0, 0, 0, unsure])
+        key = "\n".join(["", *sorted(set(names))]) if names else prefix
+        unasked = {lock: None for lock in taken if lock.queue is None and not lock_table.is_claimable(lock)}
+        answer = self._queue(client, seq, key, token, ttl, wait, options)
+        for lock in unasked if answer[0] == QUEUED else {}:
+            lock_table.recall_unused(lock)
+        return answer
+
+    def _first_offered(self, tenant: Tenant, prefix: str) -> Lock | None:
+        while prefix in tenant.offered:
+            offer = next(iter(tenant.offered[prefix]))
+            if self._lock_table.is_free(offer.lock):
+                return offer.lock
+            # It was acquired by its name. It comes back when it is free.
+            self._lock_table.unlist(offer)
+        return None
+
+    def _may_be_unused(self, lock: Lock) -> bool:
+        """Whether a try by its name might get it: only an agent or negative caches have it."""
+        if lock.queue is not None or lock.held is None:
+            return False
+        return lock.holders[0].mode == CACHE or self._lock_table.unsettled(lock) is not None
+
+    def _grant(self, client: Client, seq: int, slot: int, name: str, token: int, ttl: int, options: Options) -> Answer:
+        lock_table, tenant = self._lock_table, client.tenant
+        if not _has_room(tenant, lock_table.find(tenant, slot, name)):
+            lock_table.note_refusal(tenant, OF_HELD)
+            return refused(Status.QUOTA_HELD, tenant.held_max)
+        lock_table.touch_slot(slot)
+        lease = lock_table.open_lease(client, seq, ttl)
+        hold = lock_table.grant(lock_table.row(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
+        hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
+        hold.flags = BELIEVED if token > 0 else 0
+        self._take_offer(hold)
+        return (OK, hold.token, ttl, name)
+
+    def _take_offer(self, hold: Hold) -> None:
+        """The offer counts for the hold: offers that fill the quota can still be worked off."""
+        offer = hold.lock.mark(OFFER)
+        if offer is not None:
+            self._lock_table.unlist(offer)
+            hold.counted = False
+            hold.lock.tenant.held -= 1
+
+    def _queue(self, client: Client, seq: int, key: str, token: int, ttl: int, wait: int, options: Options) -> Answer:
+        lock_table, tenant = self._lock_table, client.tenant
+        if key not in tenant.pools and len(tenant.pools) >= POOLS_MAX:
+            return refused(Status.TOO_MANY_WAITERS, POOLS_MAX)
+        pool = lock_table.pool(tenant, key)
+        answer = self._acquire.queue(pool, client, None, seq, ttl, wait, options, token > 0)
+        if answer[0] == QUEUED:
+            assert pool.queue is not None
+            pool.queue[client.number, seq].order = tenant.next_order()
+        lock_table.drop_if_free(pool)
+        return answer
+
+    def serve(self) -> None:
+        """Give the names that were woken to the tree locks and claims that wait for them."""
+        lock_table = self._lock_table
+        while lock_table.woken:
+            woken, lock_table.woken = lock_table.woken, {}
+            for tenant, slot, name in woken:
+                lock = lock_table.find(tenant, slot, name)
+                if lock is None or lock_table.is_free(lock):
+                    self._serve_free(tenant, slot, name, lock)
+                elif lock.queue is not None:
+                    lock_table.pass_on(lock)
+
+    def _serve_free(self, tenant: Tenant, slot: int, name: str, lock: Lock | None) -> None:
+        lock_table = self._lock_table
+        offer = None if lock is None else lock.mark(OFFER)
+        pools = list(tenant.wanted.get(name, ()))
+        if offer is not None:
+            pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
+        has_room = _has_room(tenant, lock)
+        for pool in sorted(pools, key=_order_of):
+            self._turn_away(pool, has_room)
+        pools = [pool for pool in pools if pool.queue is not None]
+        if pools:
+            pool = min(pools, key=_order_of)
+            lock_table.touch_slot(slot)
+            self._take_offer(lock_table.grant_ticket(lock_table.row(tenant, slot, name), _first(pool)))
+            lock_table.drop_if_free(pool)
+        elif offer is not None and not offer.order:
+            lock_table.enlist(offer, tenant.next_order())
+
+    def _turn_away(self, pool: Lock, has_room: bool) -> None:
+        """End the first claims of the pool, as far as they cannot have the name."""
+        lock_table = self._lock_table
+        while pool.queue is not None:
+            waiter = _first(pool)
+            if lock_table.is_void(waiter):
+                lock_table.end_ticket(waiter, TIMED_OUT)
+            elif has_room:
+                return
+            else:
+                lock_table.note_refusal(pool.tenant, OF_HELD)
+                lock_table.end_ticket(waiter, REFUSED)
+        lock_table.drop_if_free(pool)
+
+
+def _first(pool: Lock) -> Waiter:
+    assert pool.queue is not None, "a pool goes with its last claim"
+    return next(iter(pool.queue.values()))
+
+
+def _order_of(pool: Lock) -> int:
+    return _first(pool).order
+
+
+def _has_room(tenant: Tenant, lock: Lock | None) -> bool:
+    if lock is not None and lock.mark(OFFER) is not None:
+        return not tenant.is_gone
+    return tenant.held < tenant.held_max
+
+
+def _wrong_choice(prefix: str, names: list[str], options: Options) -> Answer | None:
+    if not names:
+        return wrong_name(prefix) if prefix.endswith(SEPARATORS) else invalid("a prefix of offers ends with '/' or ':'")
+    if len(names) > CLAIM_NAMES_MAX or len(options.cursor.encode()) > CLAIM_BYTES_MAX:
+        return invalid(f"a claim has at most {CLAIM_NAMES_MAX} names, of {CLAIM_BYTES_MAX} bytes together")
+    for name in names:
+        # Routers check only the prefix against the API key.
+        wrong = wrong_name(name) if name.startswith(prefix) else invalid("the names of a claim begin with its prefix")
+        if wrong is not None:
+            return wrong
+    return None

@@ -1,0 +1,99 @@
+"""The operations on marks: gates, windows and offers (``docs/locks.md``, Marks)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.frames import Kind, MarkKind, Options, Status
+from holdfast.protocol.limits import DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
+from holdfast.protocol.names import prefixes_of
+
+from .lock_table import LockTable
+from .operations import BUSY, CHANGED, DONE, NOT_HELD, OK, Handler, invalid, refused, wrong_name
+from .rows import CACHE, OF_HELD, OFFER, Answer, Client, Mark
+
+WINDOW: Final = int(MarkKind.WINDOW)
+
+
+class Marks:
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+        self.handlers: dict[int, Handler] = {
+            int(Kind.MARK): self._mark,
+            int(Kind.WITHDRAW): self._withdraw,
+            int(Kind.UNMARK): self._unmark,
+        }
+
+    def _mark(
+        self, client: Client, seq: int, slot: int, name: str, kind: int, value: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        lock_table, tenant = self._lock_table, client.tenant
+        wrong = wrong_name(name) or _wrong_mark(name, kind, value, ttl)
+        if wrong is not None:
+            return wrong
+        if kind == OFFER:
+            # Whoever holds the name by now may have missed what it is offered for.
+            value = tenant.last_token
+        until = lock_table.clock + ttl if ttl else 0
+        lock = lock_table.find(tenant, slot, name)
+        mark = None if lock is None else lock.mark(kind)
+        if mark is not None:
+            if value < mark.value or (value == mark.value and kind == WINDOW):
+                return (BUSY, mark.value, 0, None)
+            lock_table.raise_mark(mark, value, until)
+            return DONE
+        if tenant.held >= tenant.held_max:
+            lock_table.note_refusal(tenant, OF_HELD)
+            return refused(Status.QUOTA_HELD, tenant.held_max)
+        lock_table.touch_slot(slot)
+        lock = lock_table.row(tenant, slot, name)
+        lock_table.add_mark(Mark(lock, kind, value, until))
+        if kind == OFFER:
+            lock_table.recall_unused(lock)
+            lock_table.wake(tenant, slot, name)
+        return (OK, 1, 0, None)
+
+    def _withdraw(
+        self, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """With a token, the holder says that the work is done. An offer that came after the grant stays."""
+        lock_table = self._lock_table
+        lock = lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            return wrong_name(name) or NOT_HELD
+        if token:
+            hold = lock.hold_of(token)
+            if hold is None or hold.mode == CACHE or lock_table.is_over(hold):
+                return NOT_HELD
+        offer = lock.mark(OFFER)
+        if offer is None:
+            return DONE if token else NOT_HELD
+        if token and token <= offer.value:
+            return (CHANGED, 0, 0, None)
+        lock_table.remove_mark(offer)
+        return DONE
+
+    def _unmark(
+        self, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        lock = self._lock_table.find(client.tenant, slot, name)
+        if lock is None or lock.marks is None:
+            return wrong_name(name) or NOT_HELD
+        for kind in sorted(lock.marks):
+            self._lock_table.remove_mark(lock.marks[kind])
+        return DONE
+
+
+def _wrong_mark(name: str, kind: int, value: int, ttl: int) -> Answer | None:
+    if not 0 <= kind <= OFFER:
+        return invalid(f"the kind of a mark is 0 to {OFFER}")
+    if not 0 <= value <= TOKEN_MAX:
+        return invalid(f"the value of a mark is 0 to {TOKEN_MAX}")
+    if not 0 <= ttl <= MARK_TTL_MS_MAX:
+        return invalid(f"a mark is kept for at most {MARK_TTL_MS_MAX} ms, or with 0 for ever")
+    if kind == OFFER and not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
+        return invalid(f"an offered name has 1 to {DEPTH_MAX} of the separators '/' and ':', as in 'orders/17'")
+    return None
