@@ -35,6 +35,8 @@ CONTROL_VERSION = 2
 _HEAD = struct.Struct("<BQQI")
 _LENGTH = struct.Struct("<I")
 _CONTROL = struct.Struct("<HQ")
+CHECKPOINT_STRIDES = (16, 256, 4096, 65536)
+"""Busy replicas are never seen at the same index. They do share the last multiple of one of these, at any load."""
 
 
 class NewerRelease(Exception):
@@ -136,6 +138,8 @@ class BaseMachine(ABC):
         self.digest = blake2b(genesis, digest_size=16).digest()
         """Chained over every entry's bytes and results: equal at equal index on every replica."""
         self.digest_index = 0
+        self.checkpoints: dict[int, tuple[int, bytes]] = {}
+        """Stride -> the last applied index that is a multiple of it, and the digest there. Not replicated."""
         self.timers = Timers()
         """What runs out on the group clock."""
 
@@ -206,6 +210,10 @@ class BaseMachine(ABC):
         if result.events:
             digest.update(encode(result.events))
         self.digest, self.digest_index = digest.digest(), index
+        for stride in CHECKPOINT_STRIDES:
+            if index % stride:
+                break
+            self.checkpoints[stride] = index, self.digest
         return result
 
     def _apply(
