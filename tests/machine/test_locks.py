@@ -466,7 +466,7 @@ def test_get_shows_the_holder_why_and_since_when(cluster: Cluster, one: Client, 
     cluster.pass_time(3000)
     name, _, waiters, holders, closed, count, _ = two.look(Kind.GET, "a").detail
     assert (name, waiters, closed, count) == ("a", 1, 0, 1)
-    _, _, _, client, _, _, metadata, held, remaining, why, _, _, _ = holders[0]
+    _, _, _, client, _, _, metadata, held, remaining, why, _, _, _, _, _ = holders[0]
     assert (metadata, held, remaining, why, client) == (b"host-1", 3000, 7000, "free", one.number)
 
 

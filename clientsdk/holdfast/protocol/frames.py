@@ -50,6 +50,8 @@ class Kind(enum.IntEnum):
     """Acquire any one of several names."""
     PROCLAIM = 20
     """Change the metadata of a hold."""
+    METER = 21
+    """Meta group, from level 4 on: a router's report of what keys did (``holdfast.protocol.usage``)."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -64,6 +66,8 @@ class Kind(enum.IntEnum):
     """The last holds of a name, newest first: ``list[PastHold]``."""
     CONTENDED = 41
     """The names under a prefix that callers waited for most: ``list[Contention]``."""
+    USAGE = 42
+    """Servers only, from level 4 on: what the tenant named in ``tokens`` has used."""
 
 
 FIRST_READ = int(Kind.GET)
@@ -384,6 +388,8 @@ class Totals(Struct, array_like=True, gc=False):
     held_ms: int
     ends: list[int]
     """Ended holds by :class:`Reason`."""
+    refusals: list[int]
+    """Refusals by the group's share of held locks, waiters and sessions."""
 
 
 class LockPage(Struct, array_like=True, gc=False):

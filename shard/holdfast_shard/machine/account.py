@@ -26,8 +26,8 @@ _LAST_BUCKET: Final = DURATION_BUCKETS - 1
 
 class Account:
     __slots__ = (
-        "contention", "ends", "grants", "held_ms", "history", "holding", "holds", "lock_ms", "waited_ms", "waits",
-        "writes",
+        "contention", "ends", "grants", "held_ms", "history", "holding", "holds", "lock_ms", "refusals", "waited_ms",
+        "waits", "writes",
     )  # fmt: skip
 
     def __init__(self, holding: int = 0, clock: int = 0) -> None:
@@ -40,6 +40,7 @@ class Account:
         """Of grants from a queue. The others did not wait."""
         self.holds = [0] * DURATION_BUCKETS
         self.ends = [0] * _REASONS
+        self.refusals = [0, 0, 0]
         self.history: dict[int, deque[EndedHold]] = {}
         """By the classes of ``HISTORY_MAX``."""
         self.contention: deque[tuple[int, int, str, int]] | None = None
@@ -79,14 +80,15 @@ class Account:
         waits = [self.grants - sum(self.waits[1:]), *self.waits[1:]]
         return Totals(
             self.writes, self.grants, self.lock_ms + self.holding * clock, waits, self.waited_ms, list(self.holds),
-            self.held_ms, list(self.ends),
+            self.held_ms, list(self.ends), list(self.refusals),
         )  # fmt: skip
 
     def restore(self, totals: Totals, clock: int) -> None:
         """Call it when ``holding`` has been counted."""
-        if not len(totals.waits) == len(totals.holds) == DURATION_BUCKETS or len(totals.ends) != _REASONS:
+        lengths = [len(counts) for counts in (totals.waits, totals.holds, totals.ends, totals.refusals)]
+        if lengths != [DURATION_BUCKETS, DURATION_BUCKETS, _REASONS, len(self.refusals)]:
             raise ValueError("the totals of a tenant in this snapshot are damaged")
         self.writes, self.grants = totals.writes, totals.grants
         self.waited_ms, self.held_ms = totals.waited_ms, totals.held_ms
-        self.waits, self.holds, self.ends = totals.waits, totals.holds, totals.ends
+        self.waits, self.holds, self.ends, self.refusals = totals.waits, totals.holds, totals.ends, totals.refusals
         self.lock_ms = totals.lock_ms - self.holding * clock

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
@@ -142,6 +142,8 @@ class BaseMachine(ABC):
         """Stride -> the last applied index that is a multiple of it, and the digest there. Not replicated."""
         self.timers = Timers()
         """What runs out on the group clock."""
+        self.on_term: Callable[[int], None] | None = None
+        """Called before the first entry of a term is applied. It changes nothing here."""
 
     # What a machine is.
 
@@ -197,6 +199,8 @@ class BaseMachine(ABC):
             raise NewerRelease(f"entry {index}: {error}; install the release that the other nodes run") from None
         self.applied_index = index
         if term > self.term:
+            if self.on_term is not None:
+                self.on_term(term)
             self.term, self.base_ms = term, self.clock_ms
         result = EntryResult(refused=payload is not None) if parsed is None else self._apply(term, *parsed)
         digest = blake2b(self.digest, digest_size=16)

@@ -125,6 +125,7 @@ class ClientTable:
     def note_refusal(self, tenant: Tenant, resource: int) -> None:
         """The tenant's share of ``resource`` is used up here: more of it may lie unused in another group."""
         tenant.refused[resource] += 1
+        tenant.account.refusals[resource] += 1
         self.noteworthy.add(tenant.number)
 
     # Clients.

@@ -31,6 +31,7 @@ from holdfast.protocol.limits import (
     OPERATIONS_PER_BATCH_MAX,
     SLOTS,
 )
+from holdfast.protocol.usage import GroupUsage
 
 from . import snapshot
 from .account import Account
@@ -279,6 +280,9 @@ class LockMachine(BaseMachine):
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers:
         batch = stamped.batch
         count = len(batch.kinds)
+        if stamped.tenant == 0 and whole(stamped) and set(batch.kinds) == {Kind.USAGE} and self.level >= COORDINATING:
+            usage = [GroupUsage(self.totals_of(number), self.usage_of(number)) for number in batch.tokens]
+            return Answers(bytes(count), [0] * count, [0] * count, dict(enumerate(usage)))
         if not whole(stamped) or count > OPERATIONS_PER_BATCH_MAX or stamped.tenant <= 0:
             return all_answered(count, Status.INVALID)
         tenant = self._lock_table.tenants.get(stamped.tenant) or Tenant(stamped.tenant)

@@ -497,11 +497,8 @@ class _Import:
         for told in row.tenants:
             tenant = lock_table.tenant(told.quota_share.tenant)
             tenant.allot(told.quota_share)
-            tenant.last_token, tenant.last_client, tenant.last_order = (
-                told.last_token,
-                told.last_client,
-                told.last_order,
-            )
+            tenant.last_token, tenant.last_client = told.last_token, told.last_client
+            tenant.last_order = told.last_order
             if tenant.is_gone:
                 lock_table.watch_gone(tenant, told.seen)
 
