@@ -1,0 +1,188 @@
+"""The SDK's two kinds of clients, for asyncio and for threads, in a simulated world."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from holdfast.blocking import BlockingCall, BlockingLink, call_program
+from holdfast.connector import log
+from holdfast.core.runtime import fail, settle
+from holdfast.link import Link
+from holdfast.protocol.stream import turn_end
+
+from .world import SimulatedLink, World
+
+POLL_S: Final = 0.05
+"""How often a waiting thread looks whether the simulation has stalled."""
+QUIET_TURNS: Final = 32
+"""After so many turns of an event loop without a message, its tasks count as waiting."""
+
+T = TypeVar("T")
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def is_idle(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether nothing else is ready to run. Only a shortcut: other loops than asyncio's own do not tell."""
+    return not getattr(loop, "_ready", True)
+
+
+class TaskLink(SimulatedLink, Link):
+    def join(self, world: World) -> None:
+        super().join(world)
+        self._turns_left = 0
+        """Until the tasks that the last delivery woke have had their time."""
+        self._waiters: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
+        self._watchdog: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        if not self._is_started:
+            self.loop = asyncio.get_running_loop()
+            self.waiter = self._watched_waiter
+            self.flush_soon = partial(turn_end().put_off, self.core.flush)
+        super().start()
+
+    def schedule(self) -> None:
+        if self._turns_left:
+            return
+        self._turns_left = 1
+        with contextlib.suppress(RuntimeError):  # the loop is closed: the client is like a process that has died
+            if running_loop() is self.loop:
+                self.loop.call_soon(self._take_turn)
+            else:
+                self.loop.call_soon_threadsafe(self._take_turn)
+
+    def _take_turn(self) -> None:
+        with self.world:
+            if self.has_work:
+                self.work()
+                # A test in this loop gives the tasks their turns itself.
+                self._turns_left = 1 if threading.get_ident() == self.world.driver else QUIET_TURNS
+            self._turns_left = 0 if is_idle(self.loop) else self._turns_left - 1
+            if self._turns_left:
+                self.loop.call_soon(self._take_turn)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._turns_left) and self.loop.is_running()
+
+    async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
+        over = self.waiter()
+        task = self.loop.create_task(work)
+        task.add_done_callback(lambda _: settle(over))
+        self.core.after(seconds * 1000, partial(settle, over))
+        try:
+            await over
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+        if not task.cancelled():
+            task.result()
+
+    def _watched_waiter(self) -> asyncio.Future[Any]:
+        waiter = self.loop.create_future()
+        self._waiters.add(waiter)
+        self.world.note_activity()
+        if self._watchdog is None:
+            self._look_for_stall()
+        return waiter
+
+    def _look_for_stall(self) -> None:
+        left_s = self.world.stalls_in_s
+        self._watchdog = self.loop.call_later(left_s, self._look_for_stall) if left_s > 0 else None
+        if self._watchdog is None:
+            for waiter in list(self._waiters):
+                fail(waiter, self.world.stalled())
+
+    def shut_down(self) -> None:
+        if self.loop.is_closed():
+            self.forked()  # nobody is left to tell
+        elif self.loop.is_running() and self.loop is not running_loop():
+            self.loop.call_soon_threadsafe(self.core.close)
+        else:
+            self.core.close()
+
+
+class ThreadLink(SimulatedLink, BlockingLink):
+    """Whoever is in the world takes this client's turns, so it needs no thread to renew its locks."""
+
+    def join(self, world: World) -> None:
+        super().join(world)
+        self._close_alarm()  # nobody listens to a socket
+        self._callbacks_left = 0
+        self._callback_thread: threading.Thread | None = None
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        world, me, over = self.world, threading.current_thread(), threading.Event()
+        call = BlockingCall(work, over.set)
+        with world:
+            world.note_activity()
+            self._inbox.append(call.go_on)
+            self.schedule()
+            world.calls[me] = over
+        try:
+            while not over.is_set():
+                skip = world.skippers.get(me)
+                if not (skip and skip(over)) and not over.wait(POLL_S) and world.stalls_in_s <= 0:
+                    raise world.stalled()
+        except BaseException:
+            self.soon(call.cancel)
+            raise
+        finally:
+            world.calls.pop(me, None)
+        return call.result()
+
+    @property
+    def has_work(self) -> bool:
+        return super().has_work or (bool(self._inbox) and not self._user)
+
+    def schedule(self) -> None:
+        if not self._user and not self.is_broken:
+            self._use_core(self.work)
+
+    def soon(self, callback: Callable[[], object]) -> None:
+        self._inbox.append(callback)
+        # Not for long: __del__ calls this, perhaps with a mutex that the thread in the world waits for.
+        if self.world.mutex.acquire(timeout=POLL_S):
+            with self.world:
+                self.world.mutex.release()
+
+    def _start_keeper(self) -> bool:
+        return False
+
+    def tell(self, callback: Callable[[T], object], what: T) -> None:
+        self.soon(partial(callback, what))
+
+    def log(self, level: int, text: str, *what: object) -> None:
+        log.log(level, text, *what)
+
+    def call_back(self, callback: Callable[[T], object], what: T) -> None:
+        with self.world:
+            self._callbacks_left += 1
+            self._callbacks.tell(partial(self._call_back, callback, what))
+
+    def _call_back(self, callback: Callable[[T], object], what: T) -> None:
+        with self.world:
+            self._callback_thread = threading.current_thread()
+            self.world.threads.add(self._callback_thread)
+        call_program(callback, what)
+        with self.world:
+            self._callbacks_left -= 1
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._callbacks_left) and not self.world.is_waiting(self._callback_thread)
+
+    def shut_down(self) -> None:
+        self.soon(self.end)

@@ -1,0 +1,322 @@
+"""The real SDK against the real state machines, in one process and on a clock that the test turns."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import count
+from math import inf
+from random import Random
+from typing import Any, Final, ParamSpec, Self, TypeVar
+from unittest import mock
+
+import holdfast.client
+import holdfast.sync
+from holdfast.address import Address, parse_url
+from holdfast.arguments import Seconds, timeout_s_of
+from holdfast.clock import boottime_ms
+from holdfast.errors import InvalidArgument
+from holdfast.lock import Lock
+
+from .environment import variables
+from .links import POLL_S, QUIET_TURNS, TaskLink, ThreadLink, is_idle, running_loop
+from .world import SimulatedLink, Stalled, World, link_of
+
+URL: Final = "holdfast://simulation.invalid"
+"""Leads nowhere, so that a child process cannot reach a real service by mistake."""
+API_KEY: Final = "hf_simulation"
+START: Final = datetime(2030, 1, 1, tzinfo=UTC)
+STALL_S: Final = 10.0
+YIELD_S: Final = 0.00005
+"""A pause that lets other threads run."""
+STOLEN: Final = "the test has stolen it"
+
+Target = holdfast.client.Client | holdfast.sync.Client | str | None
+"""A client, the name of a lock for the clients that hold it, or None for all clients."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _BaseSimulation:
+    def __init__(self, *, start: datetime = START, seed: int = 0, stall_after: Seconds = STALL_S) -> None:
+        """``start``: what the wall clock shows at first. ``seed``: of the clients' random numbers. ``stall_after``:
+        real seconds without progress after which a wait raises :class:`Stalled`."""
+        if not isinstance(start, datetime) or start.tzinfo is None:
+            raise InvalidArgument(f"start is a datetime with a time zone, not {start!r}")
+        self._world = World(start.timestamp() * 1000, _ms_of(stall_after, "stall_after") / 1000)
+        self._seeds = (f"{seed}/{number}" for number in count())
+        self._undo = ExitStack()
+        self._is_open = False
+        self._stolen: list[object] = []
+        """The SDK gives up a lock whose object is gone."""
+        self._workers: list[threading.Thread] = []
+
+    def __enter__(self) -> Self:
+        """From here on every ``connect`` of this process leads to the simulation, whatever URL it is given."""
+        self._undo.enter_context(variables({"HOLDFAST_URL": URL, "HOLDFAST_API_KEY": API_KEY}))
+        for module in ("holdfast.client", "holdfast.sync"):
+            self._undo.enter_context(mock.patch(f"{module}.way_to_service", _way_to_simulation))
+        self._undo.enter_context(mock.patch("holdfast.client.Link", partial(self._new_link, TaskLink)))
+        self._undo.enter_context(mock.patch("holdfast.sync.BlockingLink", partial(self._new_link, ThreadLink)))
+        self._is_open = True
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Close all clients. Calls that still wait raise :class:`ClientClosed`."""
+        world = self._world
+        with self._undo:
+            with world:
+                for link in world.links:
+                    link.shut_down()
+            try:
+                self._wait_for_threads()
+                for thread in list(world.threads):
+                    thread.join(world.stall_s)
+            finally:
+                self._is_open = False
+
+    def _new_link(self, kind: type[TaskLink | ThreadLink], *args: Any, **kwargs: Any) -> SimulatedLink:
+        world = self._world
+        with world:
+            link = kind(*args, **kwargs, clock_ms=world.clock_ms, wall=world.wall_ms, rng=Random(next(self._seeds)))  # noqa: S311 - repeatable on purpose
+            link.join(world)
+        return link
+
+    @property
+    def now(self) -> datetime:
+        """The simulated wall clock."""
+        return datetime.fromtimestamp(self._world.wall_ms() / 1000, UTC)
+
+    def _links(self, target: Target) -> list[SimulatedLink]:
+        if target is None:
+            return list(self._world.links)
+        if isinstance(target, str):
+            return [link_of(holder.caller) for holder in self._world.holders(target)]
+        client = target._client if isinstance(target, holdfast.sync.Client) else target
+        link = client._link if isinstance(client, holdfast.client.Client) else None
+        if not isinstance(link, SimulatedLink) or link.world is not self._world:
+            raise InvalidArgument(f"pass the name of a lock, or a client that this test has connected, not {target!r}")
+        return [link]
+
+    def _cut_off(self, target: Target) -> None:
+        self._world.is_down |= target is None
+        for link in self._links(target):
+            link.cut_off()
+
+    def _heal(self, target: Target) -> None:
+        self._world.is_down &= target is not None
+        for link in self._links(target):
+            link.heal()
+
+    def _pause(self, target: Target) -> None:
+        for link in self._links(target):
+            link.is_paused = True
+
+    def _resume(self, target: Target) -> None:
+        for link in self._links(target):
+            link.resume()
+
+    def _deadline_ms(self) -> float:
+        if not self._is_open:
+            raise RuntimeError(f"the simulation does not run: use it within 'with {type(self).__name__}()'")
+        return boottime_ms() + self._world.stall_s * 1000
+
+    def _check(self, deadline_ms: float) -> None:
+        if boottime_ms() > deadline_ms:
+            raise Stalled(
+                f"a callback, task or spawned thread has neither ended nor waited in a call of Holdfast for "
+                f"{self._world.stall_s:g} real seconds: the simulated clock moves only when all of them wait"
+            )
+
+    def _threads_are_busy(self) -> bool:
+        world, loop = self._world, running_loop()
+        with world.mutex:
+            for link in world.links:
+                if link.is_busy and not (isinstance(link, TaskLink) and link.loop is loop):
+                    return True
+            return not all(map(world.is_waiting, self._workers))
+
+    def _wait_for_threads(self) -> None:
+        deadline_ms = self._deadline_ms()
+        while self._threads_are_busy():
+            self._check(deadline_ms)
+            time.sleep(YIELD_S)
+
+
+class Simulation(_BaseSimulation):
+    """For asynchronous tests. Each method first lets other tasks run, and returns when they have reacted."""
+
+    async def advance(self, seconds: Seconds = 0) -> None:
+        """Let time pass. Renewals, expiries and timeouts happen in their order."""
+        until_ms = self._world.now_ms + _ms_of(seconds, "the time to pass")
+        await self._settle()
+        while self._world.step(until_ms):
+            await self._settle()
+
+    @asynccontextmanager
+    async def skipping(self) -> AsyncIterator[None]:
+        """Within this block the clock jumps from timer to timer whenever all tasks wait."""
+
+        async def skip() -> None:
+            while True:
+                await self._settle()
+                if not self._world.step(inf):
+                    await asyncio.sleep(POLL_S)
+
+        task = asyncio.create_task(skip(), name="holdfast clock")
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
+
+    async def expire(self, name: str) -> None:
+        """End the leases of the lock's holders now; no time passes. Raises :class:`NotHeld`."""
+        await self._inject(self._world.expire, name)
+
+    async def steal(self, name: str) -> Lock:
+        """Another client takes the lock now, and keeps it until the returned lock is released."""
+        await self._settle()
+        thief = await holdfast.client.connect(lazy=True)
+        await self.heal(thief)
+        theft = asyncio.create_task(thief.steal(name, now=True, reason=STOLEN))
+        self._stolen.append(theft)
+        lock = await asyncio.shield(theft)  # the loss cancels a caller that is in a block of this lock
+        await self._settle()
+        return lock
+
+    async def cut_off(self, target: Target = None) -> None:
+        """Break connections until :meth:`heal`. Without a target new clients cannot connect either."""
+        await self._inject(self._cut_off, target)
+
+    async def heal(self, target: Target = None) -> None:
+        await self._inject(self._heal, target)
+
+    async def pause(self, target: Target = None) -> None:
+        """Until :meth:`resume` these clients send nothing, hear nothing and run no timer, like a stopped process."""
+        await self._inject(self._pause, target)
+
+    async def resume(self, target: Target = None) -> None:
+        await self._inject(self._resume, target)
+
+    async def _inject(self, fault: Callable[[T], None], target: T) -> None:
+        await self._settle()
+        with self._world:
+            fault(target)
+        await self._settle()
+
+    async def _settle(self) -> None:
+        world, loop, deadline_ms = self._world, asyncio.get_running_loop(), self._deadline_ms()
+        world.driver = threading.get_ident()
+        quiet_turns = 0
+        while quiet_turns < QUIET_TURNS:
+            deliveries = world.deliveries
+            await asyncio.sleep(0)
+            while self._threads_are_busy():
+                self._check(deadline_ms)
+                await asyncio.sleep(YIELD_S)
+            if is_idle(loop):
+                return
+            self._check(deadline_ms)
+            quiet_turns = quiet_turns + 1 if world.deliveries == deliveries else 0
+
+
+class SyncSimulation(_BaseSimulation):
+    """For synchronous tests. The methods are those of :class:`Simulation`, and :meth:`spawn`."""
+
+    def advance(self, seconds: Seconds = 0) -> None:
+        until_ms = self._world.now_ms + _ms_of(seconds, "the time to pass")
+        self._settle()
+        while self._world.step(until_ms):
+            self._settle()
+
+    @contextmanager
+    def skipping(self) -> Iterator[None]:
+        """Within this block the clock jumps from timer to timer while a call of this thread waits."""
+
+        def skip(over: threading.Event) -> bool:
+            self._settle()
+            return over.is_set() or self._world.step(inf)
+
+        with mock.patch.dict(self._world.skippers, {threading.current_thread(): skip}):
+            yield
+        self._settle()
+
+    def spawn(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Run ``work`` in a thread. This and the other methods return when it has ended or waits in a call of Holdfast.
+
+        So it must not wait for the test in any other way."""
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(work(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001 - the future raises it
+                future.set_exception(error)
+            with self._world:
+                self._workers.remove(thread)
+
+        thread = threading.Thread(target=run, name="holdfast spawned", daemon=True)
+        self._settle()
+        with self._world:
+            self._workers.append(thread)
+            self._world.threads.add(thread)
+        thread.start()
+        self._settle()
+        return future
+
+    def expire(self, name: str) -> None:
+        self._inject(self._world.expire, name)
+
+    def steal(self, name: str) -> holdfast.sync.Lock:
+        self._settle()
+        thief = holdfast.sync.connect(lazy=True)
+        self.heal(thief)
+        lock = thief.steal(name, now=True, reason=STOLEN)
+        self._stolen.append(lock)
+        self._settle()
+        return lock
+
+    def cut_off(self, target: Target = None) -> None:
+        self._inject(self._cut_off, target)
+
+    def heal(self, target: Target = None) -> None:
+        self._inject(self._heal, target)
+
+    def pause(self, target: Target = None) -> None:
+        self._inject(self._pause, target)
+
+    def resume(self, target: Target = None) -> None:
+        self._inject(self._resume, target)
+
+    def _inject(self, fault: Callable[[T], None], target: T) -> None:
+        self._settle()
+        with self._world:
+            fault(target)
+        self._settle()
+
+    def _settle(self) -> None:
+        if running_loop() is not None:
+            raise RuntimeError("this would block the event loop: in a coroutine, use Simulation (holdfast_sim)")
+        self._wait_for_threads()
+
+
+def _way_to_simulation(url: object, api_key: object, timeout: Seconds, tls: object) -> tuple[Address, str, float, None]:
+    return parse_url(URL), API_KEY, timeout_s_of(timeout), None
+
+
+def _ms_of(seconds: Seconds, what: str) -> int:
+    number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
+    if not isinstance(number, int | float) or not 0 <= number < inf:
+        raise InvalidArgument(f"{what} is a number of seconds from 0 on, or a datetime.timedelta, not {seconds!r}")
+    return round(number * 1000)

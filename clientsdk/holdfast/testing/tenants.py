@@ -1,0 +1,70 @@
+"""A real cluster for a test suite, and a tenant of its own for each test."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import ssl
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from typing import Final, TypeVar
+
+import holdfast.admin
+from holdfast.cluster import ClusterError, LocalCluster, Shape
+
+from .environment import variables
+
+SMALLEST: Final = Shape(nodes=1, groups=2, replicas=1)
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Tenant:
+    id: str
+    url: str
+    http_url: str
+    grpc_address: str
+    api_key: str = field(repr=False)
+    """Its role is ``admin``."""
+
+
+def local_cluster(shape: Shape = SMALLEST) -> LocalCluster:
+    """A cluster that ``with`` starts and stops. Raises :class:`ClusterError` if the servers cannot run here."""
+    if find_spec("pysyncobj") is None:
+        raise ClusterError("a real cluster needs more packages: pip install 'holdfast-locks[server]'")
+    return LocalCluster(shape=shape)
+
+
+@contextmanager
+def fresh_tenant(cluster: LocalCluster, *, plan: str = "unlimited", **quotas: int) -> Iterator[Tenant]:
+    """Create a tenant and point the environment at it. At the end it is deleted, and its clients are disconnected."""
+    name = f"test-{secrets.token_hex(8)}"
+
+    async def create(admin: holdfast.admin.Admin) -> str:
+        return (await admin.create_tenant(name, display="", plan=plan, **quotas)).api_key
+
+    async def delete(admin: holdfast.admin.Admin) -> None:
+        await admin.suspend_tenant(name)
+        await admin.delete_tenant(name)
+
+    key = _as_operator(cluster, create)
+    try:
+        with variables({**cluster.environment, "HOLDFAST_API_KEY": key}):
+            yield Tenant(name, cluster.url, cluster.http_url, cluster.grpc_address, key)
+    finally:
+        _as_operator(cluster, delete)
+
+
+def _as_operator(cluster: LocalCluster, work: Callable[[holdfast.admin.Admin], Awaitable[T]]) -> T:
+    async def connected() -> T:
+        trust = ssl.create_default_context(cafile=cluster.authority) if cluster.authority else None
+        async with holdfast.admin.connect(cluster.url, cluster.operator_key, tls=trust) as admin:
+            return await work(admin)
+
+    # In another thread: this one may have an event loop, which asyncio.run would refuse or unset.
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, connected()).result()

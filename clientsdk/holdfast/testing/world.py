@@ -1,0 +1,261 @@
+"""The clock and the network of a simulation. Messages take no time, and time passes only by :meth:`World.step`."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import ceil, inf
+from typing import Final
+
+from holdfast.clock import boottime_ms
+from holdfast.connector import Connector
+from holdfast.errors import NotHeld
+from holdfast.protocol.frames import Reason
+from holdfast.protocol.names import check_name
+from holdfast_shard.embedded import EmbeddedService, Holder
+
+START_MS: Final = 1_000_000
+"""Not 0, which the SDK takes for "never"."""
+TOKENS_UNIX_S: Final = 1_800_000_000
+"""Fencing tokens are as large as those of a cluster that was started then."""
+PEER: Final = "the simulation"
+
+
+class Stalled(AssertionError):
+    """The test waits for something that will not happen while the simulated clock stands still."""
+
+
+class World:
+    """Any thread may use it within ``with world``. The end of that block delivers what was sent in it."""
+
+    def __init__(self, unix_ms: float, stall_s: float) -> None:
+        self.now_ms = START_MS
+        self._unix_ahead_ms = unix_ms - START_MS
+        self.stall_s = stall_s
+        self.links: list[SimulatedLink] = []
+        self.is_down = False
+        """Whether new clients are cut off from the start."""
+        self.driver = 0
+        """The thread in whose event loop an asynchronous test runs."""
+        self.threads: set[threading.Thread] = set()
+        """Those that the simulation or its clients have started."""
+        self.calls: dict[threading.Thread | None, threading.Event] = {}
+        """The end of the call that each thread is in."""
+        self.skippers: dict[threading.Thread, Callable[[threading.Event], bool]] = {}
+        """What turns the clock by a step while a call of that thread waits. It returns whether it could."""
+        self.deliveries = 0
+        self._active_ms = boottime_ms()
+        self.mutex = threading.RLock()
+        self._depth = 0
+        self.service = EmbeddedService(lambda: self.now_ms, TOKENS_UNIX_S, _deliver)
+
+    def clock_ms(self) -> float:
+        return float(self.now_ms)
+
+    def wall_ms(self) -> float:
+        return self.now_ms + self._unix_ahead_ms
+
+    def __enter__(self) -> None:
+        self.mutex.acquire()
+        self._depth += 1
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            if self._depth == 1:
+                self._drain()
+        finally:
+            self._depth -= 1
+            self.mutex.release()
+
+    def _drain(self) -> None:
+        before = -1
+        while before != self.deliveries:
+            before = self.deliveries
+            self.service.advance()
+            for link in self.links:
+                if link.has_work:
+                    link.schedule()
+
+    def is_waiting(self, thread: threading.Thread | None) -> bool:
+        """Whether it waits in a call of the SDK, or is the one that asks."""
+        over = self.calls.get(thread)
+        return thread is threading.current_thread() or (over is not None and not over.is_set())
+
+    def note_activity(self) -> None:
+        self._active_ms = boottime_ms()
+
+    def step(self, until_ms: float) -> bool:
+        """Move the clock to the next timer, at most to ``until_ms``. Returns whether it has moved."""
+        with self:
+            self.links = [link for link in self.links if not link.core.closed or link.is_busy]
+            timers = [link.due_ms for link in self.links if link.due_ms > self.now_ms]
+            next_ms = min(until_ms, self.service.due_ms, *timers)
+            if next_ms == inf or self.now_ms >= until_ms:
+                return False
+            self.now_ms = ceil(next_ms)
+            self.note_activity()
+            return True
+
+    @property
+    def stalls_in_s(self) -> float:
+        """Real seconds after which waiting calls fail, unless something happens."""
+        return self.stall_s - (boottime_ms() - self._active_ms) / 1000
+
+    def stalled(self) -> Stalled:
+        return Stalled(
+            f"a call has waited for {self.stall_s:g} real seconds while the simulated clock stood still: make it "
+            "within skipping(), call advance(), or heal() or resume() its client"
+        )
+
+    def holders(self, name: str) -> list[Holder]:
+        check_name(name)
+        holders = self.service.holders(name)
+        if not holders:
+            raise NotHeld(f"nobody holds lock {name!r}")
+        return holders
+
+    def expire(self, name: str) -> None:
+        with self:
+            for holder in self.holders(name):
+                link = link_of(holder.caller)
+                link.mail.append(partial(link.end_lease, holder.group, holder.lease))
+                self.service.expire(holder)
+
+
+class SimulatedLink(Connector):
+    """Replaces the socket and the timer of a client. The rest of it is the SDK's own."""
+
+    def join(self, world: World) -> None:
+        self.world = world
+        self.mail: deque[Callable[[], object]] = deque()
+        """What the client has yet to learn, in order."""
+        self.due_ms = inf
+        self.is_paused = False
+        self.is_cut = world.is_down
+        self._is_online = False
+        """Whether the service has a connection from this client. The core learns that by mail."""
+        self._is_started = False
+        self._unsent: list[tuple[int, int, int, bytes]] = []
+        self.says_farewell = False
+        self.send = self._send
+        self.core.trouble = "the test has cut this client off"
+
+    # What tasks and threads do in their own way.
+
+    def schedule(self) -> None:
+        """Have :meth:`work` called where the core may be used."""
+        raise NotImplementedError
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the clock has to wait for another thread."""
+        raise NotImplementedError
+
+    def shut_down(self) -> None:
+        """The simulation ends."""
+        raise NotImplementedError
+
+    # Messages and timers.
+
+    @property
+    def has_work(self) -> bool:
+        return (bool(self.mail) or self.due_ms <= self.world.now_ms) and not self.is_paused and not self.core.closed
+
+    def work(self) -> None:
+        self.world.deliveries += 1
+        while self.has_work:
+            if self.due_ms <= self.world.now_ms:
+                self.advance()
+            else:
+                self.mail.popleft()()
+
+    def wake(self, due_ms: float) -> None:
+        self.due_ms = due_ms
+
+    def advance(self) -> None:
+        self.due_ms = inf
+        self.core.advance()
+        # A timer for this very moment counts on a clock that moves by itself.
+        self.due_ms = max(self.due_ms, self.world.now_ms + 1)
+
+    def _send(self, kind: int, group: int, request: int, body: bytes) -> None:
+        with self.world:
+            self.world.note_activity()
+            if self._is_online and self.is_paused:
+                self._unsent.append((kind, group, request, body))
+            elif self._is_online:
+                self.world.service.receive(self, kind, group, request, body)
+
+    def deliver(self, kind: int, group: int, request: int, body: bytes) -> None:
+        if self._is_online:
+            self.mail.append(partial(self.core.message, kind, group, request, body))
+
+    def end_lease(self, group: int, number: int) -> None:
+        lease = self.core.group(group).leases.get(number)
+        if lease is not None:
+            lease.end(Reason.EXPIRED, "the test has expired it")
+
+    # The connection.
+
+    def start(self) -> None:
+        self.core.check_open()
+        if not self._is_started:
+            with self.world:
+                self._is_started = True
+                self.world.links.append(self)
+                self.mail.append(self._dial_in)
+
+    def _dial_in(self) -> None:
+        if not self.is_cut and not self.core.connected:
+            self._is_online = True
+            self._connected(self.world.service.welcome, PEER)
+            self.world.service.connect(self)
+
+    def _hang_up(self) -> None:
+        self._is_online = False
+        self._unsent.clear()
+        self.world.service.disconnect(self)
+
+    def drop(self, why: str) -> None:
+        with self.world:
+            self._hang_up()
+            self.mail += [partial(self._disconnected, PEER, why), self._dial_in]
+
+    async def close(self) -> None:
+        """Does not wait for answers, which would need time to pass."""
+        with self.world:
+            if self.core.connected:
+                self.core.let_go()
+                self.core.flush()
+                while self.has_work:
+                    self.work()
+                    self.core.flush()
+            self.core.close()
+            self._hang_up()
+
+    # Faults.
+
+    def cut_off(self) -> None:
+        self.is_cut = True
+        self.drop("the test has cut this client off")
+
+    def heal(self) -> None:
+        self.is_cut = False
+        self.mail.append(self._dial_in)
+
+    def resume(self) -> None:
+        self.is_paused = False
+        unsent, self._unsent = self._unsent, []
+        for message in unsent:
+            self._send(*message)
+
+
+def link_of(caller: object) -> SimulatedLink:
+    assert isinstance(caller, SimulatedLink)
+    return caller
+
+
+def _deliver(caller: object, kind: int, group: int, request: int, body: bytes) -> None:
+    link_of(caller).deliver(kind, group, request, body)

@@ -1,0 +1,163 @@
+"""The lock service inside another program, for the test kit (``holdfast.testing``). Sans-io.
+
+The state machines and watches are those of a node. There is no log, no consensus and no admission: each batch is
+applied as it comes, for one tenant whose key may do everything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final, NamedTuple
+
+from holdfast.protocol.frames import (
+    QuotaShare,
+    Reason,
+    StampedRaw,
+    decode_batch,
+    decode_raw_list,
+    encode,
+)
+from holdfast.protocol.levels import stamp_of
+from holdfast.protocol.limits import PROTOCOL_VERSION, SLOTS
+from holdfast.protocol.messages import GroupRole, Msg, SlotTable, Welcome, decode_request, decode_watch
+from holdfast.protocol.names import slot_of
+from holdfast.protocol.signing import signing_key
+from holdfast.protocol.tenants import PLANS, KeyRole
+
+from .machine import Control, EntryResult, Genesis, LockMachine, ReadBudget, build_entry
+from .node.watches import Watches
+
+CLUSTER: Final = "embedded"
+TENANT: Final = 1
+TERM: Final = 1
+GROUPS: Final = (1, 2, 3)
+"""Several, so that tests meet what a cluster does: names in different groups share no lease and no token counter."""
+NO_SLOT: Final = 0xFFFF
+
+Send = Callable[[object, int, int, int, bytes], None]
+"""Takes a caller and a message for it: kind, group, request, body."""
+
+
+class Holder(NamedTuple):
+    caller: object
+    group: int
+    client: int
+    lease: int
+
+
+class _Machine(LockMachine):
+    def expire(self, client: int, lease: int) -> None:
+        """Mark a lease as its deadline would. No operation can do that, so it is only for a state without replicas."""
+        owner = self._lock_table.client(TENANT, client)
+        found = owner.leases.get(lease) if owner is not None else None
+        if found is not None and not found.dead:
+            self._lock_table.end_lease(found, found.revoked or int(Reason.EXPIRED))
+
+
+class _Group:
+    def __init__(self, number: int, clock_ms: Callable[[], int], send: Send) -> None:
+        plenty = PLANS["unlimited"].quotas
+        share = QuotaShare(TENANT, 1, plenty.held, plenty.waiters, plenty.sessions)
+        slots = tuple(range(GROUPS.index(number), SLOTS, len(GROUPS)))
+        self.number = number
+        self.machine = _Machine(Genesis(CLUSTER, number, slots, (share,)))
+        self.watches = Watches(number, self.machine)
+        self.callers: dict[int, object] = {}
+        """By the number of their client."""
+        self.due_ms = inf
+        self._clock_ms = clock_ms
+        self._send = send
+
+    def operate(self, caller: object, kind: int, request: int, body: bytes) -> None:
+        encoded = decode_request(body).batch
+        batch = decode_batch(encoded)
+        self.callers[batch.client] = caller
+        slots = b"".join((slot_of(TENANT, name) if name else NO_SLOT).to_bytes(2, "little") for name in batch.names)
+        group_request = encode([StampedRaw(TENANT, slots, encoded)])
+        # A read gets an entry too, which moves the group clock.
+        result = self._apply([group_request] if kind == Msg.OPS else [])
+        answers = result.answers[0] if kind == Msg.OPS else self.machine.read(group_request)
+        self._send(caller, Msg.ANSWERS, self.number, request, bytes(decode_raw_list(answers)[0]))
+        self._announce(result)
+
+    def tick(self, control: Control | None = None) -> None:
+        """Apply an entry in which only time passes."""
+        self._announce(self._apply([], control))
+
+    def _apply(self, group_requests: list[bytes], control: Control | None = None) -> EntryResult:
+        entry = build_entry(TERM, self._clock_ms(), group_requests, control)
+        return self.machine.apply(self.machine.applied_index + 1, TERM, entry)
+
+    def _announce(self, result: EntryResult) -> None:
+        for event in result.events:
+            self._send(self.callers[event.client], Msg.EVENTS, self.number, 0, encode([event]))
+        for notice in self.watches.take(TERM, lambda caller: True):
+            self._send(notice.caller, Msg.WATCHED, self.number, notice.request, encode(notice.watched))
+        due_ms = self._clock_ms() if self.machine.backlog or self.watches.pending else self.machine.due_ms()
+        self.due_ms = inf if due_ms is None else due_ms
+
+
+class EmbeddedService:
+    """Answers the messages of SDKs as a router would. ``unix_s`` decides where fencing tokens begin."""
+
+    welcome: Final = Welcome(
+        PROTOCOL_VERSION, CLUSTER, TENANT, signing_key=signing_key(CLUSTER, TENANT), role=KeyRole.ADMIN
+    )
+
+    def __init__(self, clock_ms: Callable[[], int], unix_s: float, send: Send) -> None:
+        self._clock_ms = clock_ms
+        self._send = send
+        self._groups = {number: _Group(number, clock_ms, send) for number in GROUPS}
+        owners = b"".join(self._owner(slot).number.to_bytes(2, "little") for slot in range(SLOTS))
+        self._table = encode(SlotTable(1, owners))
+        for group in self._groups.values():
+            group.tick(Control(stamp=stamp_of(unix_s)))
+
+    def _owner(self, slot: int) -> _Group:
+        return self._groups[GROUPS[slot % len(GROUPS)]]
+
+    def connect(self, caller: object) -> None:
+        roles = [GroupRole(number, TERM, 1, True, group.machine.level) for number, group in self._groups.items()]
+        self._send(caller, Msg.TABLE, 0, 0, self._table)
+        self._send(caller, Msg.ROLES, 0, 0, encode(roles))
+
+    def disconnect(self, caller: object) -> None:
+        for group in self._groups.values():
+            group.watches.drop_caller(caller)
+
+    def receive(self, caller: object, kind: int, group: int, request: int, body: bytes) -> None:
+        if kind in (Msg.OPS, Msg.READ):
+            self._groups[group].operate(caller, kind, request, body)
+        elif kind == Msg.WATCH:
+            asked = decode_watch(body)
+            asked.tenant = TENANT
+            self._groups[group].watches.ask(caller, request, asked, TERM)
+            self._groups[group].tick()
+        elif kind == Msg.PING:
+            self._send(caller, Msg.PONG, group, request, b"")
+        elif kind == Msg.STATUS:
+            self._send(caller, Msg.STATUS, group, request, encode({"router": {}, "nodes": []}))
+
+    @property
+    def due_ms(self) -> float:
+        """When to call :meth:`advance`."""
+        return min([group.due_ms for group in self._groups.values()])
+
+    def advance(self) -> None:
+        for group in self._groups.values():
+            while group.due_ms <= self._clock_ms():
+                group.tick()
+
+    def holders(self, name: str) -> list[Holder]:
+        """As many as an inspector is shown."""
+        slot = slot_of(TENANT, name)
+        group = self._owner(slot)
+        shown = group.machine.view(TENANT, slot, name, ReadBudget()).holders
+        return [Holder(group.callers[each.client], group.number, each.client, each.lease) for each in shown]
+
+    def expire(self, holder: Holder) -> None:
+        group = self._groups[holder.group]
+        group.tick()
+        group.machine.expire(holder.client, holder.lease)
+        group.tick()
