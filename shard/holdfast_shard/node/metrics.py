@@ -54,7 +54,7 @@ class NodeMetrics:
         """Copies what changes with each entry, on the event loop. Instruments are read in a thread."""
         self._counts = {group: machine.counts() for group, machine in self._engine.machines.items()}
         self._checkpoints = {
-            group: {1: (machine.digest_index, machine.digest)}
+            group: {1: (machine.digest_index, machine.digest), **machine.checkpoints}
             for group, machine in self._engine.machines.items()
         }
         self._clock_ahead_s = self._clocks.ahead_s()

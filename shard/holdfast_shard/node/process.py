@@ -676,6 +676,7 @@ class Node:
             "commit_ms": percentiles_ms(self.engine.services[group].recent_commits) if replica.ready else None,
             "apply_ms": percentiles_ms(replica.applier.recent_runs),
             "leader_changes": self._leadership.changes[group],
+            "checkpoints": [(index, digest.hex()) for index, digest in machine.checkpoints.values()],
             "members_away": [peer for peer in replica.peers if not replica.reachable(peer)],
             "members_diverged": sorted(replica.replication.diverged),
         }
