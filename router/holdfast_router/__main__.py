@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import json
 import logging
+import os
 import socket
 import sys
 from dataclasses import dataclass
@@ -18,7 +19,8 @@ from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError, read_formation
 from holdfast.servers.logs import configure_logs, log_end, log_start
 from holdfast.servers.process import prepare, settle_collector
-from holdfast.servers.settings import add_options, apply
+from holdfast.servers.settings import SettingError, add_options, apply
+from holdfast.servers.telemetry import exporting, standard_ratio
 
 from .admission import RedisUrlUnusable
 from .process import Router, listening_line
@@ -50,7 +52,15 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
     if tls.nodes is None:
         for node in formation.nodes:
             _check_plaintext(node.address, allowed=options.plaintext)
-    router = Router(formation, tls.nodes, meta_silence_s=options.meta_silence, redis_url=options.redis_url)
+    router = Router(
+        formation,
+        tls.nodes,
+        meta_silence_s=options.meta_silence,
+        redis_url=options.redis_url,
+        trace_ratio=standard_ratio() if options.trace_ratio is None else options.trace_ratio,
+        trace_rate=options.trace_rate,
+        otlp=exporting("router", options.otlp_endpoint, f"{socket.gethostname()}/{os.getpid()}"),
+    )
     where = options.listen
     try:
         await router.listen(*split_address(where, port_min=0), tls.clients)
@@ -147,7 +157,7 @@ def main() -> int:
         uvloop.run(_run(options, tls))
     except FormationError as error:
         return _fail(EXIT_DATA, error)
-    except (_NoSuchHost, TlsUnusable, RedisUrlUnusable) as error:
+    except (_NoSuchHost, TlsUnusable, RedisUrlUnusable, SettingError) as error:
         return _fail(EXIT_USAGE, error)
     except _PortTaken as error:
         return _fail(EXIT_PORT, error)

@@ -10,6 +10,9 @@ import signal
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+from opentelemetry.metrics import Observation
 
 from holdfast.extensions import is_extension
 from holdfast.protocol.addresses import join_address
@@ -19,7 +22,11 @@ from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, M
 from holdfast.protocol.signing import signing_key
 from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.servers.connections import Acceptor
+from holdfast.servers.expiry import certificate_ends
 from holdfast.servers.formation import FormationFile
+from holdfast.servers.metrics import Instruments
+from holdfast.servers.recent import percentiles_ms
+from holdfast.servers.settings import TRACES_PER_SECOND
 
 from .admin.audit import Auditor
 from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter
@@ -38,6 +45,10 @@ from .sdk.listener import ALONE, ClientListener, Routes
 from .sdk.requests import Requests
 from .sdk.watches import Watches
 from .status import ClusterStatus
+from .traces.tracer import Tracer
+
+if TYPE_CHECKING:
+    from holdfast.servers.otlp import Otlp
 
 ALONE_S = 2.0
 """After so long without any node, the router closes its clients' connections, so that they try another router."""
@@ -56,14 +67,19 @@ class Router:
         meta_silence_s: float = META_SILENCE_S,
         draw: Callable[[int], bytes] = secrets.token_bytes,
         redis_url: str = "",
+        trace_ratio: float = 0.0,
+        trace_rate: int = TRACES_PER_SECOND,
+        otlp: Otlp | None = None,
     ) -> None:
         """``tls``: for connections to nodes. ``meta_silence_s``: how long the router admits new callers without hearing
         from the meta group. ``draw`` makes random bytes. ``redis_url``: where routers share rates; without it, each one
-        admits an even share. Raises :class:`RedisUrlUnusable`."""
+        admits an even share. ``otlp``: where telemetry goes; the router closes it. Raises :class:`RedisUrlUnusable`."""
         self._loop = asyncio.get_running_loop()
         self._certificates = CertificateWatch()
         self._certificates.add(tls)
         self.directory = Directory(self._loop.time, meta_silence_s)
+        self._otlp = otlp
+        self.tracer = Tracer(trace_ratio, trace_rate, otlp.send_spans if otlp else None, self._tenant_id)
         self._watchdog = MetaWatchdog(self.directory)
         local = LocalLimiter(self._loop.time)
         redis = _redis(redis_url, formation.cluster, local) if redis_url else None
@@ -73,7 +89,7 @@ class Router:
         self._stopping = asyncio.Event()
         self.address = ""
         self.http: HttpServer | None = None
-        self._metrics: Metrics | None = None
+        self._instruments: Instruments | None = None
         self.grpc: GrpcServer | None = None
         self._alone = False
         self._alone_timer: asyncio.TimerHandle | None = None
@@ -89,7 +105,7 @@ class Router:
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
         self._routes = Routes(self._remind, self._loop.call_later)
         self._requests = Requests(
-            self.directory, self.limiter, self._groups, self._auditor, self._watches, self._routes
+            self.directory, self.limiter, self._groups, self._auditor, self._watches, self._routes, self.tracer
         )
         self._node_connections = self._links(formation, tls, draw(8).hex())
         self._groups.start(self._node_connections.live, self._requests.deliver)
@@ -109,6 +125,40 @@ class Router:
         )
         self._console = Console(formation.secret, self.operations, self.directory, self.limiter, self._status)
         self.limiter.start()
+        if otlp is not None:
+            otlp.send_metrics(self._measure())
+
+    def _measure(self) -> Instruments:
+        """The metrics, which begin when somebody can get them."""
+        if self._instruments is not None:
+            return self._instruments
+        instruments = self._instruments = Metrics(
+            self.limiter,
+            self.directory,
+            lambda: self._groups.dispatches,
+            lambda: len(self._listener),
+            nodes=self._node_connections.up,
+            usage=self._console.activity.used,
+            certificates=self._certificates.files,
+        )._instruments
+        durations, counts = self.tracer.durations, self.tracer.counts
+        instruments.histogram(
+            "tenant.request_seconds",
+            lambda: [({"tenant": name}, each) for at, each in list(durations.items()) if (name := self._tenant_id(at))],
+            "From the arrival of an admitted batch to its answer, without waits for locks",
+        )
+        instruments.counter(
+            "traces",
+            lambda: (Observation(count, {"outcome": outcome}) for outcome, count in counts.items()),
+            "Sampled requests that were traced, or not because of the trace rate",
+        )
+        self._console.activity.start()
+        return instruments
+
+    def _tenant_id(self, number: int) -> str:
+        """Empty for one that was deleted."""
+        tenant = self.directory.tenants.get(number)
+        return tenant.id if tenant is not None else ""
 
     def _links(self, formation: FormationFile, tls: Certificates | None, identity: str) -> NodeConnections:
         return NodeConnections(
@@ -122,6 +172,7 @@ class Router:
             on_beat=self._on_beat,
             on_roles=self._on_roles,
             on_answers=self._groups.answered,
+            on_times=self._groups.timed,
             on_refused=self._groups.refused,
             on_events=self._on_events,
             on_watched=self._watches.heard,
@@ -151,27 +202,18 @@ class Router:
     ) -> None:
         """Raises ``OSError`` when the port is taken."""
         self._certificates.add(tls)
-        self._metrics = Metrics(
-            self.limiter,
-            self.directory,
-            lambda: self._groups.dispatches,
-            lambda: len(self._listener),
-            nodes=self._node_connections.up,
-            usage=self._console.activity.used,
-            certificates=self._certificates.files,
-        )
         server = self.http = HttpServer(
             self.operations,
             ready=lambda: self.ready,
             whole=lambda: self.is_whole,
-            metrics=self._metrics.exposition,
+            metrics=self._measure(),
+            tracer=self.tracer,
             console=self._console,
             tls=tls,
             cors_origins=cors_origins,
         )
         self.directory.on_gone(server.key_gone)
         await server.listen(host, port)
-        self._console.activity.start()
 
     @property
     def ready(self) -> bool:
@@ -186,7 +228,7 @@ class Router:
 
     async def listen_grpc(self, host: str, port: int, tls: TlsFiles | None) -> None:
         """Raises ``OSError`` when the port is taken."""
-        self.grpc = GrpcServer(self.operations, self.directory, lambda: self.ready)
+        self.grpc = GrpcServer(self.operations, self.directory, lambda: self.ready, self.tracer)
         await self.grpc.listen(host, port, tls)
 
     def heed_signals(self) -> None:
@@ -213,8 +255,6 @@ class Router:
         await self.operations.close()
         if self.http is not None:
             await self.http.close()
-        if self._metrics is not None:
-            self._metrics.close()
         self._listener.close()
         self._console.activity.close()
         self._status.close()
@@ -227,6 +267,11 @@ class Router:
         self._watchdog.close()
         if self._alone_timer is not None:
             self._alone_timer.cancel()
+        self.tracer.close()
+        if self._otlp is not None:
+            await self._otlp.close()
+        if self._instruments is not None:
+            self._instruments.close()
 
     # Between the parts.
 
@@ -251,6 +296,8 @@ class Router:
                 each.received for each in (*self._listener.connections, *self._node_connections.live.values())
             ),
             "table_version": self._table_version,
+            "loop_late_ms": percentiles_ms(self._instruments.loop_watch.recent) if self._instruments else None,
+            "certificates": {str(file): end.timestamp() for file, end in certificate_ends(self._certificates.files())},
             "admission": self.limiter.status(),
             "leaders": {str(group): leader for group, leader in self._groups.leaders.items()},
         }
@@ -265,6 +312,7 @@ class Router:
         assert record is not None
         deleted = said.deleted if isinstance(said, MetaDelta) else self.limiter.counts.keys() - directory.tenants.keys()
         self.limiter.forget(deleted)
+        self.tracer.forget(deleted)
         self.operations.forget(deleted)
         self._node_connections.keep({node.node: node.address for node in record.nodes})
         self._groups.add(group.group for group in record.groups)
@@ -312,7 +360,9 @@ class Router:
     def _on_events(self, group: int, body: bytes) -> None:
         # Answers first: a client must know its ticket before it hears of the grant.
         self._groups.settle(group)
-        self._routes.tell(group, body)
+        events = self._routes.tell(group, body)
+        if self.tracer.waiting:
+            self.tracer.on_events(group, events)
 
 
 def _redis(url: str, cluster: str, local: LocalLimiter) -> SharedLimiter:

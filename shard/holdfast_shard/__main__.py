@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import json
 import logging
 import socket
@@ -19,7 +20,8 @@ from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
 from holdfast.servers.logs import configure_logs, log_end, log_start
 from holdfast.servers.process import prepare, settle_collector
-from holdfast.servers.settings import add_options, apply, is_wildcard, reachable_address
+from holdfast.servers.settings import SettingError, add_options, apply, is_wildcard, reachable_address
+from holdfast.servers.telemetry import exporting
 
 from .formation import (
     FORMATION_FILE,
@@ -107,6 +109,33 @@ def _form(options: argparse.Namespace) -> None:
 
 
 async def _run(options: argparse.Namespace) -> None:
+    async with contextlib.AsyncExitStack() as telemetry:
+        await _serve(options, telemetry)
+
+
+async def _measure(
+    node: Node, options: argparse.Namespace, tls: Certificates | None, closing: contextlib.AsyncExitStack
+) -> dict[str, str]:
+    """Serve and export metrics, as far as the settings say. Returns what that adds to the listening line."""
+    otlp = exporting("node", options.otlp_endpoint, str(node.record.node))
+    if otlp is None and not options.metrics:
+        return {}
+    instruments = closing.enter_context(contextlib.closing(node.instruments()))
+    if otlp is not None:
+        closing.push_async_callback(otlp.close)
+        otlp.send_metrics(instruments)
+    if not options.metrics:
+        return {}
+    from holdfast.servers.metrics_server import MetricsServer  # noqa: PLC0415 - slow to import
+
+    server = closing.enter_context(contextlib.closing(MetricsServer(instruments, tls)))
+    await server.listen(*split_address(options.metrics, port_min=0))
+    if tls is None:
+        _check_plaintext(server.address, allowed=options.plaintext)
+    return {"metrics": server.address}
+
+
+async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitStack) -> None:
     tls = _certificates(options)
     node = Node(Surroundings(open_directory(options.data)), options.listen, options.advertise, tls=tls)
     where = node.listening
@@ -114,12 +143,9 @@ async def _run(options: argparse.Namespace) -> None:
         await node.run()
         if tls is None:
             _check_plaintext(node.listening, allowed=options.plaintext)
-        if options.metrics:
-            where = options.metrics
-            await node.listen_metrics(*split_address(where, port_min=0))
-            if tls is None and node.metrics is not None:
-                _check_plaintext(node.metrics.address, allowed=options.plaintext)
-    except _Usage:
+        where = options.metrics
+        measured = await _measure(node, options, tls, telemetry)
+    except (_Usage, SettingError):
         await node.close()
         raise
     except (socket.gaierror, UnicodeError) as error:
@@ -131,7 +157,7 @@ async def _run(options: argparse.Namespace) -> None:
     settle_collector()
     node.heed_signals()
     expiry = asyncio.create_task(warn_of_expiry([options.tls_cert, options.tls_ca], log))
-    print(json.dumps(listening_line(node)), flush=True)
+    print(json.dumps(listening_line(node) | measured), flush=True)
     try:
         await node.serve()
     finally:
@@ -202,7 +228,7 @@ def main() -> int:
         else:
             prepare(log, fronts=1)
             uvloop.run(_run(options))
-    except _Usage as error:
+    except (_Usage, SettingError) as error:
         return _fail(EXIT_USAGE, error)
     except _PortTaken as error:
         return _fail(EXIT_PORT, error)

@@ -10,6 +10,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Annotated
@@ -19,6 +20,7 @@ import typer
 from holdfast.cluster import ClusterError, LocalCluster, Shape
 from holdfast.local import Credentials, announce
 from holdfast.protocol.tls import CA_VARIABLE
+from holdfast.servers.settings import SettingError, configure
 
 from .exits import Exit, Stop
 from .foreground import Foreground, handle
@@ -44,6 +46,12 @@ def up(
     tls: Annotated[
         bool, typer.Option("--tls", help="Use TLS everywhere, with certificates of an authority made here.")
     ] = False,
+    trace_ratio: Annotated[
+        str | None, typer.Option(metavar="RATIO", help="The part of requests to trace, 0 to 1; without CMD, 1.")
+    ] = None,
+    otlp_endpoint: Annotated[
+        str | None, typer.Option(metavar="URL", help="Send traces and metrics to this collector, by OTLP over HTTP.")
+    ] = None,
 ) -> int:
     """Run the service on this machine: nodes and a router.
 
@@ -54,7 +62,16 @@ def up(
     need_servers()
     shape = _shape(nodes, groups, replicas)
     try:
-        with _interruptible(), _cluster(data, shape, listen, tls=tls) as cluster, _announced(cluster):
+        ratio = configure("router", {"trace_ratio": trace_ratio, "otlp_endpoint": otlp_endpoint}).values["trace_ratio"]
+    except SettingError as error:
+        raise typer.BadParameter(str(error)) from None
+    if ratio is None and not command:
+        ratio = 1.0  # for the console; a command may be a benchmark
+    make = partial(
+        LocalCluster, data, shape=shape, listen=listen, tls=tls, trace_ratio=ratio, otlp_endpoint=otlp_endpoint
+    )
+    try:
+        with _interruptible(), _running(make()) as cluster, _announced(cluster):
             if command:
                 return asyncio.run(_run(cluster, command))
             return asyncio.run(_serve(cluster, data))
@@ -90,8 +107,7 @@ def _interruptible() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _cluster(data: Path | None, shape: Shape | None, listen: str, *, tls: bool) -> Iterator[LocalCluster]:
-    cluster = LocalCluster(data, shape=shape, listen=listen, tls=tls)
+def _running(cluster: LocalCluster) -> Iterator[LocalCluster]:
     try:
         cluster.start()
         yield cluster

@@ -33,7 +33,8 @@ class LocalCluster:
     ``data``: where the cluster lives; formed there on first use, restarted from disk later, kept at the end. Without it
     a temporary directory is used and removed. ``shape``: of a new cluster; of an old one it must be the same, or None.
     ``listen``: the router's HOST:PORT; port 0 takes a free one. ``tls``: on every listener and link, with certificates
-    made in the directory ``tls`` of the cluster's (needs ``cryptography``). Not thread-safe.
+    made in the directory ``tls`` of the cluster's (needs ``cryptography``). ``trace_ratio``, ``otlp_endpoint``: the
+    servers' settings of these names (``docs/tracing.md``). Not thread-safe.
     """
 
     def __init__(
@@ -43,10 +44,14 @@ class LocalCluster:
         shape: Shape | None = None,
         listen: str = "127.0.0.1:0",
         tls: bool = False,
+        trace_ratio: float | None = None,
+        otlp_endpoint: str | None = None,
     ) -> None:
         host, port = _listening(listen)
         self._shape = shape
         self._tls = tls
+        self._exporting = ["--otlp-endpoint", otlp_endpoint] if otlp_endpoint else []
+        self._sampling = [] if trace_ratio is None else ["--trace-ratio", str(trace_ratio)]
         self._kept = data is not None
         self.directory = data if data is not None else Path(tempfile.mkdtemp(prefix="holdfast-"))
         self._host, self._port = host, port
@@ -265,12 +270,13 @@ class LocalCluster:
     def _node(self, number: int) -> ServerProcess:
         data = self.directory / f"node-{number}"
         arguments = ["holdfast_shard", "node", "--data", str(data), *self._tls_of(f"node-{number}")]
-        arguments += self.node_arguments(number)
+        arguments += [*self._exporting, *self.node_arguments(number)]
         name, prefix = f"node {number}", self.node_prefix(number)
         return ServerProcess(name, arguments, self._log(f"node-{number}"), self.guardian, prefix)
 
     def _start_router(self, deadline: float) -> None:
         arguments = ["holdfast_router", "--formation", str(self.formation), *self._tls_of("router")]
+        arguments += [*self._exporting, *self._sampling]
         fronts = ["--http", self._http, "--grpc", self.grpc_address]
         arguments += [*self.router_arguments(), *fronts, "--listen", join_address(self._host, self._port)]
         self._router = ServerProcess(ROUTER, arguments, self._log(ROUTER), self.guardian)

@@ -14,7 +14,7 @@ import msgspec
 
 from holdfast.protocol.frames import decoder, encode
 from holdfast.protocol.limits import BATCH_BYTES_MAX
-from holdfast.protocol.messages import Request
+from holdfast.protocol.messages import GroupRequestBody, Request
 
 TRACED_PER_BATCH_MAX: Final = 8
 """Operations of one batch with a context. Further ones travel without."""
@@ -57,6 +57,13 @@ class TracedRequest(Request, array_like=True, gc=False):
     """``list[Traced]``; empty when the sender has none."""
 
 
+class TracedGroupRequestBody(GroupRequestBody, array_like=True, gc=False):
+    """A group request as a node reads it."""
+
+    traceparent: str = ""
+    """Asks for :class:`LeaderTimes`. It names the span that the router will make of the commit, for an exemplar."""
+
+
 class LeaderTimes(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What became of a traced group request in the leader. Times are microseconds after its arrival there."""
 
@@ -65,10 +72,12 @@ class LeaderTimes(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Of the entry that carried it, or that a read waited for."""
     proposed_us: int
     committed_us: int
+    applied_us: int
     answered_us: int
 
 
 decode_traced_request = decoder(TracedRequest)
+decode_traced_group_request = decoder(TracedGroupRequestBody)
 decode_traced = decoder(list[Traced])
 decode_leader_times = decoder(LeaderTimes)
 

@@ -240,6 +240,13 @@ SETTINGS: Final = (
         "max-hold", (AGENT,), "how long a stopped process keeps its locks", "SECONDS",
         read=_seconds(0, MAX_HOLD_MS_MAX / 1000), of=float, default=MAX_HOLD_MS_DEFAULT // 1000,
     ),
+    _file("tls-cert", (AGENT,), "certificate chain for /metrics, PEM"),
+    _file("tls-key", (AGENT,), "its key, PEM"),
+    _file("tls-ca", (AGENT,), "whoever asks for /metrics must show a certificate of this authority"),
+    Setting(
+        "plaintext", (AGENT,), "serve /metrics without TLS where other machines can connect", read=_flag, of=bool,
+        default=False,
+    ),
     Setting(
         "otlp-endpoint", SERVERS,
         "send telemetry to this collector, by OTLP over HTTP; else to $OTEL_EXPORTER_OTLP_ENDPOINT, if that is set",

@@ -27,6 +27,8 @@ _PAUSE_MS = 100
 
 _PAIR = b"\x92"
 """msgpack's header of a :class:`~holdfast.protocol.messages.GroupRequestBody`, which is made of encoded parts."""
+_TRIPLE = b"\x93"
+"""Likewise, of one with a trace context."""
 
 PUT_OFF_ROWS: Final = 32
 """What it costs, in rows, to carry a read that the group put off: its client sends it again."""
@@ -123,6 +125,14 @@ class GroupDispatch:
             self._put_back([batch for batch in in_flight.batches if not batch.done])
         self.disconnected(group_request.node)
 
+    def timed(self, request: int, body: bytes) -> None:
+        """The leader says how long a traced group request took."""
+        in_flight = self._in_flight.get(request)
+        if in_flight is not None:
+            for batch in in_flight.batches:
+                if batch.trace is not None:
+                    batch.trace.timed(body)
+
     def answered(self, request: int, body: bytes, now: float) -> None:
         self._now = now
         in_flight = self._in_flight.pop(request, None)
@@ -216,6 +226,7 @@ class GroupDispatch:
         self._next_request = request % 0xFFFFFFFF + 1
         operations = 0
         first_time = 0
+        traceparent = ""
         time_left_ms: list[int] = []
         # A msgpack list of batches that are already encoded.
         count = len(batches)
@@ -226,15 +237,19 @@ class GroupDispatch:
             batch.sends += 1
             batch.copies += 1
             operations += batch.operations
+            if batch.trace is not None:
+                batch.trace.sent(self.leader)
+                traceparent = batch.trace.traceparent
             # Releases and keepalives are of use however late they arrive.
             time_left_ms.append(0 if batch.priority else max(int(1000 * (batch.deadline - now)), 1))
         self._budget.sent(first_time, now)
         queue = self.send_queues[kind]
         queue.requests_in_flight += 1
         self._in_flight[request] = InFlight(self.leader, self.term, kind, queue.limit.sent(operations, now), batches)
-        self.group_requests.append(
-            GroupRequest(self.leader, kind, request, _PAIR + encode(time_left_ms) + b"".join(parts))
-        )
+        if traceparent:
+            parts.append(encode(traceparent))
+        body = (_TRIPLE if traceparent else _PAIR) + encode(time_left_ms) + b"".join(parts)
+        self.group_requests.append(GroupRequest(self.leader, kind, request, body))
 
     def expire(self, now: float) -> None:
         """Answer batches past their deadline: outcome unknown when a copy may have been carried out, else rejected."""

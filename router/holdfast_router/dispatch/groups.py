@@ -146,6 +146,9 @@ class Groups:
         for dispatch in self._dispatches.values():
             dispatch.disconnected(node)
 
+    def timed(self, group: int, request: int, body: bytes) -> None:
+        self._dispatches[group].timed(request, body)
+
     def answered(self, group: int, request: int, body: bytes) -> None:
         dispatch = self._dispatches[group]
         dispatch.answered(request, body, self._loop.time())

@@ -52,6 +52,7 @@ class NodeConnections:
         on_beat: Callable[[Beat], None],
         on_roles: Callable[[int, list[GroupRole]], None],
         on_answers: Callable[[int, int, bytes], None],
+        on_times: Callable[[int, int, bytes], None],
         on_refused: Callable[[int, int, Refusal], None],
         on_events: Callable[[int, bytes], None],
         on_watched: Callable[[int, int, bytes], None],
@@ -66,6 +67,7 @@ class NodeConnections:
         self._on_beat = on_beat
         self._on_roles = on_roles
         self._on_answers = on_answers
+        self._on_times = on_times
         self._on_refused = on_refused
         self._on_events = on_events
         self._on_watched = on_watched
@@ -126,6 +128,7 @@ class NodeConnections:
     def _dialer(self, node: int) -> Dialer:
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             connection.receivers[Msg.ANSWERS] = self._on_answers
+            connection.receivers[Msg.TIMES] = self._on_times
             self.live[node] = connection
             self._on_up()
 

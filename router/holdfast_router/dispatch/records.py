@@ -5,10 +5,24 @@ They have a module of their own, because compiled modules cannot define msgspec 
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import msgspec
 
 from holdfast.protocol.frames import Options, decoder
 from holdfast.protocol.messages import Refusal
+
+
+class BatchObserver(Protocol):
+    """Follows a traced batch to its leader."""
+
+    traceparent: str
+
+    def sent(self, node: int) -> None:
+        """A copy leaves."""
+
+    def timed(self, body: bytes) -> None:
+        """The leader's TIMES has come."""
 
 
 class PendingBatch(msgspec.Struct, eq=False):
@@ -38,6 +52,9 @@ class PendingBatch(msgspec.Struct, eq=False):
     done: bool = False
     looks: bytes = b""
     """Kinds of its operations, when its tenant is charged for the rows that they look at."""
+    began_s: float = 0.0
+    """``arrived`` by ``perf_counter``: the event loop counts whole milliseconds."""
+    trace: BatchObserver | None = None
 
 
 class GroupRequest(msgspec.Struct):

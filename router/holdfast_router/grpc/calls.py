@@ -15,6 +15,7 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
+from holdfast.clock import boottime_ms
 from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Overloaded, Unauthenticated
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.servers.connections import AddressLimit
@@ -24,6 +25,8 @@ from ..meta.directory import Directory, Gone
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
 from ..operations.request_limits import CallLimit
+from ..traces.recent import Trace
+from ..traces.tracer import Tracer, log_answer, log_fields
 from .statuses import CODE, DETAILS, REQUEST_ID, code_of, details_of, message_of, status_of
 
 LOOKS: Final = ("Get", "List", "Check", "Watch")
@@ -41,6 +44,8 @@ UNREAD_S: Final = 10.0
 STRANGERS_MAX: Final = 1_000
 STRANGERS_PER_ADDRESS_MAX: Final = 100
 """Calls that are kept so together, in all and of one address; others are refused at once."""
+_SERVER_ERRORS: Final = ("UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS")
+"""Statuses that make a server's span one that failed."""
 
 Context = Any
 """``grpc.aio.ServicerContext``: generic, which nothing here needs."""
@@ -66,10 +71,16 @@ class Calls:
     """Runs the calls of all services. Those of a key that is valid no more end at once."""
 
     def __init__(
-        self, operations: Operations, directory: Directory, address_limit: AddressLimit, call_limit: CallLimit
+        self,
+        operations: Operations,
+        directory: Directory,
+        address_limit: AddressLimit,
+        call_limit: CallLimit,
+        tracer: Tracer | None = None,
     ) -> None:
         """``address_limit`` and ``call_limit`` count calls in flight, by address and by tenant."""
         self._operations = operations
+        self._tracer = tracer or Tracer()
         self._address_limit = address_limit
         self._call_limit = call_limit
         self._strangers = AddressLimit(STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX)
@@ -108,9 +119,11 @@ class Calls:
     def _unary(self, method: MethodDescriptor, run: Unary) -> Callable[[Any, Context], Awaitable[Message]]:
         async def handle(given: Any, context: Context) -> Message:
             message = None
-            caller = None
+            caller = trace = None
+            status = "OK"
             try:
                 caller = await self._caller(context)
+                trace = self._begin_trace(method, context, caller)
                 with self._noted(caller, priority=method.name in PRIORITY_RPCS):
                     message = await first_of(context, MESSAGE_S)
                     answer = await run(caller.heard(), message)
@@ -120,16 +133,21 @@ class Calls:
                     caller.told(context.time_remaining() != 0)
                     return answer
             except BaseException as error:
-                await self._abort(context, caller, error, taken_back=message is None or is_taken_back(method, message))
+                status, taken_back = _status_name(error), message is None or is_taken_back(method, message)
+                await self._abort(context, caller, trace, error, taken_back=taken_back)
                 raise
+            finally:
+                self._report(method, context, caller, trace, status)
 
         return handle
 
     def _stream(self, method: MethodDescriptor, run: Streamed) -> Callable[[Any, Context], AsyncIterator[Message]]:
         async def handle(given: Any, context: Context) -> AsyncIterator[Message]:
-            caller = None
+            caller = trace = None
+            status = "OK"
             try:
                 caller = await self._caller(context)
+                trace = self._begin_trace(method, context, caller)
                 with self._noted(caller, priority=method.name in PRIORITY_RPCS) as task:
                     asked = each_readable(given) if method.client_streaming else await first_of(context, MESSAGE_S)
                     async for message in run(caller.heard(), asked):
@@ -141,10 +159,14 @@ class Calls:
                         if task in self._ended:
                             raise _CutOff(self._ended[task])
             except GeneratorExit:
+                status = "CANCELLED"
                 raise
             except BaseException as error:
-                await self._abort(context, caller, error, taken_back=is_taken_back(method, given))
+                status = _status_name(error)
+                await self._abort(context, caller, trace, error, taken_back=is_taken_back(method, given))
                 raise
+            finally:
+                self._report(method, context, caller, trace, status)
 
         return handle
 
@@ -174,6 +196,28 @@ class Calls:
             if not self._under_way[key]:
                 del self._under_way[key]
 
+    # Traces.
+
+    def _begin_trace(self, method: MethodDescriptor, context: Context, caller: Caller) -> Trace | None:
+        said = dict(context.invocation_metadata() or ())
+        trace = self._tracer.begin_request(
+            caller.tenant, "grpc", said.get("traceparent", ""), said.get("tracestate", "")
+        )
+        if trace is not None:
+            trace.request_id = said.get(REQUEST_ID, "")[:REQUEST_ID_CHARS_MAX]
+            name = trace.root.name = _name_of(method)
+            trace.root.attributes |= {"rpc.system.name": "grpc", "rpc.method": name, "client.address": caller.address}
+        return trace
+
+    def _report(
+        self, method: MethodDescriptor, context: Context, caller: Caller | None, trace: Trace | None, status: str
+    ) -> None:
+        if trace is not None:
+            trace.root.attributes["rpc.response.status_code"] = status
+            self._tracer.end_request(trace, status, failed=status in _SERVER_ERRORS)
+        if trace is not None or log.isEnabledFor(logging.DEBUG):
+            log_answer(trace, _name_of(method), status, _described(context, caller))
+
     # Who calls.
 
     async def _caller(self, context: Context) -> Caller:
@@ -193,7 +237,9 @@ class Calls:
 
     # How it ends.
 
-    async def _abort(self, context: Context, caller: Caller | None, error: BaseException, *, taken_back: bool) -> None:
+    async def _abort(
+        self, context: Context, caller: Caller | None, trace: Trace | None, error: BaseException, *, taken_back: bool
+    ) -> None:
         """Does not return, but for a call that is over already."""
         if isinstance(error, asyncio.CancelledError | grpc.aio.AbortError):
             return
@@ -201,14 +247,31 @@ class Calls:
         if isinstance(error, _CutOff):
             error, definite = error.why, taken_back
         if not isinstance(error, HoldfastError):
-            extra: dict[str, object] = {"correlation_id": dict(_named(context)).get(REQUEST_ID)}
-            if caller is not None:
-                extra["tenant_id"] = caller.tenant
-            log.exception("a gRPC call failed", exc_info=error, extra=extra)
+            log.exception("a gRPC call failed", exc_info=error, extra=_described(context, caller) | log_fields(trace))
             await context.abort(grpc.StatusCode.INTERNAL, "this call failed: see the router's log")
             return
         told = ((DETAILS, details_of(error, definite=definite)), (CODE, code_of(error)), *_named(context))
         await context.abort(status_of(error), message_of(error), told)
+
+
+def _name_of(method: MethodDescriptor) -> str:
+    return f"{method.containing_service.full_name}/{method.name}"
+
+
+def _status_name(error: BaseException) -> str:
+    cause = error.why if isinstance(error, _CutOff) else error
+    if isinstance(cause, HoldfastError):
+        return str(status_of(cause).name)
+    return "CANCELLED" if isinstance(cause, asyncio.CancelledError) else "INTERNAL"
+
+
+def _described(context: Context, caller: Caller | None) -> dict[str, object]:
+    """For the log."""
+    named = dict(_named(context)).get(REQUEST_ID)
+    found: dict[str, object] = {"correlation_id": named and named[:REQUEST_ID_CHARS_MAX]}
+    if caller is not None:
+        found |= {"tenant_id": caller.tenant, "latency_ms": round(boottime_ms() - caller.arrived_ms, 1)}
+    return found
 
 
 def _key_of(context: Context) -> str:

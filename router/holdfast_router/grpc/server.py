@@ -15,6 +15,7 @@ from holdfast.servers.connections import AddressLimit
 from ..meta.directory import Directory
 from ..operations import Operations
 from ..operations.request_limits import CallLimit
+from ..traces.tracer import Tracer
 from .admin import AdminService
 from .calls import STRANGERS_MAX, Calls
 from .locks import LockService
@@ -66,8 +67,12 @@ _OPTIONS: Final = (
 class GrpcServer:
     """Create inside a running loop. ``ready``: whether the router can serve; told by the health service."""
 
-    def __init__(self, operations: Operations, directory: Directory, ready: Callable[[], bool]) -> None:
-        calls = Calls(operations, directory, AddressLimit(CALLS_MAX, CALLS_PER_ADDRESS_MAX), CallLimit(CALLS_MAX))
+    def __init__(
+        self, operations: Operations, directory: Directory, ready: Callable[[], bool], tracer: Tracer | None = None
+    ) -> None:
+        calls = Calls(
+            operations, directory, AddressLimit(CALLS_MAX, CALLS_PER_ADDRESS_MAX), CallLimit(CALLS_MAX), tracer
+        )
         services = (LockService(operations), SessionService(operations), AdminService(operations))
         # The library refuses without a reason, and counts a call until it is refused: it must not come to that.
         most = 2 * (CALLS_MAX + STRANGERS_MAX + STANDARD_MAX)

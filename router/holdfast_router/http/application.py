@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
 from functools import cache, partial
@@ -15,10 +16,11 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.responses import HTMLResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from holdfast.clock import boottime_ms
 from holdfast.errors import BadMessage, HoldfastError, Unavailable, after_a_change
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.tenants import OPERATOR
-from holdfast.servers.metrics import MEDIA_TYPE as METRICS_MEDIA_TYPE
+from holdfast.servers.metrics import Instruments
 
 from ..console.service import ADMINISTER, Console
 from ..console.sign_in import PATH as CONSOLE
@@ -29,6 +31,8 @@ from ..operations.error_statuses import IdempotencyConflict
 from ..operations.request_limits import CallLimit
 from ..operations.requests import Watch
 from ..operations.streams import Holding
+from ..traces.recent import Trace
+from ..traces.tracer import Tracer, log_answer
 from . import docs_page, event_stream, openapi, responses
 from .connection import HEAD_TOO_LARGE, HEADER_BYTES_MAX, TENANT
 from .endpoints import ENDPOINTS, Endpoint
@@ -49,6 +53,8 @@ _SHOWN: Final = [
 
 _PAGE_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
 
+log = logging.getLogger("holdfast.router")
+
 
 @cache
 def _descriptions() -> tuple[bytes, str]:
@@ -64,7 +70,8 @@ class Application:
         *,
         ready: Callable[[], bool],
         whole: Callable[[], bool],
-        metrics: Callable[[], bytes],
+        metrics: Instruments,
+        tracer: Tracer,
         console: Console,
         cors_origins: Iterable[str] = (),
     ) -> None:
@@ -72,6 +79,7 @@ class Application:
         self._ready = ready
         self._whole = whole
         self._metrics = metrics
+        self._tracer = tracer
         self.stopping = False
         """Whether new requests are refused."""
         self._first_answers = FirstAnswers()
@@ -101,7 +109,15 @@ class Application:
                 self._respond,
                 allow_origins=origins,
                 allow_methods=["DELETE", "GET", "HEAD", "POST"],
-                allow_headers=["Authorization", "Content-Type", "Idempotency-Key", "If-None-Match", "X-Request-Id"],
+                allow_headers=[
+                    "Authorization",
+                    "Content-Type",
+                    "Idempotency-Key",
+                    "If-None-Match",
+                    "X-Request-Id",
+                    "traceparent",
+                    "tracestate",
+                ],
                 expose_headers=_SHOWN,
             )
 
@@ -167,9 +183,8 @@ class Application:
         """Metrics are about all tenants, so only the operator may read them."""
         if self._caller(request).tenant != OPERATOR:
             raise Forbidden("metrics cover all tenants: use a key of the operator")
-        return Response(
-            await asyncio.to_thread(self._metrics), media_type=METRICS_MEDIA_TYPE, headers=responses.HEADERS
-        )
+        media_type, body = await self._metrics.page(request.field(b"accept"))
+        return Response(body, media_type=media_type, headers=responses.HEADERS)
 
     async def _document(self, request: Request) -> ASGIApp:
         return Answer(200, self._openapi)
@@ -237,14 +252,43 @@ class Application:
         caller = caller_of(request)
         request.scope["state"][TENANT] = caller.tenant
         self._under_way[task] = caller.principal.key
+        # What the console asks would push out the traces that it is to show.
+        wanted = (self._tracer.ratio or request.has(b"traceparent")) and endpoint is not ADMINISTER
+        trace, status = self._begin_trace(endpoint, request, caller) if wanted else None, 500
         try:
             with self._call_limit.of(caller.tenant, priority=endpoint.priority):
                 answer = await self._answered(endpoint, request, caller, task)
             answer.add(responses.rate_limit(self._operations.standing(caller)))
+            status = answer.status_code
             return answer
+        except HoldfastError as error:
+            status = details_of(error).status
+            raise
         finally:
             self._ended.pop(task, None)
             del self._under_way[task]
+            if trace is not None:
+                trace.root.attributes["http.response.status_code"] = status
+                self._tracer.end_request(trace, str(status), failed=status >= 500)
+            if trace is not None or log.isEnabledFor(logging.DEBUG):
+                fields = request.exchange.described((boottime_ms() - caller.arrived_ms) / 1000)
+                log_answer(trace, f"{endpoint.method} {endpoint.path}", status, fields)
+
+    def _begin_trace(self, endpoint: Endpoint, request: Request, caller: Caller) -> Trace | None:
+        state = b",".join(value for name, value in request.scope["headers"] if name == b"tracestate").decode("latin-1")
+        trace = self._tracer.begin_request(caller.tenant, "http", request.field(b"traceparent"), state)
+        if trace is not None:
+            request.exchange.trace = trace
+            trace.request_id = request.exchange.request_id.decode()
+            trace.root.name = f"{request.scope['method']} {endpoint.path}"
+            # No url.path: the text of a session is in some, and whoever has that can end it.
+            trace.root.attributes |= {
+                "http.request.method": request.scope["method"],
+                "http.route": endpoint.path,
+                "url.scheme": request.scheme,
+                "client.address": caller.address,
+            }
+        return trace
 
     async def _answered(
         self, endpoint: Endpoint, request: Request, caller: Caller, task: asyncio.Task[Any]

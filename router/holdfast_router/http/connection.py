@@ -25,6 +25,8 @@ from holdfast.protocol.limits import BUSY_RETRY_MS, STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import notice_silence
 from holdfast.servers.connections import AddressLimit
 
+from ..traces.recent import Trace
+from ..traces.tracer import log_fields
 from .problem_details import MEDIA_TYPE, ProblemDetails, details_of, plain_problem
 
 HEADER_BYTES_MAX: Final = 16 << 10
@@ -418,14 +420,15 @@ class Exchange:
         "_is_told_whole",
         "_keeps_alive",
         "_news",
-        "_request_id",
         "_when_gone",
         "answered",
         "begun",
         "gone",
         "has_hung_up",
         "is_chunked",
+        "request_id",
         "scope",
+        "trace",
         "whole",
     )
 
@@ -434,7 +437,8 @@ class Exchange:
     ) -> None:
         self._connection = connection
         self.scope = scope
-        self._request_id = request_id
+        self.request_id = request_id
+        self.trace: Trace | None = None
         self._keeps_alive = keeps_alive
         self._expects_continue = expects_continue
         self._body = bytearray()
@@ -455,7 +459,11 @@ class Exchange:
 
     def described(self, took_s: float) -> dict[str, object]:
         """For the log."""
-        found = {"correlation_id": self._request_id.decode(), "latency_ms": round(took_s * 1000, 1)}
+        found = {
+            "correlation_id": self.request_id.decode(),
+            "latency_ms": round(took_s * 1000, 1),
+            **log_fields(self.trace),
+        }
         return {**found, "tenant_id": self.scope["state"][TENANT]} if TENANT in self.scope["state"] else found
 
     # What comes.
@@ -550,7 +558,7 @@ class Exchange:
             self._connection.answered(keeps_alive=self._keeps_alive)
 
     def _head_of(self, status: int, fields: Iterable[tuple[bytes, bytes]]) -> bytes:
-        lines = [_STATUS[status], _date(int(time.time())), b"x-request-id: %b\r\n" % self._request_id]
+        lines = [_STATUS[status], _date(int(time.time())), b"x-request-id: %b\r\n" % self.request_id]
         has_length = False
         for name, value in fields:
             lines.append(b"%b: %b\r\n" % (name, value))

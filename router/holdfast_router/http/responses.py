@@ -45,10 +45,10 @@ _PROBLEM: Final = MEDIA_TYPE.encode()
 class Answer:
     """A complete answer. It has a length, so head and body are sent together."""
 
-    __slots__ = ("_body", "_fields", "_status", "_written")
+    __slots__ = ("_body", "_fields", "_written", "status_code")
 
     def __init__(self, status: int, body: bytes = b"", media: bytes = _JSON, fields: Fields = ()) -> None:
-        self._status = status
+        self.status_code = status
         self._body = body
         self._written: Callable[[bool], object] | None = None
         self._fields = [*_ALWAYS, *fields]
@@ -68,7 +68,7 @@ class Answer:
         is_told = False
         try:
             # Waits until the caller has taken earlier answers.
-            await send({"type": "http.response.start", "status": self._status, "headers": self._fields})
+            await send({"type": "http.response.start", "status": self.status_code, "headers": self._fields})
             is_told = self._written is None or not exchange.is_cut
             await send({"type": "http.response.body", "body": self._body})
         finally:

@@ -12,9 +12,11 @@ from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MA
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.connections import Acceptor, AddressLimit
 from holdfast.servers.logs import LogThrottle
+from holdfast.servers.metrics import Instruments
 
 from ..console.service import Console
 from ..operations import Operations
+from ..traces.tracer import Tracer
 from .application import Application
 from .connection import HttpConnection
 
@@ -35,13 +37,20 @@ class HttpServer:
         *,
         ready: Callable[[], bool],
         whole: Callable[[], bool],
-        metrics: Callable[[], bytes],
+        metrics: Instruments,
+        tracer: Tracer,
         console: Console,
         tls: Certificates | None = None,
         cors_origins: Iterable[str] = (),
     ) -> None:
         self._application = Application(
-            operations, ready=ready, whole=whole, metrics=metrics, console=console, cors_origins=cors_origins
+            operations,
+            ready=ready,
+            whole=whole,
+            metrics=metrics,
+            tracer=tracer,
+            console=console,
+            cors_origins=cors_origins,
         )
         self.key_gone = self._application.key_gone
         self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)

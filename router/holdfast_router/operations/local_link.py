@@ -21,6 +21,7 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
 
 from ..sdk.listener import ClientListener
+from ..traces.tracer import REQUEST_CONTEXT
 from .signed_text import Cursor
 
 TIMEOUT_MS: Final = 5_000.0
@@ -170,7 +171,7 @@ async def ask(
     """Send one operation and wait for its answer. Raises when there is none."""
     core.check_open()
     waiter: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    LeaseCall(core, waiter, int(kind), name, token, options, group, ttl_ms)
+    LeaseCall(core, waiter, int(kind), name, token, options, group, ttl_ms, trace=REQUEST_CONTEXT.get())
     return await waiter
 
 

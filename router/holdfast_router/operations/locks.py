@@ -16,7 +16,7 @@ from holdfast.core.lock import Hold, Listener
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, after_a_change
 from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Reason, Status
-from holdfast.protocol.levels import is_lifted
+from holdfast.protocol.levels import COORDINATING, is_lifted
 from holdfast.protocol.limits import TTL_MS_MAX
 from holdfast.protocol.lockid import LockID, parse_lock_id
 from holdfast.protocol.names import check_name
@@ -24,6 +24,8 @@ from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
 from holdfast.wait_for_release import until_let_go
 
+from ..sdk.connection import attribution
+from ..traces.tracer import REQUEST_CONTEXT
 from .callers import Caller
 from .local_link import Answer, ask, gather_page
 from .requests import (
@@ -68,7 +70,7 @@ class LockOperations:
         ttl_ms = session.ttl_ms if session is not None else asked.ttl_ms
         options = _options(asked, caller.request, session.session if session is not None else b"")
         core = self._core_of(caller.tenant)
-        hold = Hold(core, asked.name, ttl_ms, asked.wait_ms, options, None, True)
+        hold = _hold_for(caller, core, asked, ttl_ms, options)
         token, until_ms = await _had(hold)
         try:
             with after_a_change() if asked.steal else nullcontext():
@@ -95,7 +97,7 @@ class LockOperations:
         if asked.session:
             raise InvalidArgument("a lock that is held as long as the connection lasts cannot belong to a session")
         core = self._core_of(caller.tenant)
-        hold = Hold(core, asked.name, asked.ttl_ms, asked.wait_ms, _options(asked, b"", b""), None, True)
+        hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, b"", b""))
         holding = Holding(hold)
         await _acquired(hold, holding)
         lock_id = LockID(caller.tenant, asked.name, hold.token).text(self._signer.key(caller.tenant))
@@ -111,6 +113,7 @@ class LockOperations:
         for hold in Hold.valid_in(core, name, token):
             # Of a caller of this router who listens: to the group it is ours, which tells nobody of its own release.
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            hold.trace = REQUEST_CONTEXT.get()
             hold.release_by_token(waiter)
             await waiter
             return Done()
@@ -178,6 +181,14 @@ class LockOperations:
         check_name(name)
         check_permission(caller.principal, role, name)
         return name, token
+
+
+def _hold_for(caller: Caller, core: ClientCore, asked: Acquire, ttl_ms: int, options: Options) -> Hold:
+    if core.group_of(asked.name).level >= COORDINATING:
+        options.change = attribution(caller.principal, caller.address).encode()
+    hold = Hold(core, asked.name, ttl_ms, asked.wait_ms, options, None, True)
+    hold.trace = REQUEST_CONTEXT.get()
+    return hold
 
 
 async def _acquired(hold: Hold, listener: Listener | None) -> None:

@@ -7,6 +7,7 @@ from itertools import count
 from typing import Final
 
 from holdfast.protocol.frames import encode
+from holdfast.protocol.limits import CALLER_CHARS_MAX
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.permissions import kinds_allowed
 from holdfast.protocol.stream import Connection
@@ -21,11 +22,17 @@ OUTSTANDING_MAX = 256
 _numbers = count()
 
 
+def attribution(principal: Principal, address: str) -> str:
+    """A caller as :class:`~holdfast.protocol.frames.Attributed` names it."""
+    return f"{principal.key} {address}"[:CALLER_CHARS_MAX]
+
+
 class ClientConnection:
     """One connection of an SDK."""
 
     __slots__ = (
         "admitted",
+        "attribution",
         "changing",
         "connection",
         "host",
@@ -50,6 +57,8 @@ class ClientConnection:
         self.kinds_allowed = b""
         """What :func:`kinds_allowed` says of it."""
         self.host = ""
+        self.attribution = ""
+        """What groups are told of who calls."""
         self.meter = KeyMeter()
         """Of its key, once it is welcomed. What the router sends itself is counted elsewhere."""
         self.outstanding = 0

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
-from holdfast.protocol.frames import Answers, Event, Status, decode_answers, decode_events, encode
+from holdfast.protocol.frames import EACH_CALLER, Answers, Event, Status, decode_answers, decode_events, encode
 from holdfast.protocol.limits import (
     BATCH_BYTES_MAX,
     HELLO_BYTES_MAX,
@@ -36,7 +36,7 @@ from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
 from ..dispatch.records import PendingBatch
 from ..meta.directory import Directory, Gone
-from .connection import ClientConnection
+from .connection import ClientConnection, attribution
 
 META_WAIT_S = 5.0
 """How long a new caller waits while the router cannot reach the meta group."""
@@ -133,6 +133,7 @@ class ClientListener:
     def admit(self, connection: Connection, principal: Principal) -> None:
         self._own[connection] = caller = ClientConnection(connection)
         caller.is_router = True
+        caller.attribution = EACH_CALLER
         caller.welcomed(principal)
 
     def dismiss(self, connection: Connection) -> None:
@@ -228,6 +229,7 @@ class ClientListener:
             return
         caller.welcomed(principal)
         caller.host = host_of(connection)
+        caller.attribution = attribution(principal, caller.host)
         caller.meter = self._directory.meters.use(principal, caller.host)
         for kind in _BATCHES:
             connection.receivers[kind] = partial(self._on_batch, caller, kind)
@@ -348,10 +350,11 @@ class Routes:
             self._routes_of[its].discard(oldest)
             self._miss(its, oldest[0])
 
-    def tell(self, group: int, body: bytes) -> None:
-        """Send events of a group to their clients."""
+    def tell(self, group: int, body: bytes) -> list[Event]:
+        """Send events of a group to their clients. Returns them all."""
+        events = decode_events(body)
         by_caller: dict[ClientConnection, list[Event]] = {}
-        for event in decode_events(body):
+        for event in events:
             caller = self._routes.get((group, event.tenant, event.client))
             if caller is None:
                 continue
@@ -361,6 +364,7 @@ class Routes:
                 by_caller.setdefault(caller, []).append(event)
         for caller, mine in by_caller.items():
             caller.connection.send(Msg.EVENTS, group, 0, encode(mine))
+        return events
 
     def _miss(self, caller: ClientConnection, group: int) -> None:
         self._missed.setdefault(caller, set()).add(group)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from functools import partial
+from random import random
+from time import perf_counter
 from typing import Final
 from zlib import crc32
 
@@ -21,11 +24,13 @@ from holdfast.protocol.frames import (
     decode_batch,
     encode,
 )
+from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.limits import DEADLINE_MS_MAX, OPERATIONS_PER_BATCH_MAX, SLOTS
-from holdfast.protocol.messages import Msg, Refusal, SlotTable, WatchRequest, decode_request, decode_watch, refusal_of
+from holdfast.protocol.messages import Msg, Refusal, SlotTable, WatchRequest, decode_watch, refusal_of
 from holdfast.protocol.names import check_name, slot_of, tag_of
 from holdfast.protocol.permissions import check_operations, check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast.protocol.tracing import decode_traced_request
 
 from ..admin.audit import Auditor, acts_of
 from ..admission.decision import LATER, Decision
@@ -36,10 +41,16 @@ from ..dispatch.records import Outcome, PendingBatch, decode_kinds, decode_optio
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
 from ..operation_kinds import LOOKING_AT_MANY, NAMING_PREFIX, PRIVATE_READS, READS, WITHOUT_META, WRITES
+from ..traces.tracer import Tracer
 from .connection import ClientConnection
 from .listener import Routes
 from .watches import Watches
 
+CLAIMED_NAMES_PER_OPERATION: Final = 16
+"""A claim is charged one more operation for so many names that it chooses from."""
+
+_CLAIM: Final = int(Kind.CLAIM)
+_CANCEL: Final = int(Kind.CANCEL)
 _REGISTER: Final = bytes([Kind.REGISTER])
 _BREAK: Final = int(Kind.FORCE)
 _UNMARK: Final = int(Kind.UNMARK)
@@ -60,7 +71,9 @@ class Requests:
         auditor: Auditor,
         watches: Watches,
         routes: Routes,
+        tracer: Tracer | None = None,
     ) -> None:
+        self._tracer = tracer or Tracer()
         self._directory = directory
         self._limiter = limiter
         self._groups = groups
@@ -83,7 +96,7 @@ class Requests:
         dispatch = self._groups.of_locks.get(group)
         tenant = self._directory.tenants.get(principal.tenant)
         try:
-            decoded = decode_request(body)
+            decoded = decode_traced_request(body)
         except UNREADABLE as error:
             caller.refuse(group, request, Refusal(Code.BAD_MESSAGE, f"cannot read this request: {error}"))
             return
@@ -105,12 +118,17 @@ class Requests:
                 return
         batch = PendingBatch(
             caller, request, kind, data, now + time_left_s, operations=operations,
-            tenant=tenant.number, weight=tenant.weight, priority=priority, arrived=now,
+            tenant=tenant.number, weight=tenant.weight, priority=priority, arrived=now, began_s=perf_counter(),
         )  # fmt: skip
+        tracer = self._tracer
+        if decoded.traced or (tracer.ratio and not caller.is_router and random() < tracer.ratio):  # noqa: S311
+            batch.trace = tracer.begin_batch(group, batch, bytes(decoded.traced), own=caller.is_router)
         refusal = dispatch.send_queues[kind].refusal(batch) if dispatch.unanswered else None
         if refusal is not None:
             self._count_refused(dispatch, tenant.number, refusal, operations)
             caller.refuse_for_load(group, request, refusal, kind, time_left_s, len(data))
+            if batch.trace is not None:
+                tracer.end_batch(batch, caller.connection, refusal)
             return
         if not caller.is_router:
             decision = self._limiter.ask(tenant.number, operations, priority=priority)
@@ -119,10 +137,15 @@ class Requests:
                 self._limiter.wait(tenant.number, operations, partial(self._decided, caller, group, batch))
                 return
             if decision is not None:
-                caller.refuse(group, request, refusal_of(decision.error()))
+                self._refuse(caller, group, batch, refusal_of(decision.error()))
                 return
         caller.asked(operations)
         self._carry(caller, group, batch, looked=True)
+
+    def _refuse(self, caller: ClientConnection, group: int, batch: PendingBatch, refusal: Refusal) -> None:
+        caller.refuse(group, batch.request, refusal)
+        if batch.trace is not None:
+            self._tracer.end_batch(batch, caller.connection, refusal)
 
     def _count_refused(self, dispatch: GroupDispatch, tenant: int, refusal: Refusal, operations: int) -> None:
         """Operations refused for load. They are not charged."""
@@ -137,7 +160,7 @@ class Requests:
             self._end_all(caller)
         elif decision is not None:
             caller.answered()
-            caller.refuse(group, batch.request, refusal_of(decision.error()))
+            self._refuse(caller, group, batch, refusal_of(decision.error()))
         else:
             self._carry(caller, group, batch, looked=False)
 
@@ -146,9 +169,16 @@ class Requests:
         assert self._checker is not None, "nobody is welcomed before the slot table is known"
         principal = caller.principal
         assert principal is not None
+        # A group below that level cannot read a batch that names its caller.
+        attributed = batch.kind != _READ and self._groups.of_locks[group].level >= COORDINATING
         try:
             batch.body, decoded = self._checker.check_batch(
-                principal, group, batch.kind, batch.body, allowed=caller.kinds_allowed
+                principal,
+                group,
+                batch.kind,
+                batch.body,
+                allowed=caller.kinds_allowed,
+                caller=caller.attribution if attributed else "",
             )
             kinds = decoded.kinds
             if self._loop.time() >= self._directory.fresh_until and kinds.translate(None, WITHOUT_META):
@@ -157,7 +187,7 @@ class Requests:
             caller.answered(batch.operations)
             if not caller.is_router:
                 self._limiter.ended(batch.tenant, batch.operations, 0.0)
-            caller.refuse(group, batch.request, refusal_of(error))
+            self._refuse(caller, group, batch, refusal_of(error))
             return
         meter = caller.meter
         meter.addresses[caller.host] = batch.arrived
@@ -167,6 +197,10 @@ class Requests:
             meter.writes += batch.operations
         if batch.kind == _READ and kinds.translate(None, LOOKING_AT_MANY) != kinds:
             batch.looks = kinds
+        if decoded.options and _CLAIM in kinds:
+            self._limiter.charge(batch.tenant, _claimed_names(decoded) // CLAIMED_NAMES_PER_OPERATION)
+        if self._tracer.waiting and _CANCEL in kinds:
+            self._tracer.on_cancels(batch.tenant, group, decoded)
         if kinds == _REGISTER:
             batch.client = -1
         elif kinds[0] < FIRST_READ or kinds[0] in PRIVATE_READS:
@@ -261,6 +295,12 @@ class Requests:
             caller.connection.send(_ANSWERS, group, batch.request, outcome.answers)
         elif outcome.refusal is not None:
             caller.refuse(group, batch.request, outcome.refusal)
+        # What Durations.add does, without the cost of a call.
+        took_s, durations = perf_counter() - batch.began_s, self._tracer.durations[batch.tenant]
+        durations.counts[bisect_left(durations.bounds_s, took_s)] += 1
+        durations.sum_s += took_s
+        if batch.trace is not None:
+            self._tracer.end_batch(batch, caller.connection, outcome.answers or outcome.refusal, took_s)
 
 
 NO_SLOT = b"\xff\xff"
@@ -280,11 +320,11 @@ class RequestChecker:
         self._packed = [slot.to_bytes(2, "little") for slot in range(SLOTS)]
 
     def check_batch(
-        self, principal: Principal, group: int, kind: int, data: bytes, *, allowed: bytes = b""
+        self, principal: Principal, group: int, kind: int, data: bytes, *, allowed: bytes = b"", caller: str = ""
     ) -> tuple[bytes, OperationBatch]:
         """The batch with tenant and slots, ready for a group request, and the decoded one. ``allowed``: what
-        :func:`kinds_allowed` says of the principal, where that is known. Raises ``BadMessage``, ``TooLarge``,
-        ``Moved``, ``Forbidden``."""
+        :func:`kinds_allowed` says of the principal, where that is known. ``caller``: who sends it, if the group is to
+        know. Raises ``BadMessage``, ``TooLarge``, ``Moved``, ``Forbidden``."""
         try:
             decoded = decode_batch(data)
         except UNREADABLE as error:
@@ -309,6 +349,8 @@ class RequestChecker:
             check_operations(principal, kinds, decoded.names, decoded.options)
         tenant = principal.tenant
         slots = self._slots(tenant, group, kinds, decoded.names)
+        if caller:
+            return encode((tenant, slots, msgspec.Raw(data), caller)), decoded
         return encode(StampedRaw(tenant, slots, msgspec.Raw(data))), decoded
 
     def check_watch(self, principal: Principal, group: int, body: bytes) -> WatchRequest:
@@ -331,7 +373,7 @@ class RequestChecker:
         wanted = group.to_bytes(2, "little")
         parts: list[bytes] = []
         for at, name in enumerate(names):
-            if not name or (kinds[at] >= FIRST_READ and kinds[at] in NAMING_PREFIX):
+            if not name or (kinds[at] >= _CLAIM and kinds[at] in NAMING_PREFIX):
                 parts.append(NO_SLOT)
                 continue
             if "{" in name:
@@ -343,6 +385,12 @@ class RequestChecker:
                 )
             parts.append(packed[slot])
         return b"".join(parts)
+
+
+def _claimed_names(batch: OperationBatch) -> int:
+    options = batch.options
+    claims = [at for at, kind in enumerate(batch.kinds) if kind == _CLAIM and at in options]
+    return sum(options[at].cursor.count("\n") + 1 for at in claims)
 
 
 def charge_of(data: bytes, *, vouched: bool) -> tuple[int, bool]:

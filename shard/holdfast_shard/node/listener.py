@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
+from msgspec.structs import replace
+
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated, VersionMismatch, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, Event, encode
 from holdfast.protocol.levels import KNOWN
@@ -38,6 +40,7 @@ from holdfast.servers.connections import Acceptor, NewConnections, host_of
 from ..formation import Formation
 from .service import GroupService, Sender, Told, read_group_request
 from .surroundings import Clocks
+from .timing import Timing
 
 REMIND_EVERY_S = 1.0
 """A router that is reminded makes all its callers ask for what they await, and one that stops reading again and again,
@@ -217,6 +220,8 @@ class Listener:
         except HoldfastError as error:
             self._refuse(connection, request, refusal_of(error), group)
             return
+        if group_request.traceparent:
+            group_request = replace(group_request, timing=Timing(group_request.traceparent, self._clock))
         self._learn(group, caller, senders)
         if kind == Msg.OPS:
             service.write(group_request)
@@ -379,6 +384,8 @@ class Listener:
                 for reply in replies:
                     caller = reply.caller
                     assert isinstance(caller, Caller)
+                    if reply.timing is not None:
+                        caller.connection.send(Msg.TIMES, group, reply.request, encode(reply.timing.answered()))
                     if reply.answers is not None:
                         caller.connection.send(Msg.ANSWERS, group, reply.request, reply.answers)
                     elif reply.refusal is not None:

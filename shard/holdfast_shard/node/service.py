@@ -24,13 +24,15 @@ from holdfast.protocol.limits import (
     GROUP_REQUEST_BYTES_MAX,
     READ_ROWS_PER_GROUP_REQUEST_MAX,
 )
-from holdfast.protocol.messages import Refusal, decode_group_request_body
+from holdfast.protocol.messages import Refusal
+from holdfast.protocol.tracing import decode_traced_group_request
 from holdfast.servers.durations import Durations
 from holdfast.servers.recent import recent_durations
 
 from ..machine import Control, EntryResult, LockMachine, Machine, ReadBudget, build_entry
 from ..raft import Applied, NotLeader, Proposal
 from .handovers import Handovers
+from .timing import Timing
 from .watches import Notice, Watches
 
 ENTRIES_IN_FLIGHT_MAX = 4
@@ -62,6 +64,9 @@ class GroupRequest(msgspec.Struct, frozen=True):
     """No batch of ``body`` is late before."""
     kept: tuple[int, ...] | None = None
     """Positions of the batches of ``body`` among those that came; None for all."""
+    traceparent: str = ""
+    timing: Timing | None = None
+    """The driver adds it to a request that has a ``traceparent``."""
 
     def awaited(self, now: float) -> GroupRequest:
         """Without what is late by now."""
@@ -113,7 +118,7 @@ _decode_senders = decoder(list[Sender])
 def read_group_request(caller: object, request: int, body: bytes, now: float) -> tuple[GroupRequest, list[Sender]]:
     """What a router sends. Raises ``BadMessage``, ``TooLarge``."""
     try:
-        asked = decode_group_request_body(body)
+        asked = decode_traced_group_request(body)
         batches, time_left_ms = bytes(asked.batches), asked.time_left_ms
         if len(batches) > GROUP_REQUEST_BYTES_MAX:
             raise TooLarge(f"a group request has at most {GROUP_REQUEST_BYTES_MAX} bytes")
@@ -125,7 +130,7 @@ def read_group_request(caller: object, request: int, body: bytes, now: float) ->
     if time_left_ms and len(time_left_ms) != len(senders):
         raise BadMessage("a group request has a waiting time for each of its batches, or none")
     late_at = now + min(filter(None, time_left_ms), default=inf) / 1000
-    return GroupRequest(caller, request, batches, now, time_left_ms, late_at), senders
+    return GroupRequest(caller, request, batches, now, time_left_ms, late_at, None, asked.traceparent), senders
 
 
 class Replica(Protocol):
@@ -147,6 +152,7 @@ class Reply(msgspec.Struct, frozen=True):
     request: int
     answers: bytes | None
     refusal: Refusal | None = None
+    timing: Timing | None = None
 
 
 class _ProposedEntry(msgspec.Struct):
@@ -270,8 +276,14 @@ class GroupService:
                 if group_request.caller is not None:
                     if group_request.kept is not None:
                         answers = group_request.complete(answers)
-                    self.replies.append(Reply(group_request.caller, group_request.request, answers))
+                    timing = group_request.timing
+                    if timing is not None:
+                        timing.applied(entry, proposed.proposed_at, now, self.commits)
+                    self.replies.append(Reply(group_request.caller, group_request.request, answers, None, timing))
             if ready:
+                for group_request in proposed.reads:
+                    if group_request.timing is not None:
+                        group_request.timing.applied(entry, proposed.proposed_at, now, self.commits)
                 self._readable += proposed.reads
             else:
                 for group_request in proposed.reads:
@@ -329,7 +341,9 @@ class GroupService:
             budget = ReadBudget()
             try:
                 answers = group_request.complete(self.machine.read(group_request.body, budget))
-                self.replies.append(Reply(group_request.caller, group_request.request, answers))
+                self.replies.append(
+                    Reply(group_request.caller, group_request.request, answers, None, group_request.timing)
+                )
             except Exception:
                 # It changed nothing, and another leader would fare no better: nobody must die of it.
                 log.exception("a read failed", extra={"group": self.group})

@@ -1,0 +1,381 @@
+"""Decides which requests are traced, and makes their spans.
+
+On its way a traced batch only collects timestamps. Its spans are made when it has been answered, those of the leader
+included: the leader reports durations, so its clock need not agree with the router's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from math import inf
+from random import getrandbits, random
+from time import monotonic, time, time_ns
+from typing import Final
+
+import msgspec
+
+from holdfast.core.trace import TraceContext
+from holdfast.protocol.errors import Code
+from holdfast.protocol.frames import UNREADABLE, Event, EventKind, Kind, OperationBatch, Reason, Status, decode_batch
+from holdfast.protocol.limits import NAME_BYTES_MAX
+from holdfast.protocol.messages import Msg, Refusal
+from holdfast.protocol.stream import Connection
+from holdfast.protocol.tracing import (
+    HOP_CHARS_MAX,
+    HOPS_MAX,
+    TRACED_BYTES_MAX,
+    TRACED_PER_BATCH_MAX,
+    TRACESTATE_CHARS_MAX,
+    Hop,
+    LeaderTimes,
+    decode_leader_times,
+    decode_traced,
+    format_traceparent,
+    parse_traceparent,
+)
+from holdfast.servers.durations import Durations, Exemplar
+from holdfast.servers.settings import TRACES_PER_SECOND
+from holdfast.servers.spans import Attributes, Span
+from holdfast.servers.telemetry import TraceBudget
+
+from ..dispatch.records import PendingBatch, decode_kinds, decode_tokens
+from .recent import RecentTraces, Trace
+
+WAITING_PER_TENANT_MAX: Final = 256
+WAITING_MAX: Final = 8_192
+"""Traced acquires that are followed while they wait for a lock. The spans of further ones end when they are queued."""
+WAIT_S_MAX: Final = 600.0
+"""How long one is followed."""
+SWEEP_S: Final = 1.0
+
+_ASKED_FOR: Final = bytes(
+    [Kind.ACQUIRE, Kind.CLAIM, Kind.FORCE, Kind.RELEASE, Kind.RENEW, Kind.GET, Kind.CHECK, Kind.LIST]
+)
+"""What the router samples by itself, the most telling first. SDKs send the rest without being asked to."""
+_KINDS: Final = {int(kind): kind.name.lower() for kind in Kind}
+_STATUSES: Final = {int(status): status.name.lower() for status in Status}
+_CODES: Final = {int(code): code.name.lower() for code in Code}
+
+Ticket = tuple[int, int, int]
+"""Group, client and sequence number of an acquire that waits."""
+
+REQUEST_CONTEXT: Final[ContextVar[TraceContext | None]] = ContextVar("request context", default=None)
+"""Of the traced request over HTTP or gRPC that this task serves, for the operations that follow from it."""
+
+log = logging.getLogger("holdfast.router")
+
+
+class _Operation(msgspec.Struct):
+    position: int
+    trace: Trace
+    span: Span
+    ticket: Ticket = (0, 0, 0)
+
+
+class _Waiter(msgspec.Struct):
+    operation: _Operation
+    span: Span
+    connection: Connection
+    until_s: float
+
+
+class BatchTrace:
+    """The traced operations of a batch, and when it passed where."""
+
+    def __init__(self, group: int, operations: list[_Operation]) -> None:
+        self.group = group
+        self.operations = operations
+        self.commit_id = _span_id()
+        self.traceparent = format_traceparent(operations[0].span.trace_id, self.commit_id)
+        self.node = self.sends = self.sent_ns = self.answered_ns = 0
+        self.times: LeaderTimes | None = None
+
+    def sent(self, node: int) -> None:
+        self.node, self.sent_ns, self.times = node, time_ns(), None
+        self.sends += 1
+
+    def timed(self, body: bytes) -> None:
+        self.answered_ns, self.times = time_ns(), decode_leader_times(body)
+
+
+class Tracer:
+    """``ratio``: of requests without a context. ``rate``: traces a second of one tenant. ``export`` gets finished
+    spans. ``tenant_id`` names a tenant by its number."""
+
+    def __init__(
+        self,
+        ratio: float = 0.0,
+        rate: int = TRACES_PER_SECOND,
+        export: Callable[[Iterable[Span]], None] | None = None,
+        tenant_id: Callable[[int], str] = str,
+    ) -> None:
+        self.ratio = ratio if rate else 0.0
+        self.recent = RecentTraces()
+        self.durations: defaultdict[int, Durations] = defaultdict(Durations)
+        """Of all batches, by tenant. Traced ones are the exemplars."""
+        self.counts = Counter(recorded=0, over_rate=0)
+        self.waiting: dict[int, dict[Ticket, _Waiter]] = {}
+        """By tenant; none is empty."""
+        # Two, so that the router's own samples leave no holes in the traces of callers.
+        self._asked, self._sampled = TraceBudget(rate), TraceBudget(rate)
+        self._export = export
+        self._tenant_id = tenant_id
+        self._requests: dict[int, tuple[Trace, int]] = {}
+        """Of HTTP and gRPC, in flight, by span id; with the number of its operations so far."""
+        self._sweeper: asyncio.TimerHandle | None = None
+
+    def _admits(self, budget: TraceBudget, tenant: int) -> bool:
+        admitted = budget.take(tenant, monotonic())
+        self.counts["recorded" if admitted else "over_rate"] += 1
+        return admitted
+
+    def _begin(self, tenant: int, front: str, trace_id: int = 0, parent_id: int = 0, tracestate: str = "") -> Trace:
+        attributes: Attributes = {"holdfast.tenant": self._tenant_id(tenant)}
+        root = Span(trace_id or getrandbits(128) or 1, _span_id(), parent_id, "", time_ns(), 0, attributes, "SERVER")
+        if len(tracestate) <= TRACESTATE_CHARS_MAX:
+            root.tracestate = tracestate
+        return Trace(tenant, front, root, [root])
+
+    def _end(self, trace: Trace, span: Span, outcome: str, error: str, now_ns: int) -> None:
+        span.end_ns, span.error = max(now_ns, span.start_ns), error
+        span.attributes["holdfast.outcome"] = outcome
+        if error:
+            span.attributes["error.type"] = outcome
+        if span is trace.root:
+            trace.outcome = outcome
+            for hop in trace.spans[: trace.spans.index(span)]:
+                hop.end_ns = span.end_ns  # or a little later, which nobody tells the router
+            self.recent.add(trace)
+        if self._export is not None:
+            self._export([span])
+
+    # Requests over HTTP and gRPC.
+
+    def begin_request(self, tenant: int, front: str, traceparent: str, tracestate: str) -> Trace | None:
+        """None if it is not traced. Else name its root, and call :meth:`end_request` in the same task."""
+        parent = parse_traceparent(traceparent.strip()) if traceparent else None
+        if parent is not None and parent[2] and self._admits(self._asked, tenant):
+            trace = self._begin(tenant, front, parent[0], parent[1], tracestate)
+        elif parent is None and self.ratio and random() < self.ratio and self._admits(self._sampled, tenant):  # noqa: S311
+            trace = self._begin(tenant, front)
+        else:
+            return None
+        self._requests[trace.root.span_id] = trace, 0
+        REQUEST_CONTEXT.set(TraceContext(format_traceparent(trace.root.trace_id, trace.root.span_id)))
+        return trace
+
+    def end_request(self, trace: Trace, status: str, *, failed: bool) -> None:
+        REQUEST_CONTEXT.set(None)
+        del self._requests[trace.root.span_id]
+        if trace.request_id:
+            trace.root.attributes["holdfast.request.id"] = trace.request_id
+        self._end(trace, trace.root, status, status if failed else "", time_ns())
+
+    # Batches.
+
+    def begin_batch(self, group: int, batch: PendingBatch, contexts: bytes, *, own: bool) -> BatchTrace | None:
+        """Of a batch that is not checked yet. Without ``contexts`` the router has sampled it. ``own``: the router sends
+        it for callers of HTTP and gRPC."""
+        try:
+            operations = self._named(batch.tenant, contexts, own) if contexts else self._picked(batch)
+            if not operations:
+                return None
+            decoded = decode_batch(batch.body)
+        except UNREADABLE:
+            return None
+        count = min(len(decoded.kinds), len(decoded.names), len(decoded.seqs))
+        operations = [each for each in operations if 0 <= each.position < count]
+        for operation in operations:
+            at, span = operation.position, operation.span
+            kind, name = _KINDS.get(decoded.kinds[at], "unknown"), decoded.names[at][:NAME_BYTES_MAX]
+            operation.ticket = group, decoded.client, decoded.seqs[at]
+            span.name = f"router {kind}"
+            span.attributes["holdfast.group"] = group
+            if not own:
+                span.attributes |= {"rpc.system.name": "holdfast", "rpc.method": kind}
+            if name:
+                span.attributes["holdfast.lock.name"] = name
+                operation.trace.lock = operation.trace.lock or name
+        return BatchTrace(group, operations) if operations else None
+
+    def _picked(self, batch: PendingBatch) -> list[_Operation]:
+        kinds = decode_kinds(batch.body).kinds
+        for kind in _ASKED_FOR:
+            if kind in kinds:
+                if not self._admits(self._sampled, batch.tenant):
+                    break
+                trace = self._begin(batch.tenant, "sdk")
+                return [_Operation(kinds.index(kind), trace, trace.root)]
+        return []
+
+    def _named(self, tenant: int, contexts: bytes, own: bool) -> list[_Operation]:
+        found: list[_Operation] = []
+        for traced in decode_traced(contexts)[:TRACED_PER_BATCH_MAX] if len(contexts) <= TRACED_BYTES_MAX else ():
+            # Before anything else: this is all that a caller beyond its rate may cost.
+            if not own and not self._admits(self._asked, tenant):
+                break
+            parent = parse_traceparent(traced.traceparent)
+            if parent is None or not parent[2]:
+                continue
+            if not own:
+                trace = self._begin(tenant, "sdk", parent[0], parent[1], traced.tracestate)
+                trace.spans[:0] = _hop_spans(trace.root, traced.hops)
+                found.append(_Operation(traced.position, trace, trace.root))
+            elif parent[1] in self._requests:
+                trace, count = self._requests[parent[1]]
+                if not count or (count < TRACED_PER_BATCH_MAX and self._admits(self._asked, tenant)):
+                    self._requests[parent[1]] = trace, count + 1
+                    trace.spans.append(_child(trace.root, "", time_ns(), 0))
+                    found.append(_Operation(traced.position, trace, trace.spans[-1]))
+        return found
+
+    def end_batch(
+        self, batch: PendingBatch, connection: Connection, result: bytes | Refusal | None, took_s: float = 0.0
+    ) -> None:
+        """``result``: its answers, or why it has none. ``took_s``: as it was added to :attr:`durations`, if it was."""
+        traced, now_ns = batch.trace, time_ns()
+        assert isinstance(traced, BatchTrace)
+        if took_s:
+            first = traced.operations[0].span
+            self.durations[batch.tenant].keep(Exemplar(took_s, first.trace_id, first.span_id, time()))
+        statuses = decode_tokens(result).statuses if isinstance(result, bytes) else b""
+        for operation in traced.operations:
+            trace, span = operation.trace, operation.span
+            spans = _way(batch, traced, operation, now_ns) if traced.sends else []
+            trace.spans += spans
+            if self._export is not None:
+                self._export(spans)
+            status = statuses[operation.position] if operation.position < len(statuses) else -1
+            outcome = _STATUSES.get(status, "unknown")
+            if isinstance(result, Refusal):
+                self._end(trace, span, _CODES.get(result.code, "refused"), result.message, now_ns)
+            elif status != Status.QUEUED or not self._follow(operation, traced.node, connection, now_ns):
+                self._end(trace, span, outcome, outcome if status >= Status.UNREGISTERED else "", now_ns)
+
+    # Acquires that wait.
+
+    def _follow(self, operation: _Operation, node: int, connection: Connection, now_ns: int) -> bool:
+        trace = operation.trace
+        trace.contended = True
+        mine = self.waiting.get(trace.tenant, {})
+        full = len(mine) >= WAITING_PER_TENANT_MAX or sum(map(len, self.waiting.values())) >= WAITING_MAX
+        if (full and mine) or operation.ticket in mine:
+            return False
+        span = _child(operation.span, "lock queue", now_ns, 0, node)
+        trace.spans.append(span)
+        mine[operation.ticket] = _Waiter(operation, span, connection, monotonic() + WAIT_S_MAX)
+        self.waiting[trace.tenant] = mine
+        self.recent.add(trace)
+        if self._sweeper is None:
+            self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+        return True
+
+    def on_events(self, group: int, events: list[Event]) -> None:
+        for event in events:
+            ticket = group, event.client, event.seq
+            if ticket in self.waiting.get(event.tenant, ()) and event.kind in (EventKind.GRANTED, EventKind.ENDED):
+                outcome = "granted" if event.kind == EventKind.GRANTED else Reason(event.reason).name.lower()
+                self._end_wait(event.tenant, ticket, outcome)
+
+    def on_cancels(self, tenant: int, group: int, batch: OperationBatch) -> None:
+        """No event follows when a client takes an acquire back."""
+        for kind, seq in zip(batch.kinds, batch.tokens, strict=True):
+            if kind == Kind.CANCEL and (group, batch.client, seq) in self.waiting.get(tenant, ()):
+                self._end_wait(tenant, (group, batch.client, seq), "cancelled")
+
+    def _end_wait(self, tenant: int, ticket: Ticket, outcome: str) -> None:
+        waiter, now_ns = self.waiting[tenant].pop(ticket), time_ns()
+        if not self.waiting[tenant]:
+            del self.waiting[tenant]
+        for span in (waiter.span, waiter.operation.span):
+            self._end(waiter.operation.trace, span, outcome, "", now_ns)
+
+    def _sweep(self) -> None:
+        """Events may be lost, or go through another router."""
+        self._give_up(monotonic())
+        self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep) if self.waiting else None
+
+    def _give_up(self, now_s: float) -> None:
+        for tenant, mine in list(self.waiting.items()):
+            for ticket, waiter in list(mine.items()):
+                if waiter.until_s <= now_s or waiter.connection.closed:
+                    self._end_wait(tenant, ticket, "unknown")
+
+    def forget(self, tenants: Iterable[int]) -> None:
+        """These tenants were deleted."""
+        for tenant in tenants:
+            self.durations.pop(tenant, None)
+            self.recent.forget([tenant])
+
+    def close(self) -> None:
+        self._give_up(inf)
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+
+
+def log_fields(trace: Trace | None) -> dict[str, object]:
+    return {} if trace is None else {"trace_id": trace.trace_id, "span_id": f"{trace.root.span_id:016x}"}
+
+
+def log_answer(trace: Trace | None, request: str, status: int | str, fields: dict[str, object]) -> None:
+    """The line that leads from the id of a request to its trace."""
+    extra = {**fields, "request": request, "status": status, **log_fields(trace)}
+    log.log(logging.DEBUG if trace is None else logging.INFO, "answered a request", extra=extra)
+
+
+def _span_id() -> int:
+    return getrandbits(64) or 1
+
+
+def _child(parent: Span, name: str, start_ns: int, end_ns: int, node: int = 0) -> Span:
+    span = Span(parent.trace_id, _span_id(), parent.span_id, name, start_ns, end_ns, tracestate=parent.tracestate)
+    if node:
+        span.service, span.instance = "node", str(node)
+    return span
+
+
+def _hop_spans(root: Span, hops: tuple[Hop, ...]) -> list[Span]:
+    """What the caller says of itself; nothing of it is trusted."""
+    spans: list[Span] = []
+    for hop in hops[-HOPS_MAX:]:
+        start_ns = root.start_ns - 1000 * min(max(hop.age_us, 0), int(WAIT_S_MAX * 1e6))
+        parent_id, service = spans[-1].span_id if spans else 0, "agent" if hop.service == "agent" else "sdk"
+        name = hop.name[:HOP_CHARS_MAX]
+        spans.append(Span(root.trace_id, abs(hop.span_id), parent_id, name, start_ns, 0, {}, "CLIENT", service))
+    return spans
+
+
+def _way(batch: PendingBatch, traced: BatchTrace, operation: _Operation, now_ns: int) -> list[Span]:
+    """From the router's queue to the leader and back. Each trace gets these spans, so that it can be read alone."""
+    parent, times, node = operation.span, traced.times, traced.node
+    queued = _child(parent, "router queue", parent.start_ns, traced.sent_ns)
+    sent = _child(parent, "batch", traced.sent_ns, now_ns if times is None else traced.answered_ns)
+    sent.kind = "CLIENT"
+    sent.links = tuple((each.span.trace_id, each.span.span_id) for each in traced.operations)
+    sent.attributes = {
+        "holdfast.batch.operations": batch.operations, "holdfast.batch.sends": traced.sends, "holdfast.node": node,
+    }  # fmt: skip
+    if times is None:
+        return [queued, sent]
+    # As NTP does: the way there is taken to be as long as the way back.
+    arrived_ns = sent.start_ns + max(sent.end_ns - sent.start_ns - 1000 * times.answered_us, 0) // 2
+    proposed_ns, committed_ns, applied_ns, answered_ns = (
+        min(arrived_ns + 1000 * us, sent.end_ns)
+        for us in (times.proposed_us, times.committed_us, times.applied_us, times.answered_us)
+    )
+    leader = _child(sent, "leader", arrived_ns, answered_ns, node)
+    leader.kind = "SERVER"
+    commit = _child(leader, "commit", proposed_ns, committed_ns, node)
+    commit.links = sent.links
+    commit.attributes = {
+        "holdfast.group": traced.group, "holdfast.raft.term": times.term, "holdfast.raft.index": times.index,
+    }  # fmt: skip
+    if operation is traced.operations[0]:
+        commit.span_id = traced.commit_id  # The leader's exemplar names it.
+    if batch.kind == Msg.READ:
+        return [queued, sent, leader, commit, _child(leader, "read", applied_ns, answered_ns, node)]
+    return [queued, sent, leader, commit, _child(leader, "apply", committed_ns, applied_ns, node)]
