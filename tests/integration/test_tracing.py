@@ -151,7 +151,7 @@ async def test_over_grpc(cluster, receiver):
         ("x-request-id", "order-17"),
     )
     async with grpc.aio.insecure_channel(cluster.grpc_address) as channel:
-        ask, asked = LockServiceStub(channel).Acquire, AcquireRequest(name="g", wait_ms=30_000)
+        ask, asked = LockServiceStub(channel).Acquire, AcquireRequest(name="g", wait={"seconds": 30})
         await contend(cluster, receiver, "g", trace_id, lambda: ask(asked, metadata=metadata))
     above = {root: ("holdfast-router", "caller"), "router acquire": ("holdfast-router", root)}
     await check_tree(receiver, trace_id, above)

@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from math import inf
 from typing import Final
 
@@ -55,11 +57,9 @@ class Otlp:
         library = logging.getLogger("opentelemetry")
         library.handlers, library.propagate = [_ThrottledLog(logging.WARNING)], False
         sized = os.environ.keys() & {"OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "OTEL_BSP_MAX_QUEUE_SIZE"}
-        self._spans = (
-            BatchSpanProcessor(OTLPSpanExporter(traces), max_export_batch_size=None if sized else SPANS_PER_EXPORT)
-            if traces
-            else None
-        )
+        size = None if sized else SPANS_PER_EXPORT
+        with _signals_blocked():
+            self._spans = BatchSpanProcessor(OTLPSpanExporter(traces), max_export_batch_size=size) if traces else None
         self._metrics = OTLPMetricExporter(metrics) if metrics else None
         self._instruments: Instruments | None = None
         self._sender: threading.Thread | None = None
@@ -136,6 +136,16 @@ def _identity(server: str, instance: str) -> dict[str, str]:
     return {"service.name": f"holdfast-{server}", "service.instance.id": instance}
 
 
+@contextmanager
+def _signals_blocked() -> Iterator[None]:
+    """Threads that start here never get these signals: an agent that reloads keeps them pending for its next run."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
 def _started(work: Callable[[], object]) -> threading.Thread:
     def run() -> None:
         try:
@@ -144,7 +154,8 @@ def _started(work: Callable[[], object]) -> threading.Thread:
             log.exception("cannot export telemetry")
 
     thread = threading.Thread(target=run, name="otlp", daemon=True)
-    thread.start()
+    with _signals_blocked():
+        thread.start()
     return thread
 
 

@@ -258,8 +258,8 @@ SETTINGS: Final = (
         "RATIO", read=ratio, of=float,
     ),
     Setting(
-        "trace-rate", (ROUTER,), "traces a second of one tenant at most; 0 turns tracing off", "N", read=_count, of=int,
-        default=TRACES_PER_SECOND,
+        "trace-rate", (ROUTER, AGENT), "traces a second of one tenant at most; 0 turns tracing off", "N", read=_count,
+        of=int, default=TRACES_PER_SECOND,
     ),
     Setting("log-level", SERVERS, "log messages from this level on: " + ", ".join(LOG_LEVELS), "LEVEL", read=_log_level,
             default="info"),
