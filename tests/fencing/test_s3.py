@@ -1,23 +1,26 @@
-"""Objects refuse late writes, on the S3 server of moto."""
+"""Objects refuse late writes, on the S3 server of moto and on MinIO."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
+import holdfast
 from holdfast.fencing import TokenTooOld, s3
 from tests.fencing.pauses import ORDERS, wrong_totals
-from tests.fencing.s3_server import BUCKET, connect, s3_server
+from tests.fencing.s3_server import BUCKET, connect, minio_server, needs_minio, s3_server
 
+MINIO = pytest.param(minio_server, marks=[pytest.mark.long, needs_minio])
 RUNS = len(ORDERS)
-"""A request takes 12 ms of CPU here. All hundred runs end as these do."""
+"""A request takes 12 ms of CPU here. The hundred runs are in test_stopped_holder.py."""
 
 
-@pytest.fixture(scope="module")
-def server() -> Iterator[str]:
-    with s3_server() as url:
+@pytest.fixture(scope="module", params=[s3_server, MINIO])
+def server(request: pytest.FixtureRequest) -> Iterator[str]:
+    with request.param() as url:
         yield url
 
 
@@ -146,3 +149,26 @@ def test_an_object_of_somebody_else_is_left_alone(store: Any) -> None:
 def test_a_missing_bucket_is_the_clients_error(store: Any) -> None:
     with pytest.raises(store.exceptions.NoSuchBucket):
         s3.write(store, "none", "total", b"x", 1)
+
+
+@pytest.mark.parametrize("server", [MINIO], indirect=True)
+async def test_of_tasks_that_write_at_once_the_newest_token_wins(store: Any) -> None:
+    """Only a real server shows that it compares and writes in one step."""
+    for run in range(40):
+        key, tokens = f"key{run // 2}", range(8 * run + 8, 8 * run, -1)
+        writes = [asyncio.to_thread(s3.write, store, BUCKET, key, b"%d" % token, token) for token in tokens]
+        results = await asyncio.gather(*writes, return_exceptions=True)
+        assert all(isinstance(result, TokenTooOld | None) for result in results), results
+        assert s3.read(store, BUCKET, key) == b"%d" % max(tokens)
+    assert len(keys(store)) == 40  # a pointer and a content for each key
+
+
+def test_what_is_no_blocking_client_is_refused() -> None:
+    class OfTasks:
+        async def __aenter__(self) -> None: ...
+        async def get_object(self) -> None: ...
+
+    for store in ("s3://bucket", OfTasks()):
+        for call, arguments in ((s3.read, ()), (s3.write, (b"x", 1)), (s3.remove, (1,))):
+            with pytest.raises(holdfast.InvalidArgument, match=r"needs boto3.client.*to_thread"):
+                call(store, BUCKET, "total", *arguments)

@@ -7,7 +7,8 @@
         s3.write(store, "bucket", "report.json", data, lock.token)
     data = s3.read(store, "bucket", "report.json")
 
-The store has to obey ``If-Match`` and ``If-None-Match`` when an object is put.
+The store has to obey ``If-Match`` and ``If-None-Match`` when an object is put. In a task, write
+``await asyncio.to_thread(s3.write, store, …)``.
 
 ``report.json`` itself only says where its content is, and which is its newest token; each content is an object of its
 own below ``report.json.fenced/``. Content and token in one object would not do: a store compares ETags, and an object
@@ -20,6 +21,7 @@ import json
 import secrets
 from typing import Any, BinaryIO, Final, NamedTuple
 
+from holdfast.errors import InvalidArgument
 from holdfast.fencing import TokenTooOld, check_token
 
 __all__ = ["read", "remove", "write"]
@@ -42,6 +44,7 @@ def write(store: Any, bucket: str, key: str, data: bytes | BinaryIO, token: int)
 
     Raises :class:`~holdfast.fencing.TokenTooOld` if the object has seen a newer token.
     """
+    _check_client(store)
     check_token(token)
     content = f"{key}.fenced/{token}-{secrets.token_hex(8)}"
     store.put_object(Bucket=bucket, Key=content, Body=data)
@@ -61,6 +64,7 @@ def remove(store: Any, bucket: str, key: str, token: int) -> None:
 
     Raises :class:`~holdfast.fencing.TokenTooOld` if the object has seen a newer token.
     """
+    _check_client(store)
     check_token(token)
     before = _point(store, bucket, key, token, None)
     if before.content:
@@ -76,6 +80,7 @@ def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes |
     With a token, older ones are refused from then on. Raises :class:`~holdfast.fencing.TokenTooOld` if the object has
     seen a newer one.
     """
+    _check_client(store)
     if token is not None:
         check_token(token)
     missing = None
@@ -89,6 +94,13 @@ def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes |
             if pointer.content == missing:
                 raise
             missing = pointer.content  # replaced since we looked, or lost
+
+
+def _check_client(store: Any) -> None:
+    if not hasattr(store, "get_object") or hasattr(store, "__aenter__"):
+        raise InvalidArgument(
+            f"needs boto3.client('s3'), not {type(store).__name__}. In a task, call this through asyncio.to_thread"
+        )
 
 
 def _claim(store: Any, bucket: str, key: str, token: int) -> _Pointer:
