@@ -19,9 +19,9 @@ from weakref import WeakKeyDictionary
 
 try:
     from opentelemetry import metrics, trace
-    from opentelemetry.context import get_current
+    from opentelemetry.context import Context, get_current
     from opentelemetry.metrics import Histogram, MeterProvider, Observation
-    from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider, get_current_span
+    from opentelemetry.trace import Span, SpanKind, StatusCode, TraceFlags, TracerProvider
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError("holdfast.otel needs OpenTelemetry: pip install 'holdfast-locks[otel]'") from missing
 
@@ -39,6 +39,8 @@ BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0
 PENDING_MAX: Final = 10_000
 """Spans and records that wait for the next call of a thread. Beyond, the oldest are dropped."""
 
+_SPAN: Final = next(iter(trace.set_span_in_context(trace.INVALID_SPAN, Context())))
+"""The key of the current span in a context. ``get_current_span`` costs far more than looking it up."""
 _random: Final = Random().random  # noqa: S311 - no secret; and the program's own sequence stays as it was seeded
 _reporting: Final[set[int]] = set()
 """Threads that are in a provider. A signal handler that entered it again would wait for a mutex of its own thread."""
@@ -55,8 +57,8 @@ class Telemetry:
 
     tracer_provider: TracerProvider | None = None
     meter_provider: MeterProvider | None = None
-    roots_per_second: float = 100
-    records_per_second: float = 200
+    roots_per_second: float = 20
+    records_per_second: float = 20
 
     def __post_init__(self) -> None:
         for name in ("roots_per_second", "records_per_second"):
@@ -261,9 +263,10 @@ class Reporter:
     def _start(self, operation: str, name: str, now_ms: float) -> tuple[Span | None, TraceContext | None]:
         try:
             current = get_current()
-            parent = get_current_span(current).get_span_context() if current else None
+            outer: Any = current.get(_SPAN)
+            parent = outer.get_span_context() if outer is not None else None
             if parent is not None and parent.is_valid:
-                if not parent.trace_flags.sampled:
+                if not parent.trace_flags & TraceFlags.SAMPLED:
                     return None, None
             elif not self._roots.picks(now_ms):
                 return None, None

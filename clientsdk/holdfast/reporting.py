@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from holdfast.clock import boottime_ms
 from holdfast.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -21,7 +20,9 @@ def check_telemetry(telemetry: object) -> None:
         raise InvalidArgument(f"telemetry is True, False or a holdfast.otel.Telemetry, not {telemetry!r}")
 
 
-def reporter_of(telemetry: Telemetry | bool, log: Callable[..., None], *, defers: bool = False) -> Reporter | None:
+def reporter_of(
+    telemetry: Telemetry | bool, clock: Callable[[], float], log: Callable[..., None], *, defers: bool = False
+) -> Reporter | None:
     """For a new link. With True there is one if the application has set a global provider by now."""
     if telemetry is False or not ("opentelemetry.trace" in sys.modules or "opentelemetry.metrics" in sys.modules):
         return None
@@ -32,13 +33,13 @@ def reporter_of(telemetry: Telemetry | bool, log: Callable[..., None], *, defers
             if not has_global_providers():
                 return None
             telemetry = Telemetry()
-        return Reporter(telemetry, boottime_ms, log, defers=defers)
+        return Reporter(telemetry, clock, log, defers=defers)
     except Exception as error:  # noqa: BLE001 - a provider that fails, or an API that is too old, breaks no lock
         log(logging.WARNING, "this client has no telemetry, because OpenTelemetry failed: %r", error)
         return None
 
 
 def add_reporter(link: Connector, telemetry: Telemetry | bool, *, defers: bool = False) -> None:
-    link.reporter = reporter_of(telemetry, link.log, defers=defers)
+    link.reporter = reporter_of(telemetry, link.core.clock, link.log, defers=defers)
     if link.reporter is not None:
         link.core.on_retry = link.reporter.retried

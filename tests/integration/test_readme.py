@@ -78,6 +78,7 @@ SAID = [
     r"token \d+\n",
     r"\{'token': \d+\}\n",
     r"\{'token': \d+\}\n",
+    r"holdfast acquire\nholdfast release\ncheckout\n",
 ]
 
 

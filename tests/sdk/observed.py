@@ -1,4 +1,4 @@
-"""An application's OpenTelemetry providers, which keep what they get."""
+"""An application's OpenTelemetry providers and a service, which keep what they get."""
 
 from __future__ import annotations
 
@@ -11,6 +11,24 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from holdfast.otel import Telemetry
+from holdfast.protocol.frames import decode_batch
+from holdfast.protocol.stream import Connection
+from holdfast.protocol.tracing import decode_traced, decode_traced_request
+from tests.sdk.service import Service
+
+
+class Tracing(Service):
+    def __init__(self) -> None:
+        super().__init__()
+        self.contexts: list[tuple[int, str, str, str]] = []
+
+    def _operations(self, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
+        asked = decode_traced_request(body)
+        batch = decode_batch(asked.batch)
+        for each in decode_traced(asked.traced) if asked.traced else ():
+            at = each.position
+            self.contexts.append((batch.kinds[at], batch.names[at], each.traceparent, each.tracestate))
+        super()._operations(connection, kind, group, request, body)
 
 
 class Observed:

@@ -17,26 +17,10 @@ import holdfast.sync
 from holdfast import otel
 from holdfast.otel import Telemetry
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import Kind, decode_batch
+from holdfast.protocol.frames import Kind
 from holdfast.protocol.messages import Refusal
-from holdfast.protocol.stream import Connection
-from holdfast.protocol.tracing import decode_traced, decode_traced_request
-from tests.sdk.observed import Observed
-from tests.sdk.service import KEY, Service, name_in, until
-
-
-class Tracing(Service):
-    def __init__(self) -> None:
-        super().__init__()
-        self.contexts: list[tuple[int, str, str, str]] = []
-
-    def _operations(self, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
-        asked = decode_traced_request(body)
-        batch = decode_batch(asked.batch)
-        for each in decode_traced(asked.traced) if asked.traced else ():
-            at = each.position
-            self.contexts.append((batch.kinds[at], batch.names[at], each.traceparent, each.tracestate))
-        super()._operations(connection, kind, group, request, body)
+from tests.sdk.observed import Observed, Tracing
+from tests.sdk.service import KEY, name_in, until
 
 
 @pytest.fixture

@@ -269,7 +269,7 @@ class AgentLink:
         self._looked_ms = boottime_ms()
         self.jumped_ms = 0.0
         """When the machine was last found to have stood still, perhaps."""
-        self.reporter = reporter_of(telemetry, self.log)
+        self.reporter = reporter_of(telemetry, self.clock, self.log)
 
     @property
     def closed(self) -> bool:
