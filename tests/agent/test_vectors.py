@@ -25,9 +25,10 @@ from holdfast.protocol.agent import (
     Release,
     decode_lock_refusal,
 )
-from holdfast.protocol.frames import LockView, Reason, encode
+from holdfast.protocol.frames import LockView, Reason, decoder, encode
 from holdfast.protocol.messages import Hello, Msg
 from holdfast.protocol.stream import pack
+from holdfast.protocol.tracing import Traced, format_traceparent
 
 PAGE = (Path(__file__).parents[2] / "docs" / "agent-protocol.md").read_text()
 
@@ -50,12 +51,19 @@ def test_the_vectors_of_the_page() -> None:
     assert re.findall(r"^\| .* \| `([0-9a-f]+)` \|$", PAGE, re.MULTILINE) == [data.hex() for data in made]
 
 
+@pytest.mark.parametrize("asked", [Acquire(7, "a", 10_000, 0), Release("a", 42), Look("a", 42)])
+def test_an_agent_that_knows_no_trace_context_skips_it(asked: msgspec.Struct) -> None:
+    traced = encode((*msgspec.structs.astuple(asked), Traced(0, format_traceparent(7, 8))))
+    assert decoder(type(asked))(traced) == asked
+
+
 def test_the_messages_of_the_page() -> None:
     rows = re.findall(r"^\| (\d+) \| ([A-Z]+) \| (?:process → agent|→|←) \| (?:`\[(.*?)\]`)?", PAGE, re.MULTILINE)
     shown = {int(number): name for number, name, _ in rows}
     assert shown == {int(kind): kind.name for kind in (*list(Msg)[:3], Msg.PING, Msg.PONG, *AgentMsg)}
     for _, name, fields in rows:
-        of_it = getattr(agent, name.capitalize(), None) or getattr(messages, name.capitalize(), None)
+        title = name.capitalize()
+        of_it = getattr(agent, f"Traced{title}", None) or getattr(agent, title, None) or getattr(messages, title, None)
         if of_it is not None and fields:
             count = len(fields.split(", "))
             assert tuple(fields.split(", ")) == of_it.__struct_fields__[:count], name

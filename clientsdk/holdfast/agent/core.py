@@ -55,6 +55,7 @@ from holdfast.protocol.names import check_name
 from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
 from .reads import get
 from .saved import SavedProcess
+from .tracing import Tracer, context_in
 
 REQUESTS_MAX: Final = 10_000
 """Locks that one process awaits at a time."""
@@ -236,9 +237,18 @@ class Process(Holder):
         except HoldfastError as error:
             reply.set_exception(error)
 
+    def _trace(self, operation: str, name: str, traced: msgspec.Raw, reply: Reply) -> None:
+        reply.trace = context_in(traced, reply.arrived_ms)
+        if reply.trace is not None and self._agent.tracer is not None:
+            reply.span = self._agent.tracer.start(operation, name, self.upstream.core.tenant, reply.trace)
+            if reply.span is not None:
+                reply.trace = reply.span.context
+
     def _acquire(self, reply: Reply, body: bytes) -> None:
         asked = decode_acquire(body)
         check_acquire(asked)
+        if asked.traced:
+            self._trace("acquire", asked.name, asked.traced, reply)
         if asked.id in self._cancelled:
             del self._cancelled[asked.id]
             raise _cancellation()
@@ -252,6 +262,8 @@ class Process(Holder):
     def _release(self, reply: Reply, body: bytes) -> None:
         asked = decode_release(body)
         lock = self._held(asked)
+        if asked.traced:
+            self._trace("release", asked.name, asked.traced, reply)
         del self.held[asked.name, asked.token]
         lock.release(reply)
 
@@ -282,7 +294,10 @@ class Process(Holder):
         asked = decode_look(body)
         if asked.ttl_ms:
             _check_range("ttl_ms", asked.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
-        self._held(asked).look(reply, renew=asked.renew, ttl_ms=asked.ttl_ms)
+        lock = self._held(asked)
+        if asked.traced and (asked.renew or asked.ttl_ms):
+            self._trace("renew", asked.name, asked.traced, reply)
+        lock.look(reply, renew=asked.renew, ttl_ms=asked.ttl_ms)
 
     def _get(self, reply: Reply, body: bytes) -> None:
         name = decode_get(body)
@@ -333,6 +348,7 @@ class Agent:
     def __init__(self, instance: str) -> None:
         self.instance = instance
         self.processes: dict[Hashable, Process] = {}
+        self.tracer: Tracer | None = None
         self.on_forgotten: Callable[[Process], None] = lambda process: None
 
     def process(self, key: Hashable, upstream: Upstream, *, end_is_seen: bool) -> Process:

@@ -82,6 +82,7 @@ class IdleLocks:
         """How many were asked for last, by name."""
         self._recalled: dict[str, float] = {}
         """Until when a name is not kept."""
+        self.recalls = 0
         self._is_timed = False
         self._delayed: set[DelegatedHold] = set()
         """Of processes that have ended, while their lock delay lasts."""
@@ -108,6 +109,7 @@ class IdleLocks:
             self._awaited[name] = left
 
     def note_recall(self, name: str) -> None:
+        self.recalls += 1
         self._tokens.pop(name, None)
         self._recalled.pop(name, None)
         _remember(self._recalled, name, self._core.clock() + RECALLED_MS)

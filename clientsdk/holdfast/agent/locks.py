@@ -6,6 +6,7 @@ leaves together, and leases are renewed together.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -18,6 +19,7 @@ from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.lock import HELD, LOST
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
+from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, LockLost
 from holdfast.negative_cache import NegativeCache
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, Acquire, AgentMsg, ClaimedHold, Held, Lost
@@ -29,6 +31,7 @@ from holdfast.protocol.messages import Msg, Welcome
 from .idle import UNRENEWED_SHARE, IdleLocks
 from .refusals import lock_refusal_of
 from .saved import SavedAdoptedLock, SavedKey, SavedOwnLock, SavedRelease, SavedReply
+from .tracing import OpenSpan
 
 DETACHED_MS: Final = 600_000.0
 """How long locks are renewed for a process that lives and has closed all its connections, as a daemon does that closes
@@ -75,6 +78,8 @@ class Upstream:
         self.operations = 0
         self.merged = 0
         """Those that were answered together with others."""
+        self.events: Counter[str] = Counter()
+        """For metrics: by their name, and after a dot the value of their label."""
         self._answered_ms = 0.0
         self._alone = False
 
@@ -85,6 +90,7 @@ class Upstream:
             "merged": self.merged,
             "granted": self.granted,
             "granted_here": self.granted_here,
+            "recalls": self.idle.recalls,
         }
 
     def knows_free(self, name: str) -> bool:
@@ -105,7 +111,8 @@ class Upstream:
         return self.core.is_settled and not self.reads and not (self.core.repeats and self.idle.is_open)
 
     def save(self, key: str, welcome: Welcome | None) -> SavedKey:
-        return SavedKey(key, welcome, self.core.save(), self.idle.save(), self.counts(), tuple(self._releases))
+        counts = {**self.counts(), **self.events}
+        return SavedKey(key, welcome, self.core.save(), self.idle.save(), counts, tuple(self._releases))
 
     def resume(self, saved: SavedKey) -> None:
         """What an earlier run had; before its processes are resumed."""
@@ -119,6 +126,8 @@ class Upstream:
         counts = saved.counts
         self.operations, self.merged = counts["operations"], counts["merged"]
         self.granted, self.granted_here = counts["granted"], counts["granted_here"]
+        self.idle.recalls = counts.get("recalls", 0)
+        self.events.update({name: counts[name] for name in counts.keys() - self.counts().keys()})
 
     def count(self) -> None:
         """An operation was answered. Those of one message have one time."""
@@ -133,13 +142,16 @@ class Upstream:
 class Reply:
     """The answer that a process waits for. As a waiter of the core's: DONE when it ends well."""
 
-    __slots__ = ("arrived_ms", "number", "outlet", "upstream")
+    __slots__ = ("arrived_ms", "number", "outlet", "span", "trace", "upstream")
 
     def __init__(self, outlet: Outlet, number: int, upstream: Upstream) -> None:
         self.outlet = outlet
         self.number = number
         self.upstream = upstream
         self.arrived_ms = upstream.core.clock()
+        self.trace: TraceContext | None = None
+        """Of a sampled request: what travels with it to the service."""
+        self.span: OpenSpan | None = None
 
     def done(self) -> bool:
         return False
@@ -147,19 +159,27 @@ class Reply:
     def set_result(self, result: object, /) -> None:
         self.upstream.count()
         self.outlet.send(_DONE, 0, self.number, b"")
+        if self.span is not None:
+            self.span.end()
 
     def set_exception(self, exception: BaseException, /) -> None:
         assert isinstance(exception, HoldfastError)
         self.outlet.send(_REFUSED, 0, self.number, encode(lock_refusal_of(exception)))
+        if self.span is not None:
+            self.span.end(exception)
 
     def done_here(self) -> None:
         """The service need not know of it."""
         self.outlet.send(_DONE, 0, self.number, b"")
+        if self.span is not None:
+            self.span.end(local=True)
 
     def held(self, token: int, until_ms: float) -> float:
         """Returns the end of the lease as the process is told it, which reckons from before it sent its request."""
         remaining_ms = max(int(until_ms - self.arrived_ms), 0)
         self.outlet.send(_HELD, 0, self.number, encode(Held(token, remaining_ms)))
+        if self.span is not None:
+            self.span.end(token=token)
         return self.arrived_ms + remaining_ms
 
 
@@ -216,10 +236,14 @@ class HeldLock:
         """The end of its lease; 0 when it is lost."""
         raise NotImplementedError
 
+    @property
+    def is_lost(self) -> bool:
+        return self.lost_ms != inf
+
     def loss(self) -> LockLost:
         raise NotImplementedError
 
-    def renew(self, waiter: Waiter, ttl_ms: int) -> None:
+    def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
         """The waiter ends when the service has answered; ``ttl_ms`` 0: as before."""
         raise NotImplementedError
 
@@ -256,7 +280,7 @@ class HeldLock:
             self.may_be_unknown = False
             self.heed_silence(self.alive_ms)
             if renew or ttl_ms or self.in_doubt:
-                self.renew(_Renewed(self, reply), ttl_ms)
+                self.renew(_Renewed(self, reply), ttl_ms, reply.trace)
                 return
         self.tell(reply)
 
@@ -287,6 +311,7 @@ class HeldLock:
     def note_loss(self) -> None:
         self.lost_ms = self.process.upstream.core.clock()
         loss = self.loss()
+        self.process.upstream.events[f"losses.{loss.reason.name.lower()}"] += 1
         body = encode(Lost(self.name, self.token, int(loss.reason), loss.text))
         for outlet, number in self.process.listeners.items():
             outlet.send(AgentMsg.LOST, 0, number, body)
@@ -343,6 +368,7 @@ class OwnLock(HeldLock):
             upstream.idle.asks(asked.name),
         )  # fmt: skip
         lock = process.asked[asked.id] = OwnLock(process, asked, reply, hold)
+        hold.trace = reply.trace
         hold.acquire(lock, lock)
 
     def _take_over(self, asked: Acquire) -> None:
@@ -356,6 +382,8 @@ class OwnLock(HeldLock):
         process.upstream.granted += 1
         process.upstream.granted_here += 1
         self.alive_ms = self.reply.arrived_ms
+        if self.reply.span is not None:
+            self.reply.span.end(token=self.token, local=True)
         self.told_ms = self.reply.held(self.token, hold.until_ms)
 
     # The hold's waiter.
@@ -381,6 +409,7 @@ class OwnLock(HeldLock):
         self.reply.set_exception(exception)
 
     def _is_answered(self) -> None:
+        self.hold.trace = None
         del self.process.asked[self.id]
         self.process.upstream.idle.answered(self.name)
 
@@ -412,14 +441,14 @@ class OwnLock(HeldLock):
             text = "its process was silent for too long"
         return LockLost(self.name, self.token, self.hold.reason, text)
 
-    def renew(self, waiter: Waiter, ttl_ms: int) -> None:
+    def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
         lease = self.hold.lease
         assert lease is not None, "only what is held is renewed"
         if ttl_ms:
             self.hold.ttl_ms = lease.ttl_ms = ttl_ms
             if ttl_ms > DELEGATED_TTL_MS_MAX:
                 self.hold.settle()  # if this agent died after the release, the name would be closed for so long
-        lease.renew(waiter)
+        lease.renew(waiter, trace)
 
     def renewal_changed(self) -> None:
         self.hold.renews = self.renews and not self.is_silent
@@ -431,6 +460,7 @@ class OwnLock(HeldLock):
             self.let_go()
             reply.set_exception(self.loss())
         elif not self._let_go_here(reply):
+            self.hold.trace = reply.trace
             self.hold.release(reply)
 
     def _let_go_here(self, reply: Reply | None = None) -> bool:
@@ -450,6 +480,8 @@ class OwnLock(HeldLock):
 
     def cancel(self) -> None:
         """Whatever has become of it comes to nothing."""
+        if self.reply.span is not None:
+            self.reply.span.abandon("cancelled")
         if not self.token:
             self.process.upstream.idle.answered(self.name)
         if not self._let_go_here():
@@ -555,12 +587,12 @@ class AdoptedLock(HeldLock):
 
     # Renewing.
 
-    def renew(self, waiter: Waiter, ttl_ms: int) -> None:
+    def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
         self._ttl_ms = ttl_ms or self._ttl_ms
         self._waiters.append(waiter)
-        self._ask()
+        self._ask(trace)
 
-    def _ask(self) -> None:
+    def _ask(self, trace: TraceContext | None = None) -> None:
         core = self.process.upstream.core
         if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING:
             # It may have been delegated: then the service does not know yet which of its tokens is in use. Or the agent
@@ -568,7 +600,7 @@ class AdoptedLock(HeldLock):
             options = Options(metadata=self._metadata)
             Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, options, lease=BELIEVED)
         extending = _Extending(self, core.clock())
-        LeaseCall(core, extending, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms)
+        LeaseCall(core, extending, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms, trace=trace)
 
     def _ask_after(self, delay_ms: float) -> None:
         if not self._is_timed:
@@ -630,7 +662,8 @@ class AdoptedLock(HeldLock):
     def release(self, reply: Reply) -> None:
         if self.until_ms:
             self._end()
-            Call(self.process.upstream.core, _Returning(self, reply), int(Kind.RELEASE), self.name, self.token)
+            core = self.process.upstream.core
+            Call(core, _Returning(self, reply), int(Kind.RELEASE), self.name, self.token, trace=reply.trace)
         else:
             reply.set_exception(self.loss())
 

@@ -25,10 +25,12 @@ def get(name: str, reply: Reply) -> None:
     upstream = reply.upstream
     upstream.core.check_acquire(name, None)  # an entry keeps others waiting, as a lock does
     if upstream.knows_free(name):
+        upstream.events["cache_reads.hit"] += 1
         _show(reply, LockView(name, 0, 0, []))
         return
     if len(upstream.reads) >= READS_MAX:
         raise Overloaded(f"{READS_MAX} reads of this API key wait for the service already", 1000)
+    upstream.events["cache_reads.miss"] += 1
     upstream.reads.add(reply)
     # An idle lock proves nothing: it can be broken while this agent is cut off. And no entry is granted beside it.
     upstream.idle.give_back(name)

@@ -11,7 +11,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -35,13 +35,21 @@ _MAIN: Final = "import sys; from holdfast.cli import main; sys.exit(main())"
 log = logging.getLogger("holdfast.agent")
 
 
-async def reload(server: AgentServer, listening: Listening, is_wanted: Callable[[], bool]) -> None:
-    """Returns only when it did not work, which the log says, or is not wanted any more; the agent goes on then."""
+async def reload(
+    server: AgentServer,
+    listening: Listening,
+    is_wanted: Callable[[], bool],
+    flush: Callable[[], Awaitable[None]] | None,
+) -> None:
+    """Returns only when it did not work, which the log says, or is not wanted any more; the agent goes on then.
+    ``flush`` sends off what is not passed on."""
     # What cannot even be imported would end the agent. It also makes the next start faster.
     trial = await asyncio.create_subprocess_exec(sys.executable, "-c", _IMPORTS)
     if await trial.wait():
         log.error("not reloaded: the installed release cannot be run")
         return
+    if flush is not None:
+        await flush()
     # What comes from here on is for the next run, which lets it in when it listens to signals.
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     if not await server.settle(SETTLE_S):

@@ -427,6 +427,14 @@ class AgentServer:
 
     # Looking at it.
 
+    @property
+    def links(self) -> Mapping[str, KeyLink]:
+        """By API key."""
+        return self._links
+
+    def connection_counts(self) -> dict[str, int]:
+        return {"process": len(self._connections), "tunnel": len(self._tunnels)}
+
     def status(self) -> dict[str, Any]:
         """For ``holdfast agent status``. It shows no secrets."""
         processes = [*self._known]

@@ -94,6 +94,10 @@ class KeyLink(Link):
         self.upstream.idle.is_open = True
         super()._connected(welcome, peer)
 
+    def _disconnected(self, peer: str, why: str) -> None:
+        self.upstream.events["upstream_disconnects"] += self.core.connected
+        super()._disconnected(peer, why)
+
     def _refused_for_good(self, error: HoldfastError) -> None:
         self.upstream.idle.close()
         super()._refused_for_good(error)

@@ -8,6 +8,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -16,7 +17,7 @@ import msgspec
 import typer
 
 from holdfast.address import Address, key_of_file, parse_url
-from holdfast.errors import InvalidArgument, Unavailable
+from holdfast.errors import HoldfastError, InvalidArgument, Unavailable
 from holdfast.local import clusters_here
 from holdfast.protocol.agent import decode_lock_refusal
 from holdfast.protocol.frames import UNREADABLE
@@ -32,7 +33,7 @@ from holdfast.servers.settings import (
     settings_of,
 )
 
-from .exits import Exit, Stop
+from .exits import Exit, Stop, exit_of
 from .output import Json, print_json, print_rows
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from holdfast.agent.locks import Settings
     from holdfast.agent.saved import SavedAgent
     from holdfast.agent.server import AgentServer
+    from holdfast.agent.telemetry import AgentTelemetry
 
 STATUS_S = 3.0
 SHOWN = {
@@ -48,6 +50,7 @@ SHOWN = {
 }
 """Columns of the two tables of ``status``."""
 
+log = logging.getLogger("holdfast.agent")
 agent = typer.Typer(invoke_without_command=True)
 
 
@@ -70,6 +73,13 @@ def run(
     key_file: Annotated[list[str] | None, _option("key-file")] = None,
     idle_locks: Annotated[str | None, _option("idle-locks")] = None,
     max_hold: Annotated[str | None, _option("max-hold")] = None,
+    metrics: Annotated[str | None, _option("metrics")] = None,
+    tls_cert: Annotated[str | None, _option("tls-cert")] = None,
+    tls_key: Annotated[str | None, _option("tls-key")] = None,
+    tls_ca: Annotated[str | None, _option("tls-ca")] = None,
+    otlp_endpoint: Annotated[str | None, _option("otlp-endpoint")] = None,
+    trace_rate: Annotated[str | None, _option("trace-rate")] = None,
+    plaintext: Annotated[bool, _option("plaintext")] = False,
     log_level: Annotated[str | None, _option("log-level")] = None,
     config: Annotated[str | None, typer.Option(metavar="FILE", help=CONFIG_HELP)] = None,
     show_config: Annotated[bool, typer.Option("--show-config", help=SHOW_HELP)] = False,
@@ -77,23 +87,36 @@ def run(
     """Run one lock client for all processes of this machine, until TERM or INT."""
     if context.invoked_subcommand is not None:
         return
-    given = {name: value or None for name, value in context.params.items()}
+    given = {name: "true" if value is True else value or None for name, value in context.params.items()}
     configuration = _configured(given)
     if show_config:
         print(configuration.toml())
         return
     if sys.platform != "linux":
         raise Stop(Exit.CONFIG, "the agent runs only on Linux")
+    from holdfast.servers.logs import configure_logs, log_end, log_start  # noqa: PLC0415 - only the agent logs
+
+    configure_logs(configuration.values["log_level"])
+    log_start(log, configuration)
+    try:
+        _start(configuration.values, lambda: _configured(given))
+    except (Stop, HoldfastError) as error:
+        code = error.code if isinstance(error, Stop) else exit_of(error)
+        log_end(log, code, error)
+        raise typer.Exit(code) from None
+    except Exception as error:
+        log.exception("the agent failed")
+        log_end(log, 1, error)
+        raise typer.Exit(1) from None
+
+
+def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -> None:
     from holdfast.agent.listening import Listening  # noqa: PLC0415 - not there on every platform
     from holdfast.agent.locks import Settings  # noqa: PLC0415 - as above
     from holdfast.agent.reload import passed_on  # noqa: PLC0415 - as above
-    from holdfast.servers.logs import configure_logs, log_start  # noqa: PLC0415 - as above
     from holdfast.servers.process import prepare  # noqa: PLC0415 - as above
 
-    values = configuration.values
-    configure_logs(values["log_level"])
-    log_start(logging.getLogger("holdfast.agent"), configuration)
-    prepare(logging.getLogger("holdfast.agent"), 1)
+    prepare(log, 1)
     address, authority = _service(values["url"], values["ca"])
     if not address.hosts:
         raise Stop(Exit.CONFIG, "HOLDFAST_URL names no router: the agent needs one, holdfast://HOST:PORT")
@@ -106,7 +129,7 @@ def run(
         _server, Address(address.hosts, address.tls), key_files,
         Settings(values["idle_locks"], int(values["max_hold"] * 1000)), authority,
     )  # fmt: skip
-    _run(_serve(server, listening, saved, lambda: _configured(given)))
+    _run(_serve(server, listening, saved, values, configured))
 
 
 def _configured(given: Mapping[str, Any]) -> Configuration:
@@ -138,17 +161,31 @@ async def _serve(
     make_server: Callable[[], AgentServer],
     listening: Listening,
     saved: SavedAgent | None,
+    values: Mapping[str, Any],
     configured: Callable[[], Configuration],
 ) -> None:
     from holdfast.agent.reload import SIGNALS, reload  # noqa: PLC0415 - as above
     from holdfast.servers.process import settle_collector  # noqa: PLC0415 - as above
 
-    log = logging.getLogger("holdfast.agent")
     signals: asyncio.Queue[int] = asyncio.Queue()
     for number in SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, signals.put_nowait, number)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+    # Other threads take none of the signals: during a reload they have to stay pending for the next run.
+    block_signals = partial(signal.pthread_sigmask, signal.SIG_BLOCK, SIGNALS)
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(initializer=block_signals))
+    block_signals()
     server = make_server()
+    telemetry = None
+    try:
+        telemetry = _telemetry(server, values, listening.path)
+        if telemetry is not None:
+            await telemetry.listen()
+    except SettingError as error:
+        if saved is None:
+            listening.remove()
+            raise Stop(Exit.CONFIG, str(error)) from None
+        log.error("cannot start telemetry", extra={"why": str(error)})  # the processes' locks matter more
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
     if saved is not None:
         await server.resume(saved)
     server.serve(listening.socket)
@@ -160,10 +197,26 @@ async def _serve(
         except Stop as error:
             log.error("not reloaded: %s", error)
         else:
-            await reload(server, listening, signals.empty)
+            await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)
     listening.remove()
     await server.close()
+    if telemetry is not None:
+        await telemetry.close()
     log.info("the agent has ended")
+
+
+def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:
+    """None unless the settings ask for any. Raises :class:`SettingError`."""
+    from holdfast.servers.telemetry import exporting  # noqa: PLC0415 - as above
+
+    otlp = exporting("agent", values["otlp_endpoint"], f"{socket.gethostname()}:{path}")
+    if otlp is None and not values["metrics"]:
+        return None
+    try:
+        from holdfast.agent.telemetry import AgentTelemetry  # noqa: PLC0415 - needs an extra
+    except ImportError:
+        raise SettingError("--metrics needs more packages: pip install 'holdfast-locks[telemetry]'") from None
+    return AgentTelemetry(server, values, otlp)
 
 
 def _path(address: Address) -> Path:

@@ -1,0 +1,226 @@
+"""The agent's metrics and spans (``docs/agent.md``, Telemetry). Importing it needs the extra ``telemetry``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from time import time_ns
+from typing import TYPE_CHECKING, Any, Final
+
+from opentelemetry.metrics import Observation
+from opentelemetry.trace import Span, SpanKind
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from holdfast.core.trace import TraceContext
+from holdfast.otel import context_of, end_span
+from holdfast.protocol.addresses import check_plaintext, split_address
+from holdfast.protocol.frames import Reason
+from holdfast.protocol.keys import split_key
+from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable, watch_certificates
+from holdfast.servers.expiry import warn_of_expiry
+from holdfast.servers.metrics import Instruments, Observed
+from holdfast.servers.metrics_server import MetricsServer
+from holdfast.servers.settings import SettingError
+from holdfast.servers.telemetry import TraceBudget
+
+from .locks import OwnLock
+from .server import KEYS_MAX, AgentServer
+
+if TYPE_CHECKING:
+    from holdfast.servers.otlp import Otlp
+
+SCOPE: Final = "holdfast.agent"
+FLUSH_S: Final = 0.5
+"""How long a reload waits for the collector to take the spans."""
+
+_GAUGES: Final = {
+    "processes": "Processes that are connected or hold locks",
+    "locks_held": "Locks that processes hold",
+    "locks_delegated": "Locks that the service has delegated to the agent, in use or idle",
+    "locks_idle": "Delegated locks that wait for the next process",
+    "waiters": "Acquires that have no answer yet",
+    "upstream_connected": "1 while there is a connection to a router",
+}
+_COUNTERS: Final = {
+    "recalls": "Delegated locks that somebody else needed",
+    "upstream_operations": "Acquires and releases that went to the service",
+    "upstream_disconnects": "Connections to routers that were lost",
+}
+_LABELLED: Final = (
+    ("grants", "source", ("local", "upstream"), "Locks that processes got"),
+    ("cache_reads", "result", ("hit", "miss"), "Reads that the negative cache may answer"),
+    ("losses", "reason", ("expired", "stolen", "forced", "released"), "Locks that processes lost"),
+)
+"""Counters with one more label, and its values that are shown even while they are 0."""
+
+log = logging.getLogger(SCOPE)
+
+
+class AgentMetrics:
+    """Copies the agent's counts on the event loop, when somebody asks. Requests pay nothing for it."""
+
+    def __init__(self, server: AgentServer, certificates: list[Path]) -> None:
+        self._server = server
+        self._keys: Mapping[str, Counter[str]] = {}
+        self.instruments = Instruments(SCOPE, KEYS_MAX * len(Reason), lambda: certificates, self._look)
+        self.instruments.gauge("agent.connections", self._connections, "Of processes, and tunnels of SDKs to routers")
+        for name, description in _GAUGES.items():
+            self.instruments.gauge(f"agent.{name}", partial(self._by_key, name), description)
+        for name, description in _COUNTERS.items():
+            self.instruments.counter(f"agent.{name}", partial(self._by_key, name), description)
+        for name, label, values, description in _LABELLED:
+            self.instruments.counter(f"agent.{name}", partial(self._by_label, name, label, values), description)
+
+    def _look(self) -> None:
+        keys: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        of_upstream = {}
+        for key, link in self._server.links.items():
+            if link.welcome is None and link.refusal is not None:
+                continue
+            # Until a router has accepted it, a key is any text that a process sent.
+            parts = split_key(key) if link.welcome is not None else None
+            upstream = link.upstream
+            counts = of_upstream[upstream] = keys[parts[0] if parts else "unverified"]
+            counts.update(upstream.events)
+            counts["grants.local"] += upstream.granted_here
+            counts["grants.upstream"] += upstream.granted - upstream.granted_here
+            counts.update(
+                upstream_operations=upstream.operations, upstream_connected=int(link.core.connected),
+                recalls=upstream.idle.recalls, locks_idle=len(upstream.idle), locks_delegated=len(upstream.idle),
+            )  # fmt: skip
+        for process in self._server.agent.processes.values():
+            held = [lock for lock in process.held.values() if not lock.is_lost]
+            of_upstream[process.upstream].update(
+                processes=1, waiters=len(process.asked), locks_held=len(held),
+                locks_delegated=sum(isinstance(lock, OwnLock) and lock.hold.is_delegated for lock in held),
+            )  # fmt: skip
+        self._keys = keys
+
+    def _connections(self) -> Observed:
+        return (Observation(count, {"kind": kind}) for kind, count in self._server.connection_counts().items())
+
+    def _by_key(self, name: str) -> Observed:
+        return (Observation(counts[name], {"key": key}) for key, counts in self._keys.items())
+
+    def _by_label(self, name: str, label: str, values: tuple[str, ...]) -> Observed:
+        for key, counts in self._keys.items():
+            seen = (each.partition(".")[2] for each in counts if each.startswith(f"{name}."))
+            for value in {*values, *seen}:
+                yield Observation(counts[f"{name}.{value}"], {"key": key, label: value})
+
+
+class AgentSpan:
+    def __init__(self, span: Span, context: TraceContext, open_spans: set[AgentSpan]) -> None:
+        self._span = span
+        self.context = context
+        self._open = open_spans
+        open_spans.add(self)
+
+    def end(self, error: BaseException | None = None, token: int = 0, *, local: bool = False) -> None:
+        if self in self._open:
+            self._open.remove(self)
+            self._span.set_attribute("holdfast.agent.local", local)
+            end_span(self._span, time_ns(), error, token)
+
+    def abandon(self, outcome: str) -> None:
+        """It ends without an answer."""
+        if self in self._open:
+            self._open.remove(self)
+            self._span.set_attribute("holdfast.outcome", outcome)
+            self._span.end()
+
+
+class AgentTracer:
+    """Makes spans of the requests that processes have sampled, ``per_second`` of a tenant at most."""
+
+    def __init__(self, otlp: Otlp, per_second: int) -> None:
+        self._provider = otlp.tracer_provider()
+        self._tracer = self._provider.get_tracer(SCOPE)
+        self._budget = TraceBudget(per_second)
+        self._open: set[AgentSpan] = set()
+
+    def start(self, operation: str, name: str, tenant: int, parent: TraceContext) -> AgentSpan | None:
+        if not self._budget.take(tenant, parent.at_ms / 1000):
+            return None
+        headers = {"traceparent": parent.traceparent, "tracestate": parent.tracestate}
+        title = f"agent {operation}"
+        span = self._tracer.start_span(
+            title, TraceContextTextMapPropagator().extract(headers), SpanKind.SERVER,
+            {"rpc.system.name": "holdfast", "rpc.method": operation, "holdfast.lock.name": name},
+        )  # fmt: skip
+        context = context_of(span, "agent", title, parent.at_ms, parent.hops)
+        return AgentSpan(span, context, self._open) if context is not None else None
+
+    async def flush(self) -> None:
+        """Before a reload. Spans of waiters end here, or those of routers would have no parent."""
+        for span in [*self._open]:
+            span.abandon("reloaded")
+        thread = threading.Thread(target=self._provider.force_flush, name="otlp", daemon=True)
+        # Started by a thread of the pool, so that it inherits its blocked signals.
+        await asyncio.to_thread(thread.start)
+        await asyncio.to_thread(thread.join, FLUSH_S)
+
+
+class AgentTelemetry:
+    """``values``: the agent's settings. Raises :class:`SettingError`."""
+
+    def __init__(self, server: AgentServer, values: Mapping[str, Any], otlp: Otlp | None) -> None:
+        self._address = values["metrics"]
+        self._tls = _guard(values) if self._address else None
+        self._files = [values["tls_cert"], values["tls_ca"]] if self._tls is not None else []
+        self._instruments = AgentMetrics(server, self._files).instruments
+        self._port = MetricsServer(self._instruments, self._tls)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._otlp = otlp
+        self._tracer: AgentTracer | None = None
+        if otlp is not None:
+            server.agent.tracer = self._tracer = AgentTracer(otlp, values["trace_rate"])
+            otlp.send_metrics(self._instruments)
+
+    async def listen(self) -> None:
+        if not self._address:
+            return
+        try:
+            await self._port.listen(*split_address(self._address, port_min=0))
+        except OSError as error:
+            raise SettingError(f"--metrics: cannot listen on {self._address}: {error.strerror or error}") from None
+        log.info("the agent serves metrics", extra={"address": self._port.address})
+        if self._tls is not None:
+            watching = watch_certificates(
+                [self._tls],
+                now=asyncio.Event(),
+                on_loaded=lambda: log.info("certificates were read again"),
+                on_trouble=lambda why: log.error("certificates cannot be used", extra={"why": why}),
+            )
+            self._tasks = [asyncio.create_task(watching), asyncio.create_task(warn_of_expiry(self._files, log))]
+
+    async def flush(self) -> None:
+        if self._tracer is not None:
+            await self._tracer.flush()
+
+    async def close(self) -> None:
+        self._port.close()
+        for task in self._tasks:
+            task.cancel()
+        if self._otlp is not None:
+            await self._otlp.close()
+        self._instruments.close()
+
+
+def _guard(values: Mapping[str, Any]) -> Certificates | None:
+    """Other machines get the metrics only with a certificate, unless the operator allows plain text."""
+    files = values["tls_cert"], values["tls_key"], values["tls_ca"]
+    if any(files) and not all(files):
+        raise SettingError("--tls-cert, --tls-key and --tls-ca go together")
+    try:
+        if all(files):
+            return Certificates(TlsFiles(*files))
+        check_plaintext(values["metrics"], allowed=values["plaintext"])
+    except (TlsUnusable, ValueError) as error:
+        raise SettingError(f"--metrics: {error}") from None
+    return None
