@@ -54,7 +54,6 @@ from .surroundings import Clocks, Surroundings
 
 if TYPE_CHECKING:
     from holdfast.servers.metrics import Instruments
-    from holdfast.servers.metrics_server import MetricsServer
 
 SNAPSHOT_STEP_S = 0.002
 """How long one step of writing a snapshot may hold the loop."""
@@ -375,7 +374,6 @@ class Node:
         """Up to where the meta group was followed."""
         self._watch = self._meta_watch()
         self._balancer = self._meta_balancer()
-        self.metrics: MetricsServer | None = None
 
     def _meta_watch(self) -> MetaWatch | None:
         if self._meta is None:
@@ -430,13 +428,6 @@ class Node:
 
         return NodeMetrics(self.engine, self._leadership, self._clocks, self._tls).instruments
 
-    async def listen_metrics(self, host: str, port: int) -> None:
-        """Raises ``OSError`` when the port is taken."""
-        from holdfast.servers.metrics_server import MetricsServer  # noqa: PLC0415
-
-        self.metrics = MetricsServer(self.instruments(), self._tls)
-        await self.metrics.listen(host, port)
-
     def heed_signals(self) -> None:
         """From now on TERM and INT end :meth:`serve`; before anybody is told that this process is there."""
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -490,8 +481,6 @@ class Node:
             await asyncio.sleep(HANDOVER_LOOK_S)
 
     async def close(self) -> None:
-        if self.metrics is not None:
-            self.metrics.close()
         self._leadership.close()
         if self._watch is not None:
             self._watch.close()
@@ -688,7 +677,6 @@ def listening_line(node: Node) -> dict[str, object]:
         "node": node.record.node,
         "address": node.listening,
         "advertised": node.address,
-        **({"metrics": node.metrics.address} if node.metrics is not None else {}),
         "compiled": is_extension("holdfast_shard.machine.lock_table"),
         "pid": os.getpid(),
     }
