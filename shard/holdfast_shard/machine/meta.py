@@ -1,5 +1,5 @@
-"""The meta machine: members of every group, the slot table, tenants and their keys, which routers watch; and how the
-tenants' totals are split over the groups."""
+"""The meta machine: members of every group, the slot table, tenants and their keys, which routers watch; how the
+tenants' totals are split over the groups; and what keys were used for."""
 
 from __future__ import annotations
 
@@ -12,14 +12,27 @@ import msgspec
 
 from holdfast.protocol.changes import Changed, decode_audit_filter, decode_change
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import UNREADABLE, Answers, Event, Kind, Options, Stamped, Status, decoder, encode
-from holdfast.protocol.levels import NEWEST
+from holdfast.protocol.frames import (
+    UNREADABLE,
+    Answers,
+    Event,
+    Kind,
+    OperationBatch,
+    Options,
+    Stamped,
+    Status,
+    decoder,
+    encode,
+)
+from holdfast.protocol.levels import COORDINATING, NEWEST
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
 from holdfast.protocol.messages import MetaRecord, NodeRecord, decode_meta
 from holdfast.protocol.tenants import OPERATOR, Quotas
+from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_router_report
 
 from .audit import ALL
 from .base import BaseMachine, ReadBudget, all_answered, whole
+from .key_use import KeyUse
 from .quota_shares import QuotaShares, decode_report, decode_share_rows
 from .snapshot import check_level, check_version
 from .tenancy import Tenancy
@@ -46,6 +59,9 @@ class MetaHead(msgspec.Struct, array_like=True):
     # From level 2 on:
     level: int = 1
     stamp: int = 0
+    # From level 4 on:
+    key_use_rows: int = 0
+    """They come last."""
 
 
 _decode_head = decoder(MetaHead)
@@ -60,6 +76,7 @@ class MetaMachine(BaseMachine):
         """All but the tenants; its version is that of the whole."""
         self.tenancy = Tenancy(record.tenants, level)
         self.quota_shares = QuotaShares(*_shared_out(record, self.tenancy))
+        self._key_use = KeyUse()
 
     @property
     def version(self) -> int:
@@ -110,6 +127,8 @@ class MetaMachine(BaseMachine):
                 statuses.append(Status.INVALID if changed.code else Status.OK)
             elif kind == Kind.REPORT:
                 statuses.append(self._report(batch.options.get(at, _PLAIN).change))
+            elif kind == Kind.METER and self.level >= COORDINATING:
+                statuses.append(self._meter(batch.options.get(at, _PLAIN).change))
             else:
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), details)
@@ -142,6 +161,7 @@ class MetaMachine(BaseMachine):
             tenant = self.tenancy.tenants.get(answer.tenant)
             if tenant is None:
                 self.quota_shares.remove(answer.tenant)
+                self._key_use.remove(answer.tenant)
             elif tenant.number != OPERATOR:
                 self.quota_shares.set_quotas(tenant.number, tenant.quotas)
         return answer
@@ -154,12 +174,34 @@ class MetaMachine(BaseMachine):
         self.quota_shares.report(report)
         return Status.OK
 
+    def _meter(self, encoded: bytes) -> int:
+        try:
+            report = decode_router_report(encoded)
+        except UNREADABLE:
+            return Status.INVALID
+        self._key_use.add(report, self.tenancy.tenants, self.clock_ms)
+        return Status.OK
+
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers:
+        batch = stamped.batch
+        count = len(batch.kinds)
+        if whole(stamped) and stamped.tenant == 0:
+            if batch.kinds == bytes([Kind.AUDIT]):
+                return self._audit(batch)
+            if set(batch.kinds) == {Kind.USAGE} and count <= TENANTS_PER_READ_MAX and self.level >= COORDINATING:
+                return self._usage(batch)
+        return all_answered(count, Status.INVALID)
+
+    def _usage(self, batch: OperationBatch) -> Answers:
+        found = {
+            at: self._key_use.of(tenant, self.clock_ms, with_keys=batch.leases[at] == WITH_KEYS)
+            for at, tenant in enumerate(batch.tokens)
+        }
+        return replace(all_answered(len(found), Status.OK), details=found)
+
+    def _audit(self, batch: OperationBatch) -> Answers:
         """AUDIT: ``leases`` names the tenant that asks, ``tokens`` the seq below which to go on, options the limit and
         what is wanted."""
-        batch = stamped.batch
-        if not whole(stamped) or stamped.tenant != 0 or batch.kinds != bytes([Kind.AUDIT]):
-            return all_answered(len(batch.kinds), Status.INVALID)
         options = batch.options.get(0, _PLAIN)
         try:
             wanted = decode_audit_filter(options.change) if options.change else ALL
@@ -173,9 +215,15 @@ class MetaMachine(BaseMachine):
         head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *known)
         if self.level >= 2:
             head = (SNAPSHOT_VERSION, *known, self.level, self.stamp)
+        key_use = self._key_use_rows()
+        if key_use:
+            head = (*head, len(key_use))
         shares = self.quota_shares.export()
         parts = [shares[at : at + SHARES_PER_CHUNK] for at in range(0, len(shares), SHARES_PER_CHUNK)]
-        return map(encode, chain([head, self._record, len(parts)], parts, self.tenancy.rows()))
+        return map(encode, chain([head, self._record, len(parts)], parts, self.tenancy.rows(), key_use))
+
+    def _key_use_rows(self) -> list[object]:
+        return self._key_use.rows() if self.level >= COORDINATING else []
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state. Raises ``ValueError`` on anything that :meth:`export` did not write, and
@@ -187,7 +235,9 @@ class MetaMachine(BaseMachine):
             check_level(head.level)
             parts = _decode_count(third)
             shares = [row for chunk in rows[:parts] for row in decode_share_rows(chunk)]
-            tenancy = Tenancy.of(rows[parts:], head.level)
+            end = len(rows) - head.key_use_rows
+            tenancy = Tenancy.of(rows[parts:end], head.level)
+            key_use = KeyUse.restored(rows[end:]) if head.level >= COORDINATING else KeyUse()
             quota_shares = QuotaShares.restored(*_shared_out(record, tenancy), shares)
         except (*UNREADABLE, ValueError, LookupError) as error:
             raise ValueError(f"this is not a snapshot of a meta machine: {error}") from error
@@ -195,10 +245,11 @@ class MetaMachine(BaseMachine):
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
+        self._key_use = key_use
 
     def rows_digest(self) -> bytes:
         digest = blake2b(encode(self._record), digest_size=16)
-        for row in self.tenancy.rows():
+        for row in chain(self.tenancy.rows(), self._key_use_rows()):
             digest.update(encode(row))
         digest.update(encode(self.quota_shares.export()))
         return digest.digest()

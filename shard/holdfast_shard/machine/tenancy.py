@@ -197,6 +197,9 @@ class Tenancy:
         for number, (_, answer) in answers.items():
             self._remember(number, answer.tenant, answer)
 
+    def ids(self) -> dict[int, str]:
+        return {number: text for text, number in self._by_id.items()}
+
     # Changing.
 
     def change(self, change: Change, version: int) -> tuple[Changed, bool]:

@@ -1,0 +1,105 @@
+"""What routers report of tenants and keys, added up. Part of the meta machine from level 4 on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from operator import attrgetter, itemgetter
+from typing import Final
+
+import msgspec
+
+from holdfast.protocol.frames import decoder
+from holdfast.protocol.limits import TOKEN_MAX
+from holdfast.protocol.tenants import Tenant
+from holdfast.protocol.usage import (
+    ADDRESSES_MAX,
+    NO_COUNTS,
+    REPORT_EVERY_MS,
+    REPORTERS_MAX,
+    REVOKED_KEYS_MAX,
+    Counts,
+    KeyCounts,
+    Reported,
+    RouterReport,
+    TenantReport,
+)
+
+RATE_VALID_MS: Final = REPORT_EVERY_MS * 3 // 2
+"""A router reports nothing of an idle tenant, so its last rate has to run out."""
+
+
+class _Row(msgspec.Struct, array_like=True, frozen=True):
+    """Replaced, never changed: a snapshot may still have to encode it."""
+
+    tenant: int
+    counts: Counts = NO_COUNTS
+    """Of all keys that the tenant has had."""
+    keys: list[KeyCounts] = []
+    rates: dict[str, tuple[int, int]] = {}
+    """By router: operations per second, and until when that is valid on the group clock."""
+
+
+_decode_reporters = decoder(dict[str, int])
+_decode_row = decoder(_Row)
+
+
+class KeyUse:
+    def __init__(self) -> None:
+        self._reporters: dict[str, int] = {}
+        """The last seq of each router; the one that was silent longest comes first."""
+        self._rows: dict[int, _Row] = {}
+
+    def add(self, report: RouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:
+        """A report that was added before changes nothing."""
+        if report.seq <= self._reporters.get(report.router, 0):
+            return
+        self._reporters.pop(report.router, None)
+        self._reporters[report.router] = report.seq
+        if len(self._reporters) > REPORTERS_MAX:
+            del self._reporters[next(iter(self._reporters))]
+        for part in report.tenants:
+            if part.tenant in tenants:
+                self._add(report.router, part, tenants[part.tenant], clock_ms)
+
+    def _add(self, router: str, part: TenantReport, tenant: Tenant, clock_ms: int) -> None:
+        row = self._rows.get(part.tenant) or _Row(part.tenant)
+        counts, keys = row.counts, {each.key: each for each in row.keys}
+        for new in part.keys:
+            counts = _sum(counts, new.counts)
+            keys[new.key] = _merged(keys[new.key], new) if new.key in keys else new
+        valid = [keys.pop(key.id) for key in tenant.keys if key.id in keys]
+        revoked = sorted(keys.values(), key=attrgetter("last_used_ms"))[-REVOKED_KEYS_MAX:]
+        rates = {each: rate for each, rate in row.rates.items() if rate[1] > clock_ms and each in self._reporters}
+        rates[router] = (part.rate, clock_ms + RATE_VALID_MS)
+        self._rows[part.tenant] = _Row(part.tenant, counts, valid + revoked, rates)
+
+    def remove(self, tenant: int) -> None:
+        self._rows.pop(tenant, None)
+
+    def of(self, tenant: int, clock_ms: int, *, with_keys: bool) -> Reported:
+        row = self._rows.get(tenant) or _Row(tenant)
+        rate = sum(rate for rate, until_ms in row.rates.values() if until_ms > clock_ms)
+        return Reported(row.counts, rate, row.keys if with_keys else [])
+
+    def rows(self) -> list[object]:
+        """Everything, as of now."""
+        return [self._reporters.copy(), *self._rows.values()]
+
+    @classmethod
+    def restored(cls, chunks: Iterable[bytes]) -> KeyUse:
+        """From what :meth:`rows` gave, encoded one by one."""
+        reporters, *rows = chunks
+        found = cls()
+        found._reporters = _decode_reporters(reporters)
+        found._rows = {row.tenant: row for row in map(_decode_row, rows)}
+        return found
+
+
+def _sum(one: Counts, other: Counts) -> Counts:
+    return tuple(min(a + b, TOKEN_MAX) for a, b in zip(one, other, strict=True))
+
+
+def _merged(old: KeyCounts, new: KeyCounts) -> KeyCounts:
+    seen = old.addresses | {host: max(at, old.addresses.get(host, 0)) for host, at in new.addresses.items()}
+    latest = sorted(seen.items(), key=itemgetter(1))[-ADDRESSES_MAX:]
+    return KeyCounts(old.key, _sum(old.counts, new.counts), dict(latest))
