@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast.protocol.errors import WrongCluster
 from holdfast.protocol.frames import Kind, OperationBatch, Options, QuotaShare, Stamped, encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import COORDINATING, KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
 from holdfast.protocol.stream import Connection
@@ -69,6 +69,8 @@ class QuotaBalancer:
         """By node."""
         self._leaders: dict[int, tuple[int, int]] = {}
         """Group -> (term, node), as far as was heard."""
+        self._ids_told: dict[int, int] = {}
+        """By node: the version of the record whose tenants it was told."""
         self._dialing: list[asyncio.Task[None]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
@@ -113,7 +115,7 @@ class QuotaBalancer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for memory in (self._leaders, self._usages, self._proposed, self._carried):
+        for memory in (self._leaders, self._usages, self._proposed, self._carried, self._ids_told):
             memory.clear()
 
     # What comes in.
@@ -131,6 +133,7 @@ class QuotaBalancer:
             if welcome.cluster != formation.cluster or welcome.identity != formation.node(node).identity:
                 raise WrongCluster("a different node answers at this address")
             self._links[node] = connection
+            self._ids_told.pop(node, None)
 
         def on_message(connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
             if kind == Msg.USE:
@@ -184,8 +187,20 @@ class QuotaBalancer:
         now = self._now()
         self._propose(now)
         self._carry(now)
+        self._tell_ids()
         if self._usages or self._carried:
             self._wake(RETRY_S)
+
+    def _tell_ids(self) -> None:
+        """Nodes without a replica of the meta group need the tenants' ids for their metrics."""
+        machine = self._machine
+        if machine.level < COORDINATING:
+            return
+        members = next(record.members for record in self._formation.groups if record.group == META_GROUP)
+        for node, link in self._links.items():
+            if node not in members and self._ids_told.get(node) != machine.version:
+                self._ids_told[node] = machine.version
+                link.send(Msg.TENANT_IDS, 0, 0, encode(machine.tenancy.ids()))
 
     def _propose(self, now: float) -> None:
         """Have the meta group hear what it does not know yet."""

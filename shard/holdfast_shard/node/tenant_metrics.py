@@ -1,0 +1,193 @@
+"""Metrics by tenant.
+
+Every replica has a tenant's totals, but they make bad counters: their sum over nodes is a multiple, and they fall back
+to the last snapshot when a node restarts. So a node counts only what the totals gain in the terms that it leads.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Final
+
+from opentelemetry.metrics import Observation
+
+from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Totals
+from holdfast.protocol.usage import GROUP_REFUSALS
+from holdfast.servers.durations import Durations
+from holdfast.servers.metrics import Instruments, Measured, Observed
+
+from ..machine import META_GROUP, LockMachine, MetaMachine
+from .service import GroupService
+
+TENANTS_LABELLED_MAX: Final = 1000
+OTHER: Final = "(other)"
+"""The label of all further tenants together. No tenant can have this id."""
+COLLECT_S: Final = 0.02
+"""Of the event loop, per scrape. With very many tenants, the groups that are left come first in the next one."""
+
+_BOUNDS_S: Final = tuple(2**n / 1000 for n in range(DURATION_BUCKETS - 1))
+_ENDS: Final = (Reason.RELEASED, Reason.EXPIRED, Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
+"""Shown from zero on, so that a query for an increase finds the first loss."""
+
+
+class _Series:
+    def __init__(self) -> None:
+        self.writes = self.grants = self.lock_ms = 0
+        self.waits, self.holds, self.handovers = Durations(_BOUNDS_S), Durations(_BOUNDS_S), Durations()
+        self.ends = [0] * len(Reason)
+        self.refusals = [0] * len(GROUP_REFUSALS)
+
+    def gain(self, before: Totals, now: Totals) -> None:
+        self.writes += now.writes - before.writes
+        self.grants += now.grants - before.grants
+        self.lock_ms += now.lock_ms - before.lock_ms
+        self.waits.sum_s += (now.waited_ms - before.waited_ms) / 1000
+        self.holds.sum_s += (now.held_ms - before.held_ms) / 1000
+        _gain(self.waits.counts, before.waits, now.waits)
+        _gain(self.holds.counts, before.holds, now.holds)
+        _gain(self.ends, before.ends, now.ends)
+        _gain(self.refusals, before.refusals, now.refusals)
+
+
+def _gain(counts: list[int], before: list[int], now: list[int]) -> None:
+    for at, (old, new) in enumerate(zip(before, now, strict=True)):
+        counts[at] += new - old
+
+
+class _Group:
+    """``led_term``: the term that this node leads the group in, if it does."""
+
+    def __init__(
+        self,
+        service: GroupService,
+        machine: LockMachine,
+        led_term: Callable[[], int | None],
+        series: Callable[[int], _Series],
+    ) -> None:
+        self._handovers = service.handovers
+        self._machine = machine
+        self._led_term = led_term
+        self._series = series
+        self._term: int | None = None
+        """Whose entries are counted here."""
+        self._counted: dict[int, Totals] = {}
+        self._handovers_counted: dict[int, tuple[list[int], float]] = {}
+        self._index = 0
+        self._on_term(machine.term)
+        machine.on_term = self._on_term
+
+    def _on_term(self, term: int) -> None:
+        self.collect()
+        self._term, self._counted = (term, self._totals()) if self._led_term() == term else (None, {})
+
+    def _totals(self) -> dict[int, Totals]:
+        return {number: self._machine.totals_of(number) for number in self._machine.tenant_numbers()}
+
+    def collect(self) -> None:
+        machine = self._machine
+        # A snapshot may have brought the entries of another leader.
+        if machine.term != self._term or machine.applied_index == self._index:
+            return
+        self._index = machine.applied_index
+        counted, self._counted = self._counted, self._totals()
+        nothing = machine.totals_of(0)
+        for number, totals in self._counted.items():
+            before = counted.get(number, nothing)
+            # The totals of a deleted tenant vanish.
+            if totals != before and totals.writes >= before.writes:
+                self._series(number).gain(before, totals)
+        self._collect_handovers()
+
+    def _collect_handovers(self) -> None:
+        counted, found = self._handovers_counted, self._handovers.by_tenant
+        self._handovers_counted = {number: (each.counts.copy(), each.sum_s) for number, each in found.items()}
+        for number, now in found.items():
+            counts, sum_s = counted.get(number) or ([0] * len(now.counts), 0.0)
+            if counts != now.counts:
+                handovers = self._series(number).handovers
+                _gain(handovers.counts, counts, now.counts)
+                handovers.sum_s += now.sum_s - sum_s
+
+
+class TenantMetrics:
+    """``led_term(group)``: the term that this node leads it in, or None. ``told_ids``: tenants' ids by number, for a
+    node without a replica of the meta group."""
+
+    def __init__(
+        self,
+        services: Mapping[int, GroupService],
+        led_term: Callable[[int], int | None],
+        told_ids: Callable[[], Mapping[int, str]],
+    ) -> None:
+        self._meta = services[META_GROUP].machine if META_GROUP in services else None
+        self._told_ids = told_ids
+        self._series: dict[int, _Series] = {}
+        self._other: _Series | None = None
+        self._shown: list[tuple[str, _Series]] = []
+        self._groups = deque(
+            _Group(service, service.machine, partial(led_term, group), self._series_of)
+            for group, service in services.items()
+            if isinstance(service.machine, LockMachine)
+        )
+
+    def _series_of(self, number: int) -> _Series:
+        if number not in self._series:
+            if len(self._series) >= TENANTS_LABELLED_MAX:
+                self._other = self._other or _Series()
+                return self._other
+            self._series[number] = _Series()
+        return self._series[number]
+
+    def collect(self) -> None:
+        """Call it on the event loop before the instruments are read."""
+        until = time.thread_time() + COLLECT_S
+        for _ in range(len(self._groups)):
+            self._groups[0].collect()
+            self._groups.rotate()
+            if time.thread_time() > until:
+                break
+        self._label()
+
+    def _label(self) -> None:
+        """A new tenant's series waits for its id; that of a deleted one goes."""
+        ids = self._meta.tenancy.ids() if isinstance(self._meta, MetaMachine) else self._told_ids()
+        newest = max(ids, default=0)
+        self._series = {number: each for number, each in self._series.items() if number in ids or number > newest}
+        shown = [(ids[number], each) for number, each in self._series.items() if number in ids]
+        self._shown = [*shown, (OTHER, self._other)] if self._other else shown
+
+    def create(self, instruments: Instruments) -> None:
+        def counter(name: str, values: Callable[[_Series], Iterable[tuple[float, dict[str, str]]]], text: str) -> None:
+            def observe() -> Observed:
+                for tenant, series in self._shown:
+                    yield from (Observation(value, {"tenant": tenant, **labels}) for value, labels in values(series))
+
+            instruments.counter(f"tenant.{name}", observe, text)
+
+        def histogram(name: str, durations: Callable[[_Series], Durations], text: str) -> None:
+            def measured() -> Measured:
+                return [({"tenant": tenant}, durations(series)) for tenant, series in self._shown]
+
+            instruments.histogram(f"tenant.{name}_seconds", measured, text)
+
+        counter("writes", lambda each: [(each.writes, {})], "Operations written to the log")
+        counter("grants", lambda each: [(each.grants, {})], "Locks granted")
+        counter("lock_seconds", lambda each: [(each.lock_ms / 1000, {})], "The time of all holds together")
+        counter("holds_ended", _ends, "Holds that have ended, by reason")
+        counter("quota_refusals", _refusals, "Operations refused by a group's share of a quota")
+        histogram("wait", lambda each: each.waits, "How long acquires waited for their grant")
+        histogram("hold", lambda each: each.holds, "How long locks were held")
+        histogram("handover", lambda each: each.handovers, "From the arrival of a release until the next grant leaves")
+
+
+def _ends(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
+    for reason in Reason:
+        if series.ends[reason] or reason in _ENDS:
+            yield series.ends[reason], {"reason": reason.name.lower()}
+
+
+def _refusals(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
+    return ((count, {"quota": quota}) for quota, count in zip(GROUP_REFUSALS, series.refusals, strict=True))
