@@ -44,7 +44,7 @@ from holdfast.errors import (
     Unavailable,
     VersionMismatch,
 )
-from holdfast.info import HolderInfo, LockInfo, SessionInfo
+from holdfast.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast.lock import Lock, Semaphore
 from holdfast.protocol.frames import Reason
 from holdfast.session import Session, SessionLoss
@@ -59,6 +59,7 @@ __all__ = [
     "SessionLoss",
     "LockInfo",
     "HolderInfo",
+    "MarkInfo",
     "SessionInfo",
     "Reason",
     "Signal",

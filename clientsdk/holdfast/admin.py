@@ -122,6 +122,23 @@ class Admin:
         """By its id. It is accepted nowhere a second later; connections that use it are closed."""
         await self._ask(RevokeKey(key), Done)
 
+    # Usage. Like history, contention and marks it raises Conflict in a cluster below level 4.
+
+    async def usage(self, tenant: str = "") -> AsyncIterator[asked.TenantUsage]:
+        """Of one tenant; for the operator of all, unless one is named. Raises :class:`Unavailable` when a group does
+        not answer."""
+        cursor = ""
+        while True:
+            page = await self._ask_newer(asked.ListUsage(tenant, cursor, PAGE), asked.UsageList)
+            for each in page.tenants:
+                yield each
+            if not (cursor := page.cursor):
+                return
+
+    async def key_usage(self, tenant: str = "") -> list[asked.KeyUsage]:
+        """What this key and those that it manages did, when and from where."""
+        return (await self._ask_newer(asked.ListKeyUsage(tenant), asked.KeyUsageList)).keys
+
     # Locks and sessions.
 
     async def locks(self, tenant: str = "", prefix: str = "") -> AsyncIterator[LockDetail]:
@@ -135,6 +152,18 @@ class Admin:
 
     async def lock(self, name: str, tenant: str = "") -> LockDetail:
         return await self._ask(asked.ShowLock(name, tenant), LockDetail)
+
+    async def history(self, name: str, tenant: str = "", *, limit: int = 20) -> asked.LockHistory:
+        """Who holds it, who waits, and its last ``limit`` holders with the reason that each ended."""
+        return await self._ask_newer(asked.ShowHistory(name, tenant, limit), asked.LockHistory)
+
+    async def contended(self, tenant: str = "", prefix: str = "", *, limit: int = 20) -> asked.ContendedList:
+        """The names that callers waited for most in the last minute, from a sample."""
+        return await self._ask_newer(asked.ListContended(tenant, prefix, limit), asked.ContendedList)
+
+    async def unmark(self, name: str, tenant: str = "", *, reason: str = "") -> None:
+        """Remove its gate, window and offer marks. Raises :class:`NotFound` when it has none."""
+        await self._ask_newer(asked.UnmarkLock(name, tenant, reason), Done)
 
     async def break_lock(
         self, name: str, tenant: str = "", *, token: int = 0, reason: str = "", now: bool = False
@@ -188,11 +217,7 @@ class Admin:
         """Raise the cluster to the newest level that its servers know; older releases take part no more.
 
         Asked again, it goes on where it was broken off. Raises :class:`Conflict` while a node or router is too old."""
-        try:
-            return await self._ask(asked.UpgradeCluster(), ClusterLevel)
-        except BadMessage as error:
-            # The first release knows no such request.
-            raise Conflict("this router is of an older release: update every router, then ask again") from error
+        return await self._ask_newer(asked.UpgradeCluster(), ClusterLevel)
 
     # The connection.
 
@@ -259,6 +284,16 @@ class Admin:
         for waiting in self._waiting.values():
             if not waiting.done():
                 waiting.set_exception(OutcomeUnknown("the connection was lost: check whether it was done"))
+
+    async def _ask_newer(self, request: AdminRequest, kind: type[T]) -> T:
+        """A request that routers of earlier releases do not know."""
+        try:
+            return await self._ask(request, kind)
+        except BadMessage as error:
+            if "$.request.type" not in str(error):
+                raise
+            text = "this router is of an older release: update every router, then run 'holdfast upgrade'"
+            raise Conflict(text) from error
 
     async def _ask(self, request: AdminRequest, kind: type[T]) -> T:
         connection = self._connection

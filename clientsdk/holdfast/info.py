@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.protocol.frames import HolderView, LockView, Mode, Reason, SessionView
+from holdfast.protocol.frames import HolderView, LockView, MarkKind, Mode, Reason, SessionView
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +27,22 @@ class HolderInfo:
     """How many times it is held, when reentrantly."""
     delegated: bool = False
     """An agent has it that has not said who uses it, or whether anybody does."""
+    tree: bool = False
+    """Whether it also excludes the tree locks above and below its name."""
+    key: str = ""
+    """Id of the API key that acquired it. Empty in a cluster below level 4, like ``address``."""
+    address: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class MarkInfo:
+    """A number that the service keeps with a name, held or not."""
+
+    kind: str
+    """``gate``, ``window`` or ``offer``."""
+    value: int
+    remaining: float | None
+    """None when it is kept for ever."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +56,7 @@ class LockInfo:
     closed_for: float
     """What is left of a lock delay."""
     holder_count: int
+    marks: tuple[MarkInfo, ...] = ()
 
     @property
     def held(self) -> bool:
@@ -61,10 +78,14 @@ class SessionInfo:
 
 def lock_info(view: LockView) -> LockInfo:
     holders = tuple(_holder(holder) for holder in view.holders)
-    return LockInfo(view.name, view.capacity, view.waiters, holders, view.closed_ms / 1000, view.held)
+    marks = tuple(
+        MarkInfo(MarkKind(mark.kind).name.lower(), mark.value, mark.remaining_ms / 1000 or None) for mark in view.marks
+    )
+    return LockInfo(view.name, view.capacity, view.waiters, holders, view.closed_ms / 1000, view.held, marks)
 
 
 def _holder(view: HolderView) -> HolderInfo:
+    key, _, address = view.caller.partition(" ")
     return HolderInfo(
         token=view.token,
         shared=view.mode == Mode.SHARED,
@@ -77,6 +98,9 @@ def _holder(view: HolderView) -> HolderInfo:
         leaving=Reason(view.leaving) if view.leaving else None,
         count=view.count,
         delegated=view.delegated,
+        tree=view.tree,
+        key=key,
+        address=address,
     )
 
 

@@ -6,6 +6,7 @@ Tenants and groups are labels, for there are as many as an operator made; names 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from heapq import nlargest
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,9 @@ from .status import Amounts
 
 POINTS_MAX: Final = 4 * TENANTS_MAX
 """Values of one instrument."""
+
+KEYS_SHOWN_MAX: Final = 1000
+"""Only the busiest keys get series of their own."""
 
 _KINDS: Final = ((Msg.OPS, "operations"), (Msg.READ, "reads"))
 _USED: Final = ("held", "waiters", "sessions")
@@ -52,18 +56,19 @@ class Metrics:
         self._connections = connections
         self._nodes = nodes
         self._usage = usage
-        self._instruments = Instruments("holdfast.router", POINTS_MAX, certificates)
-        self.exposition = self._instruments.exposition
-        self.close = self._instruments.close
+        self.instruments = Instruments("holdfast.router", POINTS_MAX, certificates)
+        self.exposition = self.instruments.exposition
+        self.close = self.instruments.close
         self._create()
 
     def _create(self) -> None:
-        counter, gauge = self._instruments.counter, self._instruments.gauge
+        counter, gauge = self.instruments.counter, self.instruments.gauge
         counter(
             "admission.operations",
             self._admission,
             "Operations admitted, or refused by a quota of their tenant or for load",
         )
+        counter("key.operations", self._keys, "What API keys did here; refusals and administration count requests")
         gauge("tenant.used", self._used, "What a tenant has over all groups, by quota")
         gauge("tenant.quota", self._quotas, "What it may have")
         gauge(
@@ -108,6 +113,19 @@ class Metrics:
         for number, tenant in self._tenants():
             for outcome, operations in list(self._limiter.counts.get(number, {}).items()):
                 yield Observation(operations, {"tenant": tenant.id, "outcome": outcome})
+
+    def _keys(self) -> Observed:
+        found = [
+            (tenant.id, key, meter.counts)
+            for number, meters in self._directory.meters.tenants.copy().items()
+            if (tenant := self._directory.tenants.get(number)) is not None
+            for key, meter in meters.keys.copy().items()
+        ]
+        for owner, key, counts in nlargest(KEYS_SHOWN_MAX, found, key=lambda each: sum(each[2])):
+            reads, writes, administration, *refusals = counts
+            kinds = {"read": reads, "write": writes, "administration": administration, "refused": sum(refusals)}
+            for kind, count in kinds.items():
+                yield Observation(count, {"tenant": owner, "key": key, "kind": kind})
 
     def _used(self) -> Observed:
         for number, tenant in self._tenants():

@@ -65,6 +65,17 @@ class ClusterStatus:
         parts = [newest[group]["usage"] for group in groups]
         return {tenant: _sum([part[tenant] for part in parts]) for tenant in tenants}
 
+    async def handovers(self, tenants: Sequence[int]) -> dict[int, list[list[int]]]:
+        """By tenant, the buckets that each replica has counted as a leader. Nodes that do not answer are left out."""
+        nodes = self._node_connections.addresses
+        asked = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
+        found: dict[int, list[list[int]]] = {tenant: [] for tenant in tenants}
+        for status in await asyncio.gather(*asked):
+            for group in status["groups"] if status is not None else ():
+                for tenant, buckets in group.get("handovers", {}).items():
+                    found[tenant].append(buckets)
+        return found
+
     @property
     def _is_fresh(self) -> bool:
         return self._loop.time() - self._at < STATUS_KEPT_S

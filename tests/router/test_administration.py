@@ -40,7 +40,9 @@ async def test_so_many_requests_and_room_again_and_always_for_the_operator(monke
     directory.adopt(meta_of())
     directory.beat(Beat(1, 1))
     admin_limiter = AdminLimiter(directory.quotas, lambda: 0.0)
-    asked = Administration(directory, cast(MetadataClient, slow), cast(LockAdmin, None), admin_limiter, cast(Any, None))
+    asked = Administration(
+        directory, cast(MetadataClient, slow), cast(LockAdmin, None), admin_limiter, cast(Any, None), cast(Any, None)
+    )
     in_flight = [asyncio.ensure_future(asked.execute(TENANT, ListAudit(), "here")) for _ in range(2)]
     await asyncio.sleep(0)
     with pytest.raises(Overloaded) as caught:

@@ -36,6 +36,8 @@ class Router:
             deliver=lambda group, outcome: self.told.put_nowait(outcome),
             draw=bytes,
             upgrade=cast(Any, None),
+            roles=list,
+            handovers=cast(Any, None),
         )
         self._caller = ClientConnection(Connection(lambda c, k, g, r, body: None, lambda c, e: None))
         self._caller.principal = Principal(1, "key", KeyRole.ADMIN)

@@ -147,6 +147,44 @@ class ListAudit(Struct, frozen=True, tag="audit.list", forbid_unknown_fields=Tru
     until_ms: Annotated[Whole, Meta(description="Before then.", examples=[1_790_086_400_000])] = 0
 
 
+class ListUsage(Struct, frozen=True, tag="usage.list", forbid_unknown_fields=True):
+    """Answered with :class:`UsageList`, by id. For the operator, an empty ``tenant`` means all."""
+
+    tenant: str = ""
+    cursor: str = ""
+    limit: Whole = 100
+
+
+class ListKeyUsage(Struct, frozen=True, tag="key.usage", forbid_unknown_fields=True):
+    """Of the caller's own key and of those that it manages. Answered with :class:`KeyUsageList`."""
+
+    tenant: str = ""
+
+
+class ShowHistory(Struct, frozen=True, tag="lock.history", forbid_unknown_fields=True):
+    """Answered with :class:`LockHistory`; ``limit`` counts the holds that have ended."""
+
+    name: str
+    tenant: str = ""
+    limit: Whole = 20
+
+
+class ListContended(Struct, frozen=True, tag="lock.contended", forbid_unknown_fields=True):
+    """The names that callers waited for most in the last minute. Answered with :class:`ContendedList`."""
+
+    tenant: str = ""
+    prefix: str = ""
+    limit: Whole = 20
+
+
+class UnmarkLock(Struct, frozen=True, tag="lock.unmark", forbid_unknown_fields=True):
+    """Remove the gate, window and offer marks of a name. Answered with :class:`Done`."""
+
+    name: str
+    tenant: str = ""
+    reason: str = ""
+
+
 AdminRequest = (
     CreateTenant
     | ListTenants
@@ -165,9 +203,25 @@ AdminRequest = (
     | EndSession
     | UpgradeCluster
     | ListAudit
+    | ListUsage
+    | ListKeyUsage
+    | ShowHistory
+    | ListContended
+    | UnmarkLock
 )
 
-LOOKS = (ListTenants, ShowTenant, ListLocks, ShowLock, ListSessions, ListAudit)
+LOOKS = (
+    ListTenants,
+    ShowTenant,
+    ListLocks,
+    ShowLock,
+    ListSessions,
+    ListAudit,
+    ListUsage,
+    ListKeyUsage,
+    ShowHistory,
+    ListContended,
+)
 """Those that change nothing."""
 
 
@@ -229,6 +283,22 @@ class HolderDetail(Struct, frozen=True):
     """How many times its session holds it."""
     delegated: bool = False
     """An agent has it that has not said who uses it, or whether anybody does."""
+    tree: bool = False
+    client: int = 0
+    """Its number in the lock's group."""
+    key: str = ""
+    """Id of the API key that acquired it. Empty below level 4, like the address."""
+    key_name: str = ""
+    """Empty once the key is revoked."""
+    address: str = ""
+
+
+class MarkDetail(Struct, frozen=True):
+    kind: str
+    """gate, window or offer."""
+    value: int
+    remaining_ms: int
+    """0: it is kept for ever."""
 
 
 class LockDetail(Struct, frozen=True):
@@ -238,6 +308,68 @@ class LockDetail(Struct, frozen=True):
     holder_count: int
     holders: list[HolderDetail]
     closed_ms: int
+    marks: list[MarkDetail] = []
+
+
+class WaiterDetail(Struct, frozen=True):
+    mode: str
+    permits: int
+    session: str
+    metadata: str
+    waited_ms: int
+    tree: bool
+    client: int
+    key: str
+    key_name: str
+    address: str
+
+
+class PastHoldDetail(Struct, frozen=True):
+    token: int
+    mode: str
+    waited_ms: int
+    held_ms: int
+    ago_ms: int
+    """Since its end."""
+    reason: str
+    """Why it ended: released, expired, stolen, forced, session_ended, ..."""
+    text: str
+    """What whoever ended it said."""
+    delegated: bool
+    """An agent had it, and may have granted it to many processes."""
+    client: int
+    key: str
+    key_name: str
+    address: str
+
+
+class LockHistory(Struct, frozen=True):
+    tenant: str
+    at_ms: int
+    """When it was read, by the router's clock."""
+    lock: LockDetail
+    waiters: list[WaiterDetail]
+    """The first 256, in the order of the queue."""
+    past: list[PastHoldDetail]
+    """Newest first."""
+
+
+class ContendedLock(Struct, frozen=True):
+    lock: LockDetail
+    """With its first few holders."""
+    waits: int
+    """Acquires that have waited, or still do."""
+    waited_ms: int
+    """Of all of them together."""
+    busy: int
+    """Tries that failed."""
+
+
+class ContendedList(Struct, frozen=True):
+    tenant: str
+    locks: list[ContendedLock]
+    missing_groups: list[int]
+    """They did not answer: their names are missing."""
 
 
 class LockList(Struct, frozen=True):
@@ -275,6 +407,71 @@ class ClusterLevel(Struct, frozen=True):
     """At which the last of them was."""
 
 
+class QuotaUse(Struct, frozen=True):
+    used: int
+    limit: int
+
+
+class Percentiles(Struct, frozen=True):
+    """Upper bounds of a histogram's buckets; 0 without a sample."""
+
+    count: int
+    p50_ms: float
+    p99_ms: float
+
+
+class TenantUsage(Struct, frozen=True):
+    """Since the tenant's creation or the upgrade to level 4. Counts never fall: bill the difference of two."""
+
+    tenant: str
+    number: int
+    """Differs when an id is used again after a deletion."""
+    lock_ms: int
+    """The time of all holds together, those that still last included."""
+    grants: int
+    writes: int
+    reads: int
+    quotas: dict[str, QuotaUse]
+    """Now: held, waiters, sessions and rate."""
+    refusals: dict[str, int]
+    """By quota, and ``overloaded`` and ``forbidden``."""
+    ended: dict[str, int]
+    """Holds, by the reason."""
+    wait: Percentiles
+    hold: Percentiles
+    handover: Percentiles
+    """Of the nodes that answer, since their start."""
+
+
+class UsageList(Struct, frozen=True):
+    tenants: list[TenantUsage]
+    cursor: str
+
+
+class AddressUse(Struct, frozen=True):
+    address: str
+    last_used_ms: int
+
+
+class KeyUsage(Struct, frozen=True):
+    key: str
+    revoked: bool
+    last_used_ms: int
+    """0: never."""
+    reads: int
+    writes: int
+    """Operations that routers admitted, like ``reads``."""
+    administration: int
+    refused: int
+    """Requests that routers refused by a quota, for load or for lack of rights."""
+    addresses: list[AddressUse]
+    """The last ones, newest first."""
+
+
+class KeyUsageList(Struct, frozen=True):
+    keys: list[KeyUsage]
+
+
 AdminResult = (
     TenantInfo
     | TenantPage
@@ -286,6 +483,10 @@ AdminResult = (
     | SessionList
     | AuditList
     | ClusterLevel
+    | UsageList
+    | KeyUsageList
+    | LockHistory
+    | ContendedList
 )
 
 

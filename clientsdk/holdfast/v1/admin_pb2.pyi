@@ -418,3 +418,225 @@ class AuditRecord(_message.Message):
     before: _struct_pb2.Struct
     after: _struct_pb2.Struct
     def __init__(self, sequence: _Optional[int] = ..., at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., actor_tenant: _Optional[str] = ..., actor_key: _Optional[str] = ..., actor_key_name: _Optional[str] = ..., address: _Optional[str] = ..., action: _Optional[str] = ..., target: _Optional[str] = ..., before: _Optional[_Union[_struct_pb2.Struct, _Mapping]] = ..., after: _Optional[_Union[_struct_pb2.Struct, _Mapping]] = ...) -> None: ...
+
+class ListUsageRequest(_message.Message):
+    __slots__ = ("tenant", "page_size", "page_token")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    page_size: int
+    page_token: str
+    def __init__(self, tenant: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListUsageResponse(_message.Message):
+    __slots__ = ("tenants", "next_page_token")
+    TENANTS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    tenants: _containers.RepeatedCompositeFieldContainer[TenantUsage]
+    next_page_token: str
+    def __init__(self, tenants: _Optional[_Iterable[_Union[TenantUsage, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class TenantUsage(_message.Message):
+    __slots__ = ("tenant", "number", "lock_ms", "grants", "writes", "reads", "quotas", "refusals", "ended", "wait", "hold", "handover")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    LOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    GRANTS_FIELD_NUMBER: _ClassVar[int]
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    READS_FIELD_NUMBER: _ClassVar[int]
+    QUOTAS_FIELD_NUMBER: _ClassVar[int]
+    REFUSALS_FIELD_NUMBER: _ClassVar[int]
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    WAIT_FIELD_NUMBER: _ClassVar[int]
+    HOLD_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    number: int
+    lock_ms: int
+    grants: int
+    writes: int
+    reads: int
+    quotas: _containers.RepeatedCompositeFieldContainer[QuotaUse]
+    refusals: _containers.RepeatedCompositeFieldContainer[NamedCount]
+    ended: _containers.RepeatedCompositeFieldContainer[NamedCount]
+    wait: Percentiles
+    hold: Percentiles
+    handover: Percentiles
+    def __init__(self, tenant: _Optional[str] = ..., number: _Optional[int] = ..., lock_ms: _Optional[int] = ..., grants: _Optional[int] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., quotas: _Optional[_Iterable[_Union[QuotaUse, _Mapping]]] = ..., refusals: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., wait: _Optional[_Union[Percentiles, _Mapping]] = ..., hold: _Optional[_Union[Percentiles, _Mapping]] = ..., handover: _Optional[_Union[Percentiles, _Mapping]] = ...) -> None: ...
+
+class QuotaUse(_message.Message):
+    __slots__ = ("name", "used", "limit")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    USED_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    used: int
+    limit: int
+    def __init__(self, name: _Optional[str] = ..., used: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class NamedCount(_message.Message):
+    __slots__ = ("name", "count")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    count: int
+    def __init__(self, name: _Optional[str] = ..., count: _Optional[int] = ...) -> None: ...
+
+class Percentiles(_message.Message):
+    __slots__ = ("count", "p50", "p99")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    P50_FIELD_NUMBER: _ClassVar[int]
+    P99_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    p50: _duration_pb2.Duration
+    p99: _duration_pb2.Duration
+    def __init__(self, count: _Optional[int] = ..., p50: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., p99: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class ListKeyUsageRequest(_message.Message):
+    __slots__ = ("tenant",)
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    def __init__(self, tenant: _Optional[str] = ...) -> None: ...
+
+class ListKeyUsageResponse(_message.Message):
+    __slots__ = ("keys",)
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedCompositeFieldContainer[KeyUsage]
+    def __init__(self, keys: _Optional[_Iterable[_Union[KeyUsage, _Mapping]]] = ...) -> None: ...
+
+class KeyUsage(_message.Message):
+    __slots__ = ("key", "revoked", "last_used_at", "reads", "writes", "administration", "refused", "addresses")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_FIELD_NUMBER: _ClassVar[int]
+    LAST_USED_AT_FIELD_NUMBER: _ClassVar[int]
+    READS_FIELD_NUMBER: _ClassVar[int]
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    ADMINISTRATION_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    revoked: bool
+    last_used_at: _timestamp_pb2.Timestamp
+    reads: int
+    writes: int
+    administration: int
+    refused: int
+    addresses: _containers.RepeatedCompositeFieldContainer[AddressUse]
+    def __init__(self, key: _Optional[str] = ..., revoked: _Optional[bool] = ..., last_used_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., reads: _Optional[int] = ..., writes: _Optional[int] = ..., administration: _Optional[int] = ..., refused: _Optional[int] = ..., addresses: _Optional[_Iterable[_Union[AddressUse, _Mapping]]] = ...) -> None: ...
+
+class AddressUse(_message.Message):
+    __slots__ = ("address", "last_used_at")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    LAST_USED_AT_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    last_used_at: _timestamp_pb2.Timestamp
+    def __init__(self, address: _Optional[str] = ..., last_used_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class GetLockHistoryRequest(_message.Message):
+    __slots__ = ("tenant", "name", "limit")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    name: str
+    limit: int
+    def __init__(self, tenant: _Optional[str] = ..., name: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class GetLockHistoryResponse(_message.Message):
+    __slots__ = ("tenant", "lock", "waiters", "past")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    LOCK_FIELD_NUMBER: _ClassVar[int]
+    WAITERS_FIELD_NUMBER: _ClassVar[int]
+    PAST_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    lock: _types_pb2.Lock
+    waiters: _containers.RepeatedCompositeFieldContainer[Waiter]
+    past: _containers.RepeatedCompositeFieldContainer[PastHold]
+    def __init__(self, tenant: _Optional[str] = ..., lock: _Optional[_Union[_types_pb2.Lock, _Mapping]] = ..., waiters: _Optional[_Iterable[_Union[Waiter, _Mapping]]] = ..., past: _Optional[_Iterable[_Union[PastHold, _Mapping]]] = ...) -> None: ...
+
+class Waiter(_message.Message):
+    __slots__ = ("mode", "permits", "session_id", "metadata", "waited", "tree", "caller")
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    PERMITS_FIELD_NUMBER: _ClassVar[int]
+    SESSION_ID_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    WAITED_FIELD_NUMBER: _ClassVar[int]
+    TREE_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    mode: _types_pb2.LockMode
+    permits: int
+    session_id: str
+    metadata: bytes
+    waited: _duration_pb2.Duration
+    tree: bool
+    caller: _types_pb2.Caller
+    def __init__(self, mode: _Optional[_Union[_types_pb2.LockMode, str]] = ..., permits: _Optional[int] = ..., session_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., tree: _Optional[bool] = ..., caller: _Optional[_Union[_types_pb2.Caller, _Mapping]] = ...) -> None: ...
+
+class PastHold(_message.Message):
+    __slots__ = ("token", "mode", "waited", "held_for", "ended_ago", "reason", "text", "delegated", "caller")
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    WAITED_FIELD_NUMBER: _ClassVar[int]
+    HELD_FOR_FIELD_NUMBER: _ClassVar[int]
+    ENDED_AGO_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    DELEGATED_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    token: int
+    mode: _types_pb2.LockMode
+    waited: _duration_pb2.Duration
+    held_for: _duration_pb2.Duration
+    ended_ago: _duration_pb2.Duration
+    reason: _types_pb2.EndReason
+    text: str
+    delegated: bool
+    caller: _types_pb2.Caller
+    def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[_types_pb2.LockMode, str]] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., ended_ago: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reason: _Optional[_Union[_types_pb2.EndReason, str]] = ..., text: _Optional[str] = ..., delegated: _Optional[bool] = ..., caller: _Optional[_Union[_types_pb2.Caller, _Mapping]] = ...) -> None: ...
+
+class ListContendedLocksRequest(_message.Message):
+    __slots__ = ("tenant", "prefix", "limit")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    prefix: str
+    limit: int
+    def __init__(self, tenant: _Optional[str] = ..., prefix: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class ListContendedLocksResponse(_message.Message):
+    __slots__ = ("locks", "missing_groups")
+    LOCKS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    locks: _containers.RepeatedCompositeFieldContainer[ContendedLock]
+    missing_groups: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, locks: _Optional[_Iterable[_Union[ContendedLock, _Mapping]]] = ..., missing_groups: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ContendedLock(_message.Message):
+    __slots__ = ("lock", "waits", "waited", "busy")
+    LOCK_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FIELD_NUMBER: _ClassVar[int]
+    WAITED_FIELD_NUMBER: _ClassVar[int]
+    BUSY_FIELD_NUMBER: _ClassVar[int]
+    lock: _types_pb2.Lock
+    waits: int
+    waited: _duration_pb2.Duration
+    busy: int
+    def __init__(self, lock: _Optional[_Union[_types_pb2.Lock, _Mapping]] = ..., waits: _Optional[int] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., busy: _Optional[int] = ...) -> None: ...
+
+class UnmarkLockRequest(_message.Message):
+    __slots__ = ("tenant", "name", "reason", "request_id")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    name: str
+    reason: str
+    request_id: str
+    def __init__(self, tenant: _Optional[str] = ..., name: _Optional[str] = ..., reason: _Optional[str] = ..., request_id: _Optional[str] = ...) -> None: ...
+
+class UnmarkLockResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

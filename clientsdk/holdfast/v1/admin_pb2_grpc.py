@@ -116,6 +116,31 @@ class AdminServiceStub:
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsResponse.FromString,
                 _registered_method=True)
+        self.ListUsage = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListUsage',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListUsageRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListUsageResponse.FromString,
+                _registered_method=True)
+        self.ListKeyUsage = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListKeyUsage',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListKeyUsageRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListKeyUsageResponse.FromString,
+                _registered_method=True)
+        self.GetLockHistory = channel.unary_unary(
+                '/holdfast.v1.AdminService/GetLockHistory',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.GetLockHistoryRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.GetLockHistoryResponse.FromString,
+                _registered_method=True)
+        self.ListContendedLocks = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListContendedLocks',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksResponse.FromString,
+                _registered_method=True)
+        self.UnmarkLock = channel.unary_unary(
+                '/holdfast.v1.AdminService/UnmarkLock',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -239,6 +264,42 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListUsage(self, request, context):
+        """What tenants have used, by id, page by page. UNAVAILABLE when a shard group does not answer. This and the following
+        are FAILED_PRECONDITION with reason CONFLICT in a cluster below level 4.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListKeyUsage(self, request, context):
+        """What the caller's key and those that it manages did, when and from where.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetLockHistory(self, request, context):
+        """Who holds a lock, who waits for it, and who held it last.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListContendedLocks(self, request, context):
+        """The names that callers waited for most in the last minute, from a sample.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UnmarkLock(self, request, context):
+        """Remove the marks of a name, with a record in the audit log. NOT_FOUND when it has none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -321,6 +382,31 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListAuditRecords,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsResponse.SerializeToString,
+            ),
+            'ListUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUsage,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListUsageRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListUsageResponse.SerializeToString,
+            ),
+            'ListKeyUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListKeyUsage,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListKeyUsageRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListKeyUsageResponse.SerializeToString,
+            ),
+            'GetLockHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLockHistory,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.GetLockHistoryRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.GetLockHistoryResponse.SerializeToString,
+            ),
+            'ListContendedLocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListContendedLocks,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksResponse.SerializeToString,
+            ),
+            'UnmarkLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.UnmarkLock,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -757,6 +843,141 @@ class AdminService:
             '/holdfast.v1.AdminService/ListAuditRecords',
             holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/ListUsage',
+            holdfast_dot_v1_dot_admin__pb2.ListUsageRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListKeyUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/ListKeyUsage',
+            holdfast_dot_v1_dot_admin__pb2.ListKeyUsageRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListKeyUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLockHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/GetLockHistory',
+            holdfast_dot_v1_dot_admin__pb2.GetLockHistoryRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.GetLockHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListContendedLocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/ListContendedLocks',
+            holdfast_dot_v1_dot_admin__pb2.ListContendedLocksRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListContendedLocksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UnmarkLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/UnmarkLock',
+            holdfast_dot_v1_dot_admin__pb2.UnmarkLockRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.UnmarkLockResponse.FromString,
             options,
             channel_credentials,
             insecure,

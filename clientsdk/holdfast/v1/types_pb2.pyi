@@ -93,7 +93,7 @@ class GrantRef(_message.Message):
     def __init__(self, lock_id: _Optional[str] = ..., name: _Optional[str] = ..., token: _Optional[int] = ...) -> None: ...
 
 class Holder(_message.Message):
-    __slots__ = ("token", "mode", "permits", "session_id", "metadata", "held_for", "remaining", "why", "leaving", "count", "delegated")
+    __slots__ = ("token", "mode", "permits", "session_id", "metadata", "held_for", "remaining", "why", "leaving", "count", "delegated", "tree", "caller")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     PERMITS_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,8 @@ class Holder(_message.Message):
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     DELEGATED_FIELD_NUMBER: _ClassVar[int]
+    TREE_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
     token: int
     mode: LockMode
     permits: int
@@ -116,20 +118,46 @@ class Holder(_message.Message):
     leaving: EndReason
     count: int
     delegated: bool
-    def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., permits: _Optional[int] = ..., session_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., why: _Optional[str] = ..., leaving: _Optional[_Union[EndReason, str]] = ..., count: _Optional[int] = ..., delegated: _Optional[bool] = ...) -> None: ...
+    tree: bool
+    caller: Caller
+    def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., permits: _Optional[int] = ..., session_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., why: _Optional[str] = ..., leaving: _Optional[_Union[EndReason, str]] = ..., count: _Optional[int] = ..., delegated: _Optional[bool] = ..., tree: _Optional[bool] = ..., caller: _Optional[_Union[Caller, _Mapping]] = ...) -> None: ...
 
 class Lock(_message.Message):
-    __slots__ = ("name", "capacity", "waiters", "holders", "holder_count", "closed_for")
+    __slots__ = ("name", "capacity", "waiters", "holders", "holder_count", "closed_for", "marks")
     NAME_FIELD_NUMBER: _ClassVar[int]
     CAPACITY_FIELD_NUMBER: _ClassVar[int]
     WAITERS_FIELD_NUMBER: _ClassVar[int]
     HOLDERS_FIELD_NUMBER: _ClassVar[int]
     HOLDER_COUNT_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FOR_FIELD_NUMBER: _ClassVar[int]
+    MARKS_FIELD_NUMBER: _ClassVar[int]
     name: str
     capacity: int
     waiters: int
     holders: _containers.RepeatedCompositeFieldContainer[Holder]
     holder_count: int
     closed_for: _duration_pb2.Duration
-    def __init__(self, name: _Optional[str] = ..., capacity: _Optional[int] = ..., waiters: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[Holder, _Mapping]]] = ..., holder_count: _Optional[int] = ..., closed_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    marks: _containers.RepeatedCompositeFieldContainer[Mark]
+    def __init__(self, name: _Optional[str] = ..., capacity: _Optional[int] = ..., waiters: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[Holder, _Mapping]]] = ..., holder_count: _Optional[int] = ..., closed_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[Mark, _Mapping]]] = ...) -> None: ...
+
+class Caller(_message.Message):
+    __slots__ = ("key", "address", "key_name", "client")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    KEY_NAME_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    address: str
+    key_name: str
+    client: int
+    def __init__(self, key: _Optional[str] = ..., address: _Optional[str] = ..., key_name: _Optional[str] = ..., client: _Optional[int] = ...) -> None: ...
+
+class Mark(_message.Message):
+    __slots__ = ("kind", "value", "remaining")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    value: int
+    remaining: _duration_pb2.Duration
+    def __init__(self, kind: _Optional[str] = ..., value: _Optional[int] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from holdfast.protocol.administration import LOOKS, ClusterLevel, decode_call
 from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import Code, HoldfastError, InvalidArgument, Throttled, Unavailable
 from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Status, decode_answers, encode
-from holdfast.protocol.messages import Msg, Refusal, refusal_of
+from holdfast.protocol.messages import GroupRole, Msg, Refusal, refusal_of
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.permissions import takes_from_others
 from holdfast.protocol.tenants import Principal
@@ -20,9 +20,11 @@ from ..dispatch.groups import META_GROUP
 from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalClient, MetadataClient
 from ..meta.directory import Directory
+from ..meta.reporter import KeyReporter
 from ..sdk.connection import ClientConnection
 from .locks import LockAdmin, State, StateBefore, together
 from .service import Administration
+from .usage import Handovers, UsageAdmin
 
 TASKS_MAX: Final = 1024
 """Administrators' requests and audited batches in flight on one router. Beyond, audited batches are refused."""
@@ -32,6 +34,10 @@ NOTE_S: Final = 5.0
 """Longest wait for the audit log when a caller of HTTP or gRPC steals a lock without waiting for its holder."""
 Ended = Callable[[str], object]
 BUSY = Refusal(Code.OVERLOADED, f"this router serves {TASKS_MAX} administrators' requests already: try again", 1000)
+
+
+async def _no_handovers(tenants: Sequence[int]) -> dict[int, list[list[int]]]:
+    return {tenant: [] for tenant in tenants}
 
 
 class Auditor:
@@ -46,6 +52,8 @@ class Auditor:
         deliver: Callable[[int, Outcome], None],
         draw: Callable[[int], bytes],
         upgrade: Callable[[], Awaitable[ClusterLevel]],
+        roles: Callable[[], list[GroupRole]] = list,
+        handovers: Handovers = _no_handovers,
     ) -> None:
         self._directory = directory
         self._deliver = deliver
@@ -54,7 +62,11 @@ class Auditor:
         self._admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
         self._state_before = StateBefore(self._internal, self._groups, self._place)
         lock_admin = LockAdmin(self._internal, self._metadata, self._state_before, self._groups, self._place)
-        self.administration = Administration(directory, self._metadata, lock_admin, self._admin_limiter, upgrade)
+        self._reporter = KeyReporter(self._internal, directory, draw(8).hex(), roles)
+        usage_admin = UsageAdmin(self._internal, self._reporter, self._groups, roles, handovers)
+        self.administration = Administration(
+            directory, self._metadata, lock_admin, self._admin_limiter, upgrade, usage_admin
+        )
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
@@ -62,6 +74,7 @@ class Auditor:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._reporter.close()
 
     def on_call(self, caller: ClientConnection, request: int, body: bytes) -> None:
         """An ADMIN message."""
@@ -76,7 +89,10 @@ class Auditor:
             call = decode_call(body)
             if changes := not isinstance(call.request, LOOKS):
                 caller.changing += 1
-            result = await self.administration.execute(caller.principal, call.request, caller.connection.peer, call.id)
+            with self._directory.meters.administration(caller.principal, caller.host):
+                result = await self.administration.execute(
+                    caller.principal, call.request, caller.connection.peer, call.id
+                )
         except UNREADABLE as error:
             _reply(caller, request, Msg.REFUSED, Refusal(Code.BAD_MESSAGE, f"cannot read this request: {error}"))
         except HoldfastError as error:
@@ -179,7 +195,7 @@ class Auditor:
 def acts_of(operations: OperationBatch) -> list[int]:
     """Positions of operations that take locks or sessions from others, which only an admin may do."""
     kinds, options = operations.kinds, operations.options
-    positions = range(len(kinds)) if Kind.FORCE in kinds else options
+    positions = range(len(kinds)) if Kind.FORCE in kinds or Kind.UNMARK in kinds else options
     return [at for at in positions if 0 <= at < len(kinds) and takes_from_others(kinds[at], options.get(at))]
 
 
@@ -188,7 +204,7 @@ def _named(operations: OperationBatch, acts: list[int]) -> tuple[str, str]:
     shown = [_target(operations, at) for at in acts[:SHOWN_MAX]]
     more = f" and {len(acts) - SHOWN_MAX} more" if len(acts) > SHOWN_MAX else ""
     kinds = {Kind(operations.kinds[at]) for at in acts}
-    words = {Kind.FORCE: "lock.break", Kind.END: "session.end", Kind.ACQUIRE: "lock.steal"}
+    words = {Kind.FORCE: "lock.break", Kind.END: "session.end", Kind.ACQUIRE: "lock.steal", Kind.UNMARK: "lock.unmark"}
     return "+".join(sorted(words[kind] for kind in kinds)), ", ".join(shown) + more
 
 

@@ -8,21 +8,35 @@ the first copy has died.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final, TypeVar
+
+from msgspec.structs import replace
 
 from holdfast.protocol.administration import (
     BreakLock,
+    ContendedList,
+    ContendedLock,
     Done,
     EndSession,
     HolderDetail,
+    ListContended,
     ListLocks,
     ListSessions,
     LockDetail,
+    LockHistory,
     LockList,
+    MarkDetail,
+    PastHoldDetail,
     SessionDetail,
     SessionList,
+    ShowHistory,
     ShowLock,
+    UnmarkLock,
+    WaiterDetail,
 )
 from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import (
@@ -34,16 +48,20 @@ from holdfast.protocol.errors import (
     Unavailable,
 )
 from holdfast.protocol.frames import (
+    Contention,
     HolderView,
     Kind,
     LockPage,
     LockView,
+    MarkKind,
     Mode,
     Options,
+    PastHold,
     Reason,
     SessionPage,
     SessionView,
     Status,
+    WaiterView,
 )
 from holdfast.protocol.limits import LIST_PAGE_MAX, REASON_BYTES_MAX, SESSION_ID_BYTES
 from holdfast.protocol.names import check_name
@@ -52,6 +70,7 @@ from holdfast.protocol.tenants import Principal, Tenant
 from ..meta.client import NO_SLOT, InternalClient, MetadataClient, detail_of
 
 ASK_S: Final = 5.0
+CONTENDED_S: Final = 2.0
 
 T = TypeVar("T")
 
@@ -81,7 +100,7 @@ class LockAdmin:
                 group, tenant.number, Kind.LIST, wait_s=ASK_S, name=request.prefix, options=options, charged=charged
             )
             page = detail_of(answers, LockPage)
-            return [_lock(view) for view in page.locks], page.cursor
+            return [_lock(view, tenant) for view in page.locks], page.cursor
 
         return LockList(*await self._gather(request, read, lambda lock: max(len(lock.holders), 1)))
 
@@ -89,7 +108,44 @@ class LockAdmin:
         check_name(request.name)
         group, slot = self._place(tenant.number, request.name)
         answers = await self._internal.ask(group, tenant.number, Kind.GET, wait_s=ASK_S, slot=slot, name=request.name)
-        return _lock(detail_of(answers, LockView))
+        return _lock(detail_of(answers, LockView), tenant)
+
+    async def history(self, tenant: Tenant, request: ShowHistory, *, charged: bool) -> LockHistory:
+        check_name(request.name)
+        group, slot = self._place(tenant.number, request.name)
+        ask = partial(self._internal.ask, group, tenant.number, wait_s=ASK_S, slot=slot, name=request.name)
+        # Sent together, so that as a rule one state of the group answers all three.
+        lock, waiters, past = await asyncio.gather(
+            ask(Kind.GET), ask(Kind.WAITERS), ask(Kind.HISTORY, options=Options(limit=request.limit), charged=charged)
+        )
+        return LockHistory(
+            tenant.id,
+            int(time.time() * 1000),
+            _lock(detail_of(lock, LockView), tenant),
+            [_waiter(view, tenant) for view in detail_of(waiters, list[WaiterView])],
+            [_past(hold, tenant) for hold in detail_of(past, list[PastHold])[: request.limit]],
+        )
+
+    async def contended(self, tenant: Tenant, request: ListContended, *, charged: bool) -> ContendedList:
+        """Of the groups that answer: people ask this when something is wrong."""
+        if request.prefix:
+            check_name(request.prefix)
+        found: list[Contention] = []
+        missing: list[int] = []
+
+        async def read(group: int) -> None:
+            try:
+                answers = await self._internal.ask(
+                    group, tenant.number, Kind.CONTENDED, wait_s=CONTENDED_S, name=request.prefix,
+                    options=Options(limit=request.limit), charged=charged,
+                )  # fmt: skip
+                found.extend(detail_of(answers, list[Contention]))
+            except HoldfastError:
+                missing.append(group)
+
+        await asyncio.gather(*map(read, self._groups()))
+        found.sort(key=lambda each: (-each.waited_ms, -each.waits - each.busy, each.lock.name))
+        return ContendedList(tenant.id, [_contended(each, tenant) for each in found[: request.limit]], sorted(missing))
 
     async def sessions(self, tenant: Tenant, request: ListSessions, *, charged: bool) -> SessionList:
         """As :meth:`locks`."""
@@ -136,19 +192,39 @@ class LockAdmin:
             "token": str(request.token) if request.token else "", "reason": request.reason,
             "now": "yes" if request.now else "",
         }  # fmt: skip
-        group, slot = self._place(tenant.number, request.name)
-        mine = {group: await self._register(group, tenant.number)}
-        before = await self._state_before.lock(tenant.number, request.name)
-        note = Note(tenant.number, "lock.break", request.name, detail, before=before, under=mine)
-        under, ended = await self._metadata.note_once(principal, address, note, number)
-        try:
+        note = Note(tenant.number, "lock.break", request.name, detail)
+        async with self._audited(principal, address, note, number) as (group, slot, client):
             options = Options(reason=request.reason, now=request.now)
-            client = under.get(group, mine[group])
             status = await self._do(
                 group, tenant.number, client, Kind.FORCE, options, slot, request.name, request.token
             )
             if status == Status.NOT_HELD:
                 raise NotFound(f"lock {request.name!r} is not held{' under that token' if request.token else ''}")
+        return Done(request.name)
+
+    async def unmark(
+        self, principal: Principal, address: str, tenant: Tenant, request: UnmarkLock, number: bytes
+    ) -> Done:
+        """Raises :class:`NotFound` when the name has no marks."""
+        check_name(request.name)
+        _check_reason(request.reason)
+        note = Note(tenant.number, "lock.unmark", request.name, {"reason": request.reason})
+        async with self._audited(principal, address, note, number) as (group, slot, client):
+            if await self._do(group, tenant.number, client, Kind.UNMARK, Options(), slot, request.name) != Status.OK:
+                raise NotFound(f"lock {request.name!r} has no marks")
+        return Done(request.name)
+
+    @asynccontextmanager
+    async def _audited(
+        self, principal: Principal, address: str, note: Note, number: bytes
+    ) -> AsyncIterator[tuple[int, int, int]]:
+        """Write a note about one name to the audit log, and then how it ended. Gives group, slot and client to use."""
+        group, slot = self._place(note.tenant, note.target)
+        mine = {group: await self._register(group, note.tenant)}
+        note = replace(note, before=await self._state_before.lock(note.tenant, note.target), under=mine)
+        under, ended = await self._metadata.note_once(principal, address, note, number)
+        try:
+            yield group, slot, under.get(group, mine[group])
         except HoldfastError as error:
             ended(str(error))
             raise
@@ -156,7 +232,6 @@ class LockAdmin:
             ended("unknown")
             raise
         ended("done")
-        return Done(request.name)
 
     async def end_session(
         self, principal: Principal, address: str, tenant: Tenant, request: EndSession, number: bytes
@@ -278,18 +353,44 @@ def _session_id(text: str) -> bytes:
     return number
 
 
-def _lock(view: LockView) -> LockDetail:
-    return LockDetail(
-        view.name, view.capacity, view.waiters, view.held, [_holder(holder) for holder in view.holders], view.closed_ms
-    )
+def _lock(view: LockView, tenant: Tenant) -> LockDetail:
+    holders = [_holder(holder, tenant) for holder in view.holders]
+    marks = [MarkDetail(MarkKind(mark.kind).name.lower(), mark.value, mark.remaining_ms) for mark in view.marks]
+    return LockDetail(view.name, view.capacity, view.waiters, view.held, holders, view.closed_ms, marks)
 
 
-def _holder(view: HolderView) -> HolderDetail:
+def _holder(view: HolderView, tenant: Tenant) -> HolderDetail:
     leaving = Reason(view.leaving).name.lower() if view.leaving else ""
     return HolderDetail(
         view.token, Mode(view.mode).name.lower(), view.permits, view.session.hex(), _text(view.metadata), view.held_ms,
-        view.remaining_ms, leaving, view.why, view.count, view.delegated,
+        view.remaining_ms, leaving, view.why, view.count, view.delegated, view.tree, view.client,
+        *_caller(view.caller, tenant),
     )  # fmt: skip
+
+
+def _waiter(view: WaiterView, tenant: Tenant) -> WaiterDetail:
+    return WaiterDetail(
+        Mode(view.mode).name.lower(), view.permits, view.session.hex(), _text(view.metadata), view.waited_ms, view.tree,
+        view.client, *_caller(view.caller, tenant),
+    )  # fmt: skip
+
+
+def _past(hold: PastHold, tenant: Tenant) -> PastHoldDetail:
+    return PastHoldDetail(
+        hold.token, Mode(hold.mode).name.lower(), hold.waited_ms, hold.held_ms, hold.ago_ms,
+        Reason(hold.reason).name.lower(), hold.text, hold.delegated, hold.client, *_caller(hold.caller, tenant),
+    )  # fmt: skip
+
+
+def _contended(found: Contention, tenant: Tenant) -> ContendedLock:
+    view = replace(found.lock, holders=found.lock.holders[:HOLDERS_MAX])
+    return ContendedLock(_lock(view, tenant), found.waits, found.waited_ms, found.busy)
+
+
+def _caller(caller: str, tenant: Tenant) -> tuple[str, str, str]:
+    """The key's id and name, and the address."""
+    key, _, address = caller.partition(" ")
+    return key, next((each.name for each in tenant.keys if each.id == key), "") if key else "", address
 
 
 def _session(group: int, view: SessionView) -> SessionDetail:
@@ -334,7 +435,8 @@ class StateBefore:
         shown = [_holder_text(holder) for holder in view.holders[:HOLDERS_MAX]]
         if view.held > len(shown):
             shown.append(f"{view.held - len(shown)} more")
-        return {"holders": ", ".join(shown) or "none", "waiters": str(view.waiters)}
+        marks = {MarkKind(mark.kind).name.lower(): str(mark.value) for mark in view.marks}
+        return {"holders": ", ".join(shown) or "none", "waiters": str(view.waiters), **marks}
 
     async def session(self, tenant: int, session: bytes) -> State:
         """What it holds and waits for in all groups."""

@@ -18,14 +18,23 @@ from holdfast.protocol.administration import AdminRequest, AdminResult, Done, Ke
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, AuditFilter, Changed, json_of
 from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Overloaded
 from holdfast.protocol.keys import new_key
-from holdfast.protocol.limits import AUDIT_FILTER_CHARS_MAX, AUDIT_PAGE_MAX, BUSY_RETRY_MS, LIST_PAGE_MAX
+from holdfast.protocol.limits import (
+    AUDIT_FILTER_CHARS_MAX,
+    AUDIT_PAGE_MAX,
+    BUSY_RETRY_MS,
+    CONTENDED_SHOWN_MAX,
+    HISTORY_MAX,
+    LIST_PAGE_MAX,
+)
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Plan, Principal, Quotas, Tenant
+from holdfast.protocol.usage import TENANTS_PER_READ_MAX
 
 from ..admission.limiter import AdminLimiter
 from ..meta.client import MetadataClient
 from ..meta.directory import Directory
 from .locks import LockAdmin
+from .usage import UsageAdmin
 
 FIRST_KEY: Final = "first"
 REQUESTS_MAX: Final = 1024
@@ -48,12 +57,15 @@ class Administration:
         lock_admin: LockAdmin,
         admin_limiter: AdminLimiter,
         upgrade: Callable[[], Awaitable[asked.ClusterLevel]],
+        usage_admin: UsageAdmin,
     ) -> None:
         self._directory = directory
         self._admin_limiter = admin_limiter
         self._metadata = metadata
         self._lock_admin = lock_admin
         self._upgrade = upgrade
+        self._usage_admin = usage_admin
+        self.meters = directory.meters
         self._in_flight = 0
         self._handlers: dict[type, Callable[[Any, _Call], Awaitable[AdminResult]]] = {
             asked.CreateTenant: self._create_tenant,
@@ -73,6 +85,11 @@ class Administration:
             asked.EndSession: self._end,
             asked.UpgradeCluster: self._upgrade_cluster,
             asked.ListAudit: self._audit,
+            asked.ListUsage: self._usage,
+            asked.ListKeyUsage: self._key_usage,
+            asked.ShowHistory: self._history,
+            asked.ListContended: self._contended,
+            asked.UnmarkLock: self._unmark,
         }
 
     async def execute(
@@ -114,9 +131,8 @@ class Administration:
     async def _list_tenants(self, request: asked.ListTenants, call: _Call) -> asked.TenantPage:
         limit = _limit(request.limit)
         seen = list(self._directory.tenants.values()) if call.principal.tenant == OPERATOR else [self._tenant("", call)]
-        later = sorted((tenant for tenant in seen if tenant.id > request.cursor), key=lambda tenant: tenant.id)
-        page = later[:limit]
-        return asked.TenantPage([info_of(tenant) for tenant in page], page[-1].id if len(later) > limit else "")
+        page, cursor = _page(seen, request.cursor, limit)
+        return asked.TenantPage([info_of(tenant) for tenant in page], cursor)
 
     async def _show_tenant(self, request: asked.ShowTenant, call: _Call) -> TenantInfo:
         return info_of(self._tenant(request.tenant, call))
@@ -155,6 +171,27 @@ class Administration:
         await self._make(request, call)
         return Done(request.key)
 
+    # Usage.
+
+    async def _usage(self, request: asked.ListUsage, call: _Call) -> asked.UsageList:
+        check_permission(call.principal, KeyRole.READ, "")
+        if call.principal.tenant == OPERATOR and not request.tenant:
+            seen = [tenant for tenant in self._directory.tenants.values() if tenant.number != OPERATOR]
+        else:
+            seen = [self._holder(request.tenant, call)]
+        page, cursor = _page(seen, request.cursor, _limit(request.limit, TENANTS_PER_READ_MAX))
+        return asked.UsageList(await self._usage_admin.tenants(page), cursor)
+
+    async def _key_usage(self, request: asked.ListKeyUsage, call: _Call) -> asked.KeyUsageList:
+        tenant, me = self._tenant(request.tenant, call), call.principal
+        # A revoked key may have been for any names.
+        prefixes = {key.id: key.prefix for key in tenant.keys}
+
+        def is_shown(key: str) -> bool:
+            return key == me.key or (me.role == KeyRole.ADMIN and prefixes.get(key, "").startswith(me.prefix))
+
+        return asked.KeyUsageList([each for each in await self._usage_admin.keys(tenant) if is_shown(each.key)])
+
     # Locks and sessions.
 
     async def _locks(self, request: asked.ListLocks, call: _Call) -> asked.LockList:
@@ -166,6 +203,26 @@ class Administration:
         tenant = self._holder(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.name)
         return await self._lock_admin.lock(tenant, request)
+
+    async def _history(self, request: asked.ShowHistory, call: _Call) -> asked.LockHistory:
+        tenant = self._holder(request.tenant, call)
+        check_permission(call.principal, KeyRole.READ, request.name)
+        _limit(request.limit, HISTORY_MAX)
+        self._usage_admin.check_level("history")
+        return await self._lock_admin.history(tenant, request, charged=call.principal.tenant != OPERATOR)
+
+    async def _contended(self, request: asked.ListContended, call: _Call) -> asked.ContendedList:
+        tenant = self._holder(request.tenant, call)
+        check_permission(call.principal, KeyRole.READ, request.prefix)
+        _limit(request.limit, CONTENDED_SHOWN_MAX)
+        self._usage_admin.check_level("sample of contention")
+        return await self._lock_admin.contended(tenant, request, charged=call.principal.tenant != OPERATOR)
+
+    async def _unmark(self, request: asked.UnmarkLock, call: _Call) -> Done:
+        tenant = self._holder(request.tenant, call)
+        check_permission(call.principal, KeyRole.ADMIN, request.name)
+        self._usage_admin.check_level("marks")
+        return await self._lock_admin.unmark(call.principal, call.address, tenant, request, call.number)
 
     async def _break(self, request: asked.BreakLock, call: _Call) -> Done:
         tenant = self._holder(request.tenant, call)
@@ -256,9 +313,15 @@ def _operator(call: _Call) -> None:
         raise Forbidden("this is the operator's to do")
 
 
-def _limit(limit: int) -> int:
-    if not 1 <= limit <= LIST_PAGE_MAX:
-        raise InvalidArgument(f"a limit is 1 to {LIST_PAGE_MAX}, not {limit}")
+def _page(tenants: list[Tenant], cursor: str, limit: int) -> tuple[list[Tenant], str]:
+    """By id, and the next page's cursor."""
+    later = sorted((tenant for tenant in tenants if tenant.id > cursor), key=lambda tenant: tenant.id)
+    return later[:limit], later[limit - 1].id if len(later) > limit else ""
+
+
+def _limit(limit: int, most: int = LIST_PAGE_MAX) -> int:
+    if not 1 <= limit <= most:
+        raise InvalidArgument(f"a limit is 1 to {most}, not {limit}")
     return limit
 
 

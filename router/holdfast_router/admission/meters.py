@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from heapq import nlargest
 from operator import itemgetter, sub
 
-from holdfast.protocol.errors import Code
+from holdfast.protocol.errors import Code, HoldfastError
 from holdfast.protocol.limits import CALLER_CHARS_MAX
-from holdfast.protocol.messages import Refusal
+from holdfast.protocol.messages import Refusal, refusal_of
 from holdfast.protocol.tenants import Principal
 from holdfast.protocol.usage import ADDRESSES_MAX, NO_COUNTS, ROUTER_REFUSALS, KeyCounts, TenantReport
 
@@ -85,6 +86,20 @@ class Meters:
             meter = tenant.keys[principal.key] = KeyMeter()
         meter.seen(host, now)
         return meter
+
+    @contextmanager
+    def administration(self, principal: Principal, host: str) -> Iterator[None]:
+        """Count the administrator's request that runs in this context, as carried out or as refused."""
+        refusal: Refusal | None = None
+        try:
+            yield
+        except HoldfastError as error:
+            refusal = refusal_of(error)
+            raise
+        finally:
+            meter = self.use(principal, host)
+            if refusal is None or not meter.refused(refusal):
+                meter.administration += 1
 
     def take(self, number: int, unix_s: float, keys_max: int) -> TenantReport | None:
         """What a tenant's keys did since the last call; None if nothing. Keys beyond ``keys_max`` are left."""

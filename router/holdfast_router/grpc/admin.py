@@ -41,6 +41,11 @@ class AdminService:
             "ListTenantSessions": self.list_sessions,
             "EndTenantSession": self.end_session,
             "ListAuditRecords": self.list_audit_records,
+            "ListUsage": self.list_usage,
+            "ListKeyUsage": self.list_key_usage,
+            "GetLockHistory": self.get_history,
+            "ListContendedLocks": self.list_contended,
+            "UnmarkLock": self.unmark,
         }
 
     async def _ask(self, caller: Caller, request: asked.AdminRequest) -> Any:
@@ -111,6 +116,20 @@ class AdminService:
         await self._change(caller, message.request_id, translation.break_lock(message))
         return pb.BreakTenantLockResponse()
 
+    async def get_history(self, caller: Caller, message: pb.GetLockHistoryRequest) -> pb.GetLockHistoryResponse:
+        return translation.history_of(await self._ask(caller, translation.show_history(message)))
+
+    async def list_contended(
+        self, caller: Caller, message: pb.ListContendedLocksRequest
+    ) -> pb.ListContendedLocksResponse:
+        found = await self._ask(caller, translation.list_contended(message))
+        locks = [translation.contended_of(each) for each in found.locks]
+        return pb.ListContendedLocksResponse(locks=locks, missing_groups=found.missing_groups)
+
+    async def unmark(self, caller: Caller, message: pb.UnmarkLockRequest) -> pb.UnmarkLockResponse:
+        await self._change(caller, message.request_id, asked.UnmarkLock(message.name, message.tenant, message.reason))
+        return pb.UnmarkLockResponse()
+
     async def list_sessions(
         self, caller: Caller, message: pb.ListTenantSessionsRequest
     ) -> pb.ListTenantSessionsResponse:
@@ -124,6 +143,15 @@ class AdminService:
         return pb.EndTenantSessionResponse()
 
     # What was done.
+
+    async def list_usage(self, caller: Caller, message: pb.ListUsageRequest) -> pb.ListUsageResponse:
+        page = await self._ask(caller, translation.list_usage(message))
+        tenants = [translation.usage_of(each) for each in page.tenants]
+        return pb.ListUsageResponse(tenants=tenants, next_page_token=page.cursor)
+
+    async def list_key_usage(self, caller: Caller, message: pb.ListKeyUsageRequest) -> pb.ListKeyUsageResponse:
+        found = await self._ask(caller, asked.ListKeyUsage(message.tenant))
+        return pb.ListKeyUsageResponse(keys=[translation.key_usage_of(each) for each in found.keys])
 
     async def list_audit_records(
         self, caller: Caller, message: pb.ListAuditRecordsRequest

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, Final
 
 from google.protobuf.struct_pb2 import Struct
@@ -118,6 +119,18 @@ def list_audit(message: pb.ListAuditRecordsRequest) -> asked.ListAudit:
     )
 
 
+def list_usage(message: pb.ListUsageRequest) -> asked.ListUsage:
+    return checked(asked.ListUsage, tenant=message.tenant, cursor=message.page_token, limit=message.page_size or None)
+
+
+def show_history(message: pb.GetLockHistoryRequest) -> asked.ShowHistory:
+    return checked(asked.ShowHistory, name=message.name, tenant=message.tenant, limit=message.limit or None)
+
+
+def list_contended(message: pb.ListContendedLocksRequest) -> asked.ListContended:
+    return checked(asked.ListContended, tenant=message.tenant, prefix=message.prefix, limit=message.limit or None)
+
+
 # Results.
 
 
@@ -151,6 +164,10 @@ def lock_of(detail: asked.LockDetail) -> tpb.Lock:
         holders=[_holder_of(holder) for holder in detail.holders],
         holder_count=detail.holder_count,
         closed_for=duration_of(detail.closed_ms),
+        marks=[
+            tpb.Mark(kind=mark.kind, value=mark.value, remaining=duration_of(mark.remaining_ms))
+            for mark in detail.marks
+        ],
     )
 
 
@@ -167,6 +184,86 @@ def _holder_of(detail: asked.HolderDetail) -> tpb.Holder:
         leaving=REASONS.get(detail.leaving),
         count=detail.count,
         delegated=detail.delegated,
+        tree=detail.tree,
+        caller=_caller_of(detail),
+    )
+
+
+def _caller_of(detail: asked.HolderDetail | asked.WaiterDetail | asked.PastHoldDetail) -> tpb.Caller:
+    return tpb.Caller(key=detail.key, address=detail.address, key_name=detail.key_name, client=detail.client)
+
+
+def history_of(history: asked.LockHistory) -> pb.GetLockHistoryResponse:
+    waiters, past = map(_waiter_of, history.waiters), map(_past_of, history.past)
+    return pb.GetLockHistoryResponse(tenant=history.tenant, lock=lock_of(history.lock), waiters=waiters, past=past)
+
+
+def _waiter_of(detail: asked.WaiterDetail) -> pb.Waiter:
+    return pb.Waiter(
+        mode=MODES_BACK.get(detail.mode),
+        permits=detail.permits,
+        session_id=detail.session,
+        metadata=detail.metadata.encode(),
+        waited=duration_of(detail.waited_ms),
+        tree=detail.tree,
+        caller=_caller_of(detail),
+    )
+
+
+def _past_of(detail: asked.PastHoldDetail) -> pb.PastHold:
+    return pb.PastHold(
+        token=detail.token,
+        mode=MODES_BACK.get(detail.mode),
+        waited=duration_of(detail.waited_ms),
+        held_for=duration_of(detail.held_ms),
+        ended_ago=duration_of(detail.ago_ms),
+        reason=REASONS.get(detail.reason),
+        text=detail.text,
+        delegated=detail.delegated,
+        caller=_caller_of(detail),
+    )
+
+
+def contended_of(found: asked.ContendedLock) -> pb.ContendedLock:
+    return pb.ContendedLock(
+        lock=lock_of(found.lock), waits=found.waits, waited=duration_of(found.waited_ms), busy=found.busy
+    )
+
+
+def usage_of(usage: asked.TenantUsage) -> pb.TenantUsage:
+    return pb.TenantUsage(
+        tenant=usage.tenant,
+        number=usage.number,
+        lock_ms=usage.lock_ms,
+        grants=usage.grants,
+        writes=usage.writes,
+        reads=usage.reads,
+        quotas=[pb.QuotaUse(name=name, used=each.used, limit=each.limit) for name, each in usage.quotas.items()],
+        refusals=[pb.NamedCount(name=name, count=count) for name, count in usage.refusals.items()],
+        ended=[pb.NamedCount(name=name, count=count) for name, count in usage.ended.items()],
+        wait=_percentiles_of(usage.wait),
+        hold=_percentiles_of(usage.hold),
+        handover=_percentiles_of(usage.handover),
+    )
+
+
+def _percentiles_of(found: asked.Percentiles) -> pb.Percentiles:
+    p50, p99 = timedelta(milliseconds=found.p50_ms), timedelta(milliseconds=found.p99_ms)
+    return pb.Percentiles(count=found.count, p50=p50, p99=p99)
+
+
+def key_usage_of(usage: asked.KeyUsage) -> pb.KeyUsage:
+    return pb.KeyUsage(
+        key=usage.key,
+        revoked=usage.revoked,
+        last_used_at=_moment(usage.last_used_ms) if usage.last_used_ms else None,
+        reads=usage.reads,
+        writes=usage.writes,
+        administration=usage.administration,
+        refused=usage.refused,
+        addresses=[
+            pb.AddressUse(address=each.address, last_used_at=_moment(each.last_used_ms)) for each in usage.addresses
+        ],
     )
 
 

@@ -202,6 +202,9 @@ def lock_of(state: op.LockState) -> tpb.Lock:
         holders=[_holder_of(holder) for holder in state.holders],
         holder_count=state.holder_count,
         closed_for=duration_of(state.closed_ms),
+        marks=[
+            tpb.Mark(kind=mark.kind, value=mark.value, remaining=duration_of(mark.remaining_ms)) for mark in state.marks
+        ],
     )
 
 
@@ -218,6 +221,8 @@ def _holder_of(holder: op.Holder) -> tpb.Holder:
         leaving=REASONS.get(holder.leaving),
         count=holder.count,
         delegated=holder.delegated,
+        tree=holder.tree,
+        caller=tpb.Caller(key=holder.key, address=holder.address),
     )
 
 

@@ -137,12 +137,12 @@ _SESSION: Final[dict[str, object]] = {
 }  # fmt: skip
 _HELD: Final[dict[str, object]] = {"name": "orders/7", "token": 42}
 LOCK_STATE: Final[dict[str, object]] = {
-    "name": "orders/7", "held": True, "holder_count": 1, "waiters": 2, "capacity": 0, "closed_ms": 0,
+    "name": "orders/7", "held": True, "holder_count": 1, "waiters": 2, "capacity": 0, "closed_ms": 0, "marks": [],
     "holders": [
         {
             "token": 42, "mode": "exclusive", "permits": 1, "session_id": "", "metadata": "host-1",
             "metadata_base64": "", "held_ms": 1200, "remaining_ms": 28800, "why": "queued", "leaving": "", "count": 1,
-            "delegated": False,
+            "delegated": False, "tree": False, "key": "abcdefghijkl", "address": "10.0.0.7",
         }
     ],
 }  # fmt: skip
@@ -246,7 +246,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         told={"results": [{"status": 200, "result": _GRANT}, {"status": 200, "result": {"held": True}}]},
     ),
     Endpoint(
-        "administer", "POST", "/v1/admin", "Tenants, keys, the audit log (role admin)", AdminRequest, AdminAnswer,
+        "administer", "POST", "/v1/admin", "Tenants, keys, usage, history, the audit log", AdminRequest, AdminAnswer,
         _administer, body=AdminRequest, errors=(NotFound, Conflict, errors.NotHeld),
         example={"type": "key.create", "name": "worker", "role": "locks"},
         told={

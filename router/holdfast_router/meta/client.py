@@ -234,11 +234,18 @@ class InternalClient:
                 return answers
             await asyncio.sleep(AGAIN_S)
 
+    async def ask_each(self, group: int, kind: Kind, tokens: list[int], *, lease: int, wait_s: float) -> Answers:
+        """Send a read of the service itself, once for each token."""
+        count = len(tokens)
+        none = [0] * count
+        batch = OperationBatch(0, 0, bytes([kind]) * count, none, [""] * count, [lease] * count, tokens, none, none, {})
+        return await self._ask(group, 0, NO_SLOT, batch, wait_s, charged=False)
+
     async def _ask(
         self, group: int, tenant: int, slot: int, operations: OperationBatch, wait_s: float, *, charged: bool
     ) -> Answers:
         kind = operations.kinds[0]
-        body = encode(Stamped(tenant, slot.to_bytes(2, "little"), operations))
+        body = encode(Stamped(tenant, slot.to_bytes(2, "little") * len(operations.kinds), operations))
         message = Msg.READ if kind >= FIRST_READ else Msg.OPS
         # They are few and small, and must not wait behind a tenant's load.
         looks = operations.kinds if charged else b""

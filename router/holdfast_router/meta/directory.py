@@ -191,7 +191,10 @@ class Directory:
             if address:
                 self._note_failure(address)
             raise Unauthenticated("this API key is unknown: set HOLDFAST_API_KEY to a key of this cluster")
-        return self.principal(number)
+        principal = self.principal(number)
+        if address:
+            self.meters.use(principal, address)
+        return principal
 
     def principal(self, number: str) -> Principal:
         """Of the key with this id, for callers who have proved before that they have it. Raises

@@ -136,9 +136,13 @@ def charge_of(asked: Struct) -> tuple[int, bool]:
 
 @cache
 def _charge_of_one(asked: type[Struct]) -> tuple[int, bool]:
-    kind = next(_KINDS[base] for base in asked.__mro__ if base in _KINDS)
     # Sessions are said by what only their callers have.
-    return 1, frames.is_priority(kind, None, vouched=True)
+    return 1, frames.is_priority(kind_of(asked), None, vouched=True)
+
+
+@cache
+def kind_of(asked: type[Struct]) -> Kind:
+    return next(_KINDS[base] for base in asked.__mro__ if base in _KINDS)
 
 
 RESERVE_PART: Final = 8

@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, ValidationError
 from msgspec.structs import force_setattr
 
 from holdfast.core.lease import RENEWALS_PER_TTL
-from holdfast.protocol.frames import HolderView, LockView, Mode, Reason, SessionView
+from holdfast.protocol.frames import HolderView, LockView, MarkKind, Mode, Reason, SessionView
 from holdfast.protocol.limits import (
     LIST_PAGE_MAX,
     LOCK_DELAY_MS_MAX,
@@ -203,6 +203,17 @@ class Holder(Told, frozen=True, kw_only=True):
     leaving: Annotated[str, Meta(description="Why it is being taken away; empty when it is not.")]
     count: int
     delegated: Annotated[bool, Meta(description="An agent has it that has not said who uses it, if anybody does.")]
+    tree: Annotated[bool, Meta(description="It also excludes the tree locks above and below its name.")]
+    key: Annotated[str, Meta(description="Id of the API key that acquired it; empty when it is not known.")]
+    address: Annotated[str, Meta(description="From where it was acquired; empty when it is not known.")]
+
+
+class Mark(Told, frozen=True, kw_only=True):
+    """A number that the service keeps with a name, held or not."""
+
+    kind: Annotated[str, Meta(description="gate, window or offer.")]
+    value: int
+    remaining_ms: Annotated[int, Meta(description="0 when it is kept for ever.")]
 
 
 class LockState(Told, frozen=True, kw_only=True):
@@ -215,6 +226,7 @@ class LockState(Told, frozen=True, kw_only=True):
     capacity: Annotated[int, Meta(description="Of the semaphore while it is one, else 0.")]
     closed_ms: Annotated[int, Meta(description="What is left of a lock delay.")]
     holders: list[Holder]
+    marks: list[Mark]
 
 
 class LockList(Told, frozen=True, kw_only=True):
@@ -378,11 +390,16 @@ def lock_state(view: LockView) -> LockState:
         capacity=view.capacity,
         closed_ms=view.closed_ms,
         holders=[_holder(holder) for holder in view.holders],
+        marks=[
+            Mark(kind=MarkKind(mark.kind).name.lower(), value=mark.value, remaining_ms=mark.remaining_ms)
+            for mark in view.marks
+        ],
     )
 
 
 def _holder(view: HolderView) -> Holder:
     text, encoded = _metadata(view.metadata)
+    key, _, address = view.caller.partition(" ")
     return Holder(
         token=view.token,
         mode=_MODES.get(view.mode, "exclusive"),
@@ -396,6 +413,9 @@ def _holder(view: HolderView) -> Holder:
         leaving=Reason(view.leaving).name.lower() if view.leaving else "",
         count=view.count,
         delegated=view.delegated,
+        tree=view.tree,
+        key=key,
+        address=address,
     )
 
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
+from itertools import zip_longest
 from typing import TypeVar
 
 from msgspec import Struct
@@ -18,8 +19,8 @@ from holdfast.errors import HoldfastError, NotHeld
 from holdfast.protocol.administration import LOOKS, AdminRequest, AdminResult, BreakLock
 from holdfast.protocol.changes import CHANGE_ID_BYTES
 from holdfast.protocol.errors import NotFound
-from holdfast.protocol.frames import encode
-from holdfast.protocol.messages import GroupRole, SlotTable
+from holdfast.protocol.frames import FIRST_READ, encode
+from holdfast.protocol.messages import GroupRole, Refusal, SlotTable, refusal_of
 from holdfast.protocol.permissions import check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
 
@@ -31,7 +32,7 @@ from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .local_link import Links
 from .locks import LockOperations
-from .request_limits import AdmissionGuard
+from .request_limits import AdmissionGuard, kind_of
 from .requests import (
     Acquire,
     Batch,
@@ -89,6 +90,7 @@ class Operations:
         self._authenticate = authenticate
         self._note = note
         self._administration = administration
+        self._meters = administration.meters
         self._links = Links(listener, table, roles)
         self._admission = AdmissionGuard(limiter)
         signer = TextSigner(secret)
@@ -111,7 +113,28 @@ class Operations:
         return self._admission.standing(caller.tenant)
 
     async def _admitted(self, caller: Caller, asked: A, carry_out: Callable[[Caller, A], Awaitable[R]]) -> R:
-        return await self._admission.admitted(caller.tenant, asked, lambda: carry_out(caller, asked))
+        outcome: object = None
+        try:
+            outcome = result = await self._admission.admitted(caller.tenant, asked, lambda: carry_out(caller, asked))
+            return result
+        except HoldfastError as error:
+            outcome = refusal_of(error)
+            raise
+        finally:
+            self._count(caller, asked, outcome)
+
+    def _count(self, caller: Caller, asked: Struct, outcome: object) -> None:
+        """For the caller's key, once it is known whether the request was refused."""
+        meter = self._meters.use(caller.principal, caller.address)
+        if isinstance(outcome, Refusal) and meter.refused(outcome):
+            return
+        if isinstance(asked, Batch):
+            for one, result in zip_longest(asked.operations, outcome if isinstance(outcome, list) else ()):
+                self._count(caller, one, refusal_of(result) if isinstance(result, HoldfastError) else result)
+        elif kind_of(type(asked)) >= FIRST_READ:
+            meter.reads += 1
+        else:
+            meter.writes += 1
 
     # Locks.
 
@@ -171,6 +194,10 @@ class Operations:
         A change that has begun is finished and answered even when the caller is cancelled, because the change may have
         ended the caller's own API key.
         """
+        with self._meters.administration(caller.principal, caller.address):
+            return await self._administer(caller, asked)
+
+    async def _administer(self, caller: Caller, asked: AdminRequest) -> AdminResult:
         number = caller.request and blake2b(caller.request + encode(asked), digest_size=CHANGE_ID_BYTES).digest()
         executing = asyncio.ensure_future(self._administration.execute(caller.principal, asked, caller.address, number))
         try:
@@ -214,7 +241,7 @@ class Operations:
         request = BreakLock(asked.name, token=asked.token, reason=asked.reason, now=asked.now)
         try:
             if caller.request:
-                await self.administer(caller, request)
+                await self._administer(caller, request)
             else:
                 await self._administration.execute(caller.principal, request, caller.address)
         except NotFound as error:

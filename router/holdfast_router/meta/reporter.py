@@ -1,0 +1,97 @@
+"""Reports to the meta group what API keys did on this router."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from holdfast.protocol.errors import HoldfastError, Unavailable
+from holdfast.protocol.frames import Kind, Options, Status, encode
+from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.messages import GroupRole
+from holdfast.protocol.usage import KEYS_PER_REPORT_MAX, REPORT_EVERY_MS, RouterReport, TenantReport
+
+from ..dispatch.groups import META_GROUP
+from .client import TRY_S, InternalClient
+from .directory import Directory
+
+LAST_REPORT_S: Final = 1.0
+"""How long a router that stops waits for the meta group."""
+
+log = logging.getLogger("holdfast.router")
+
+
+class KeyReporter:
+    """``identity`` differs with every start. ``roles``: of the groups that have had a leader.
+
+    One report is in flight at a time. While the meta group is away the meters go on counting, so nothing queues up.
+    """
+
+    def __init__(
+        self, internal: InternalClient, directory: Directory, identity: str, roles: Callable[[], list[GroupRole]]
+    ) -> None:
+        self._internal = internal
+        self._directory = directory
+        self._meters = directory.meters
+        self._identity = identity
+        self._roles = roles
+        self._seq = 0
+        self._unanswered: RouterReport | None = None
+        self._sending = asyncio.Lock()
+        self._task = asyncio.create_task(self._run(), name="report the use of keys")
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(REPORT_EVERY_MS / 1000)
+            self._meters.tick(self._directory.key)
+            # The next round repeats it, and the watchdog logs that the meta group is away.
+            with contextlib.suppress(HoldfastError):
+                await self.report(self._meters.tenants, TRY_S)
+
+    async def report(self, tenants: Iterable[int], wait_s: float) -> None:
+        """Returns when the meta group has what was counted of these tenants. Raises when it does not answer."""
+        level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
+        left = list(tenants) if level is not None else []
+        try:
+            async with asyncio.timeout(wait_s), self._sending:
+                await self._send()
+                while parts := self._take(left):
+                    # Usage begins with the upgrade, here as in the other groups.
+                    if level is not None and level >= COORDINATING:
+                        self._seq += 1
+                        self._unanswered = RouterReport(self._identity, self._seq, parts)
+                        await self._send()
+        except TimeoutError:
+            raise Unavailable("the meta group did not answer in time") from None
+
+    def _take(self, left: list[int]) -> list[TenantReport]:
+        """As much as fits a report. Removes the tenants that are done."""
+        parts, room = [], KEYS_PER_REPORT_MAX
+        while left and room:
+            part = self._meters.take(left[-1], time.time(), room)
+            if part is not None:
+                parts.append(part)
+                room -= len(part.keys)
+            if room:
+                left.pop()
+        return parts
+
+    async def _send(self) -> None:
+        if self._unanswered is not None:
+            options = Options(change=encode(self._unanswered))
+            answers = await self._internal.ask(META_GROUP, 0, Kind.METER, wait_s=TRY_S, options=options)
+            self._unanswered = None
+            if answers.statuses != bytes([Status.OK]):
+                log.error("the meta group refused a report on the use of keys")
+
+    async def close(self) -> None:
+        self._task.cancel()
+        await asyncio.wait([self._task])
+        try:
+            await self.report(self._meters.tenants, LAST_REPORT_S)
+        except HoldfastError as error:
+            log.warning("could not report the last use of keys", extra={"why": str(error)})
