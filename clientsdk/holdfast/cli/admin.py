@@ -26,12 +26,13 @@ Reason = Annotated[str, typer.Option(help="Why; the holder is told, and it is in
 sessions = typer.Typer(no_args_is_help=True, help="Sessions: list, end.")
 
 
-def ask(question: Callable[[holdfast.admin.Admin], Awaitable[T]]) -> T:
-    """With the operator's key where there is one, else with the tenant's."""
+def ask(question: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant: bool = False) -> T:
+    """With the operator's key where there is one, else with the tenant's. ``as_tenant``: the other way round."""
 
     async def asked() -> T:
         found = credentials.find(rules=True)
-        async with holdfast.admin.connect(found.url, found.operator_key or found.api_key) as admin:
+        key = found.api_key if as_tenant and found.api_key else found.operator_key or found.api_key
+        async with holdfast.admin.connect(found.url, key) as admin:
             try:
                 return await question(admin)
             except Forbidden as error:

@@ -11,6 +11,7 @@ import typer
 
 import holdfast
 from holdfast.errors import NotHeld
+from holdfast.info import MarkInfo
 from holdfast.protocol.administration import HolderDetail, LockDetail
 
 from . import credentials
@@ -129,8 +130,9 @@ def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) 
 
 def _info(detail: LockDetail) -> holdfast.LockInfo:
     holders = tuple(map(_holder_info, detail.holders))
+    marks = tuple(MarkInfo(mark.kind, mark.value, mark.remaining_ms / 1000 or None) for mark in detail.marks)
     return holdfast.LockInfo(
-        detail.name, detail.capacity, detail.waiters, holders, detail.closed_ms / 1000, detail.holder_count
+        detail.name, detail.capacity, detail.waiters, holders, detail.closed_ms / 1000, detail.holder_count, marks
     )
 
 
@@ -147,29 +149,45 @@ def _holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
         leaving=holdfast.Reason[detail.leaving.upper()] if detail.leaving else None,
         count=detail.count,
         delegated=detail.delegated,
+        tree=detail.tree,
+        key=detail.key,
+        address=detail.address,
     )
+
+
+locks = typer.Typer(no_args_is_help=True, help="More about a lock: history, unmark.")
+
+
+@locks.command()
+def unmark(
+    name: Name, tenant: Tenant = "", reason: Annotated[str, typer.Option(help="Why, for the audit log.")] = ""
+) -> int:
+    """Remove the gate, window and offer marks of NAME.
+
+    Old tokens pass its gate again, and a job may run twice in its window. Exit code 1 when it has no marks.
+    """
+    ask(lambda admin: admin.unmark(name, tenant, reason=reason), as_tenant=not tenant)
+    return Exit.OK
 
 
 # Older names of the commands with a tenant named. Their JSON is that of the administrators' request.
 
-locks = typer.Typer(no_args_is_help=True, help="As 'holdfast list', 'get' and 'break' with --tenant.")
 
-
-@locks.command(name="list")
+@locks.command(name="list", hidden=True)
 def _old_list(prefix: Prefix = "", tenant: Tenant = "", as_json: Json = False) -> int:
     """Show every lock of a tenant that is in use."""
     _show_details(_details(prefix, tenant), as_json=as_json)
     return Exit.OK
 
 
-@locks.command(name="show")
+@locks.command(name="show", hidden=True)
 def _old_get(name: Name, tenant: Tenant = "", as_json: Json = False) -> int:
     """Show one lock and its holders."""
     _show_details([_detail(name, tenant)], as_json=as_json)
     return Exit.OK
 
 
-@locks.command(name="break")
+@locks.command(name="break", hidden=True)
 def _old_break(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "", now: Now = False) -> int:
     """Take a lock from its holder. Exit code 1 when nobody held it."""
     return _break_as_admin(name, tenant, token, reason, now)
@@ -190,21 +208,26 @@ def _show(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: bool = Fal
         print_json([_plain(lock) for lock in locks])
         return
     rows: list[tuple[object, ...]] = []
+    has_marks = any(lock.marks for lock in locks)
     for lock in locks:
+        marks = [", ".join(f"{mark.kind} {mark.value}" for mark in lock.marks)] if has_marks else []
         for holder in lock.holders:
             session = [holder.session or ""] if sessions else []
-            rows.append((lock.name, *_row(holder, lock.capacity), lock.waiters, *session, printable(holder.metadata)))
+            owner = (*session, printable(holder.metadata), holder.key, holder.address)
+            rows.append((lock.name, *_row(holder, lock.capacity), lock.waiters, *owner, *marks))
         if not lock.holders:
             state = f"closed for {lock.closed_for:.1f} s" if lock.closed_for else "free"
-            rows.append((lock.name, "-", state, "", "", lock.waiters, *([""] if sessions else []), ""))
-    shown = ["session"] if sessions else []
-    print_rows(("name", "token", "mode", "held for", "remaining", "waiters", *shown, "owner"), rows)
+            rows.append((lock.name, "-", state, "", "", lock.waiters, *([""] if sessions else []), "", "", "", *marks))
+    shown = [*(["session"] if sessions else []), "owner", "key", "address", *(["marks"] if has_marks else [])]
+    print_rows(("name", "token", "mode", "held for", "remaining", "waiters", *shown), rows)
 
 
 def _row(holder: holdfast.HolderInfo, capacity: int) -> tuple[str, ...]:
     how = "shared" if holder.shared else "exclusive"
     if capacity:
         how = f"{holder.permits} of {capacity}"
+    if holder.tree:
+        how += ", tree"
     if holder.delegated:
         how += ", delegated"
     if holder.leaving is not None:

@@ -50,9 +50,8 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
         table.add_column(column, no_wrap=True)
     for row in rows:
         table.add_row(*(_shown(str(cell)) for cell in row))
-    # Piped output is for programs that read lines: never folded to the width of a terminal that is not there.
-    console = Console(markup=False) if sys.stdout.isatty() else Console(width=1000, markup=False)
-    console.print(table, highlight=False)
+    # Never cut to the terminal's width: half a token or key id is of no use.
+    Console(width=10_000, markup=False).print(table, highlight=False)
 
 
 def printable(text: str | bytes) -> str:
@@ -69,3 +68,11 @@ def _shown(text: str) -> str:
 def day(when_ms: int) -> str:
     """UTC; ISO 8601 to the second."""
     return datetime.datetime.fromtimestamp(when_ms / 1000, datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def duration(ms: float) -> str:
+    """In the largest unit that fits."""
+    for unit, size_ms in (("h", 3_600_000), ("min", 60_000), ("s", 1000)):
+        if ms >= size_ms:
+            return f"{ms / size_ms:.1f} {unit}"
+    return f"{ms:g} ms"

@@ -12,7 +12,7 @@ import typer
 import holdfast
 from holdfast.protocol.errors import HoldfastError
 
-from . import admin, inspect, servers, tenants
+from . import admin, contention, inspect, servers, tenants
 from .agent import agent
 from .bench import bench
 from .certs import certs
@@ -23,6 +23,7 @@ from .separator import CommandRunner
 from .status import status
 from .up import up
 from .upgrade import upgrade
+from .usage import usage
 
 program = typer.Typer(
     name="holdfast",
@@ -57,7 +58,9 @@ program.command(rich_help_panel=LOCKS)(inspect.get)
 program.command(name="list", rich_help_panel=LOCKS)(inspect.list_)
 program.command(rich_help_panel=LOCKS)(inspect.check)
 program.command(name="break", rich_help_panel=LOCKS)(inspect.break_)
-program.add_typer(inspect.locks, name="locks", hidden=True)
+program.command(rich_help_panel=LOCKS)(contention.top)
+inspect.locks.command()(contention.history)
+program.add_typer(inspect.locks, name="locks", rich_help_panel=LOCKS)
 program.command(cls=CommandRunner, rich_help_panel=SERVERS)(up)
 program.command(rich_help_panel=SERVERS)(status)
 program.command(rich_help_panel=SERVERS)(bench)
@@ -70,6 +73,7 @@ program.add_typer(tenants.tenant, name="tenant", rich_help_panel=ADMINISTRATION)
 program.add_typer(tenants.key, name="key", rich_help_panel=ADMINISTRATION)
 program.add_typer(admin.sessions, name="sessions", rich_help_panel=ADMINISTRATION)
 program.command(rich_help_panel=ADMINISTRATION)(admin.audit)
+program.command(rich_help_panel=ADMINISTRATION)(usage)
 
 
 def _program_for(arguments: list[str]) -> typer.Typer:

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
+from msgspec.structs import asdict
 
-from holdfast.protocol.administration import KeyInfo, TenantInfo
+from holdfast.admin import Admin
+from holdfast.protocol.administration import KeyInfo, KeyUsage, TenantInfo
+from holdfast.protocol.errors import Conflict, Throttled, Unavailable
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 
 from .admin import Named, ask, collect
@@ -64,7 +67,7 @@ def list_tenants(as_json: Json = False) -> int:
 @tenant.command(name="show")
 def show_tenant(name: Annotated[str, typer.Argument(metavar="[TENANT]")] = "", as_json: Json = False) -> int:
     """Show a tenant, its quotas and its keys."""
-    _print(ask(lambda admin: admin.tenant(name)), as_json=as_json)
+    _print(*ask(lambda admin: _with_usage(admin, name)), as_json=as_json)
     return Exit.OK
 
 
@@ -82,7 +85,7 @@ def set_tenant(
     if display is None and plan is None and weight is None and not numbers:
         raise typer.BadParameter("say what to change: --display, --plan, --weight or --quota")
     changed = ask(lambda admin: admin.set_tenant(name, display=display, plan=plan, weight=weight, **numbers))
-    _print(changed, as_json=as_json)
+    _print(changed, {}, as_json=as_json)
     return Exit.OK
 
 
@@ -131,15 +134,27 @@ def create_key(
 @key.command(name="list")
 def list_keys(
     owner: Annotated[str, typer.Argument(metavar="[TENANT]")] = "",
+    revoked: Annotated[bool, typer.Option("--revoked", help="Also the revoked keys that were used last.")] = False,
     as_json: Json = False,
 ) -> int:
-    """Show a tenant's keys, without their secrets."""
-    keys = ask(lambda admin: admin.tenant(owner)).keys
+    """Show a tenant's keys, without their secrets: what each did, when last, and from where."""
+    found, used = ask(lambda admin: _with_usage(admin, owner))
+    keys = found.keys + [KeyInfo(each.key, "", "revoked", "", 0) for each in used.values() if revoked and each.revoked]
     if as_json:
-        print_json(keys)
+        print_json([{**asdict(each), "usage": used.get(each.id)} for each in keys])
     else:
-        _print_keys(keys)
+        _print_keys(keys, used)
     return Exit.OK
+
+
+async def _with_usage(admin: Admin, owner: str) -> tuple[TenantInfo, dict[str, KeyUsage]]:
+    """Keys can be listed even when their use cannot."""
+    found = await admin.tenant(owner)
+    try:
+        return found, {each.key: each for each in await admin.key_usage(owner)}
+    except (Conflict, Throttled, Unavailable) as error:
+        note(f"the use of keys is not shown: {error}")
+        return found, {}
 
 
 @key.command()
@@ -176,16 +191,35 @@ def _say_key(text: str, what: str) -> None:
     print(text)
 
 
-def _print(shown: TenantInfo, *, as_json: bool) -> None:
+def _print(shown: TenantInfo, used: dict[str, KeyUsage], *, as_json: bool) -> None:
     if as_json:
         print_json(shown)
         return
     head = (("tenant", shown.id), ("name", shown.display), ("state", shown.state), ("plan", shown.plan))
     rest = (("weight", shown.weight), ("created", day(shown.created_ms)), ("changed", day(shown.changed_ms)))
     print_rows(("", ""), (*head, *rest, *shown.quotas.items()))
-    _print_keys(shown.keys)
+    _print_keys(shown.keys, used)
 
 
-def _print_keys(keys: list[KeyInfo]) -> None:
-    rows = [(each.id, each.name, each.role, each.prefix, day(each.created_ms)) for each in keys]
-    print_rows(("key", "name", "role", "prefix", "created"), rows)
+def _print_keys(keys: list[KeyInfo], used: dict[str, KeyUsage]) -> None:
+    more = ("last used", "reads", "writes", "admin", "refused", "from") if used else ()
+    rows = [
+        (
+            each.id,
+            each.name,
+            each.role,
+            each.prefix,
+            day(each.created_ms) if each.created_ms else "",
+            *_use(used.get(each.id)),
+        )
+        for each in keys
+    ]
+    print_rows(("key", "name", "role", "prefix", "created", *more), rows)
+
+
+def _use(used: KeyUsage | None) -> tuple[object, ...]:
+    if used is None:
+        return ()
+    last = day(used.last_used_ms) if used.last_used_ms else "never"
+    addresses = ",".join(each.address for each in used.addresses)
+    return last, used.reads, used.writes, used.administration, used.refused, addresses

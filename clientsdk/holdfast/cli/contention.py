@@ -1,0 +1,173 @@
+"""``holdfast top`` and ``holdfast locks history``: which names callers wait for, and who holds and held them."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+from rich.console import Console, Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from holdfast.admin import Admin
+from holdfast.errors import OutcomeUnknown, Overloaded, Throttled, Unavailable
+from holdfast.protocol.administration import ContendedList, ContendedLock, HolderDetail, PastHoldDetail, WaiterDetail
+from holdfast.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
+
+from .admin import Tenant, ask
+from .durations import seconds
+from .exits import Exit, Stop
+from .inspect import Name, Prefix
+from .output import Json, day, duration, print_json, print_rows, printable
+
+INTERVAL_S_MIN = 1.0
+"""Every tenant may send one administrator's request a second."""
+
+_CALLER = ("key", "key name", "address", "client")
+_TOP = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
+
+
+def history(
+    name: Name,
+    tenant: Tenant = "",
+    limit: Annotated[int, typer.Option(min=1, max=HISTORY_MAX, help="How many past holders, newest first.")] = 20,
+    as_json: Json = False,
+) -> int:
+    """Show who holds NAME, who waits, its marks, and its last holders with the reason each ended."""
+    found = ask(lambda admin: admin.history(name, tenant, limit=limit), as_tenant=not tenant)
+    if as_json:
+        print_json(found)
+        return Exit.OK
+    lock = found.lock
+    closed = f", closed for {duration(lock.closed_ms)}" if lock.closed_ms else ""
+    print(f"{printable(name)} of tenant {found.tenant}: {lock.holder_count} holding, {lock.waiters} waiting{closed}")
+    _section(
+        "Holders",
+        ("token", "mode", "since", "held for", *_CALLER, "owner"),
+        [
+            (
+                each.token,
+                _mode(each),
+                day(found.at_ms - each.held_ms),
+                duration(each.held_ms),
+                *_caller(each),
+                each.metadata,
+            )
+            for each in lock.holders
+        ],
+    )
+    _section(
+        "Waiters",
+        ("mode", "waited", *_CALLER, "owner"),
+        [(_mode(each), duration(each.waited_ms), *_caller(each), each.metadata) for each in found.waiters],
+    )
+    _section(
+        "Marks",
+        ("mark", "value", "remaining"),
+        [
+            (each.kind, each.value, duration(each.remaining_ms) if each.remaining_ms else "for ever")
+            for each in lock.marks
+        ],
+    )
+    _section(
+        "Last holders",
+        ("token", "mode", "ended", "waited", "held for", *_CALLER, "reason"),
+        [
+            (
+                each.token, _mode(each), day(found.at_ms - each.ago_ms), duration(each.waited_ms),
+                duration(each.held_ms), *_caller(each), f"{each.reason}: {each.text}" if each.text else each.reason,
+            )
+            for each in found.past
+        ],
+    )  # fmt: skip
+    if not found.past:
+        print("\nNo past holder is remembered.")
+    return Exit.OK
+
+
+def _section(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+    if rows:
+        print(f"\n{title}")
+        print_rows(columns, rows)
+
+
+def _mode(each: HolderDetail | WaiterDetail | PastHoldDetail) -> str:
+    return ", ".join([each.mode, *(word for word in ("tree", "delegated", "leaving") if getattr(each, word, False))])
+
+
+def _caller(each: HolderDetail | WaiterDetail | PastHoldDetail) -> tuple[object, ...]:
+    return each.key or "-", each.key_name or "-", each.address or "-", each.client
+
+
+def top(
+    prefix: Prefix = "",
+    tenant: Tenant = "",
+    limit: Annotated[int, typer.Option(min=1, max=CONTENDED_SHOWN_MAX, help="How many names.")] = 20,
+    interval: Annotated[str, typer.Option(help="Time between two updates.")] = "2s",
+    as_json: Json = False,
+) -> int:
+    """Show the most contended names of the last minute, and who holds them.
+
+    Live in a terminal until Ctrl-C; one snapshot when piped or with --json.
+    """
+    interval_s = seconds(interval)
+    if interval_s < INTERVAL_S_MIN:
+        raise typer.BadParameter(f"--interval is at least {INTERVAL_S_MIN:g}s")
+    if not as_json and sys.stdout.isatty() and not Console().is_dumb_terminal:
+        return ask(lambda admin: _follow(admin, tenant, prefix, limit, interval_s), as_tenant=not tenant)
+    found = ask(lambda admin: admin.contended(tenant, prefix, limit=limit), as_tenant=not tenant)
+    if as_json:
+        print_json(found)
+    else:
+        print_rows(_TOP, map(_row, found.locks))
+    if found.missing_groups:
+        raise Stop(Exit.UNAVAILABLE, _missing(found))
+    return Exit.OK
+
+
+async def _follow(admin: Admin, tenant: str, prefix: str, limit: int, interval_s: float) -> int:
+    """Until it is interrupted. During an outage the last sample stays on the screen."""
+    found, at_s, trouble = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
+    with Live(screen=True, auto_refresh=False) as live:
+        while True:
+            live.update(_screen(found, at_s, trouble or _missing(found)), refresh=True)
+            await asyncio.sleep(interval_s)
+            try:
+                found, at_s, trouble = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
+            except (Unavailable, OutcomeUnknown, Overloaded, Throttled) as error:
+                trouble = f"not up to date: {error}"
+
+
+def _screen(found: ContendedList, at_s: float, trouble: str) -> Group:
+    table = Table(box=None, pad_edge=False, header_style="reverse", expand=True)
+    for column in _TOP:
+        if column in ("name", "holder"):
+            table.add_column(column, no_wrap=True, ratio=2 if column == "name" else 3)
+        else:
+            table.add_column(column, no_wrap=True, justify="right")
+    for each in found.locks:
+        table.add_row(*(Text(printable(str(cell))) for cell in _row(each)), style="" if each.lock.waiters else "dim")
+    title = Text.assemble((found.tenant, "bold"), f": contention of the last minute, {day(int(1000 * at_s))}")
+    title.append("  Ctrl-C quits", "dim")
+    return Group(title, Text(printable(trouble), "red"), table, "" if found.locks else "Nobody had to wait.")
+
+
+def _row(each: ContendedLock) -> tuple[object, ...]:
+    lock = each.lock
+    held_for = holder = "-"
+    if lock.holders:
+        first = lock.holders[0]
+        more = f"(+{lock.holder_count - 1})" if lock.holder_count > 1 else ""
+        held_for = duration(first.held_ms)
+        holder = " ".join(filter(None, (first.key_name or first.key, first.address, more, first.metadata)))
+    return lock.name, lock.waiters, each.waits, duration(each.waited_ms), each.busy, held_for, holder
+
+
+def _missing(found: ContendedList) -> str:
+    groups = ", ".join(map(str, found.missing_groups))
+    return groups and f"no answer from group {groups}, so names may be missing: see 'holdfast status'"

@@ -1,0 +1,56 @@
+"""``holdfast usage``: what tenants have used, for bills, and how they are doing now."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from holdfast.protocol.administration import Percentiles
+
+from .admin import collect
+from .exits import Exit
+from .output import Json, duration, print_json, print_rows
+
+
+def usage(
+    tenant: Annotated[str, typer.Option(metavar="ID", help="Only this one; the operator sees all otherwise.")] = "",
+    as_json: Json = False,
+) -> int:
+    """Show lock-hours, operations, quotas and latencies by tenant.
+
+    Totals survive restarts and never fall: bill the difference of two readings.
+    """
+    found = collect(lambda admin: admin.usage(tenant))
+    if as_json:
+        print_json(found)
+        return Exit.OK
+    print_rows(
+        ("tenant", "lock-hours", "grants", "writes", "reads", "holds ended"),
+        [
+            (each.tenant, f"{each.lock_ms / 3_600_000:.4f}", each.grants, each.writes, each.reads, _counts(each.ended))
+            for each in found
+        ],
+    )
+    print()
+    print_rows(
+        ("tenant", "quota", "used now", "limit"),
+        [(each.tenant, name, quota.used, quota.limit) for each in found for name, quota in each.quotas.items()],
+    )
+    print()
+    print_rows(
+        ("tenant", "wait p50/p99", "hold p50/p99", "hand-over p50/p99", "refused"),
+        [
+            (each.tenant, *map(_percentiles, (each.wait, each.hold, each.handover)), _counts(each.refusals))
+            for each in found
+        ],
+    )
+    return Exit.OK
+
+
+def _counts(counts: dict[str, int]) -> str:
+    return ", ".join(f"{name} {count}" for name, count in counts.items() if count) or "-"
+
+
+def _percentiles(found: Percentiles) -> str:
+    return f"{duration(found.p50_ms)} / {duration(found.p99_ms)}" if found.count else "-"
