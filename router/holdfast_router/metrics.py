@@ -57,8 +57,7 @@ class Metrics:
         self._nodes = nodes
         self._usage = usage
         self.instruments = Instruments("holdfast.router", POINTS_MAX, certificates)
-        self.exposition = self.instruments.exposition
-        self.close = self.instruments.close
+        self._instruments = self.instruments
         self._create()
 
     def _create(self) -> None:
