@@ -90,9 +90,9 @@ async def test_a_lock_survives_an_outage_within_its_ttl(holdfast_sim: Simulation
     client, changes = await holdfast.connect(), []
     client.on_connection(changes.append)
     lock = await client.lock("a", ttl=30).acquire()
-    await holdfast_sim.cut_off(client)
+    await holdfast_sim.cut_off("a")
     await holdfast_sim.advance(seconds)
-    await holdfast_sim.heal(client)
+    await holdfast_sim.heal("a")
     await holdfast_sim.advance(60)
     assert lock.held == await lock.locked() == survives
     assert changes == [False, True]
@@ -115,7 +115,7 @@ async def test_a_paused_holder_is_told_when_it_resumes(holdfast_sim: Simulation)
     await holdfast_sim.advance(31)
     assert await (await holdfast.connect()).try_lock("a")
     assert not holder.done()
-    await holdfast_sim.resume()
+    await holdfast_sim.resume("a")
     assert isinstance(holder.exception(), holdfast.LockLost)
 
 

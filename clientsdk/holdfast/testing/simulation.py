@@ -56,6 +56,8 @@ class _BaseSimulation:
         self._is_open = False
         self._stolen: list[object] = []
         """The SDK gives up a lock whose object is gone."""
+        self._hurt: dict[Target, list[SimulatedLink]] = {}
+        """Whom each target stood for in a fault: a lock may have passed on when the fault ends."""
         self._workers: list[threading.Thread] = []
 
     def __enter__(self) -> Self:
@@ -105,22 +107,28 @@ class _BaseSimulation:
             raise InvalidArgument(f"pass the name of a lock, or a client that this test has connected, not {target!r}")
         return [link]
 
+    def _victims(self, target: Target) -> list[SimulatedLink]:
+        links = self._links(target)
+        if isinstance(target, str):
+            self._hurt.setdefault(target, []).extend(links)
+        return links
+
     def _cut_off(self, target: Target) -> None:
         self._world.is_down |= target is None
-        for link in self._links(target):
+        for link in self._victims(target):
             link.cut_off()
 
     def _heal(self, target: Target) -> None:
         self._world.is_down &= target is not None
-        for link in self._links(target):
+        for link in self._hurt.get(target) or self._links(target):
             link.heal()
 
     def _pause(self, target: Target) -> None:
-        for link in self._links(target):
+        for link in self._victims(target):
             link.is_paused = True
 
     def _resume(self, target: Target) -> None:
-        for link in self._links(target):
+        for link in self._hurt.get(target) or self._links(target):
             link.resume()
 
     def _deadline_ms(self) -> float:
