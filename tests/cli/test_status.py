@@ -106,3 +106,11 @@ def test_warnings_leave_the_exit_code_alone(
     code, said = told_of(given, monkeypatch, capfd)
     assert code == 0
     assert f"warning: node 2 has a {told}" in said
+
+
+def test_a_group_without_any_replica_is_named(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.router.leaders = {"1": 1, "2": 0}
+    assert told_of(given, monkeypatch, capfd) == (1, "holdfast: group 2 has no leader that serves\n")

@@ -64,6 +64,7 @@ def status(as_json: Json = False) -> int:
 def _troubles(cluster: ClusterStatus) -> list[str]:
     down = [f"node {node.node}{_at(node)} does not answer" for node in cluster.nodes if not node.up]
     groups = {group.group for node in cluster.nodes for group in node.groups}
+    groups.update(map(int, cluster.router.leaders))  # also those of which no replica answers
     headless = sorted(groups - cluster.leaders().keys())
     lost = [
         f"node {member} has lost entries of group {group} that it had acknowledged: replace its disk"

@@ -81,6 +81,8 @@ class RouterStatus(msgspec.Struct):
     address: str
     pid: int = 0
     received: int = 0
+    leaders: dict[str, int] = {}
+    """Of every group: the node that the router sends to, or 0."""
     loop_late_ms: Percentiles = None
     certificates: dict[str, float] = {}
 
