@@ -30,8 +30,10 @@ from ..meta.directory import Directory
 from ..operations import Caller, Operations
 from ..operations.requests import Asked, Prefix
 from ..status import Amounts, ClusterStatus
+from ..traces.tracer import Tracer
 from .activity import EVERY_S, KEPT, Activity, Sample
 from .sign_in import PATH, SignIn
+from .traces import TraceList, TraceQuery, select
 
 ADMINISTER: Final = next(endpoint for endpoint in ENDPOINTS if endpoint.id == "administer")
 """What pages show of locks, sessions, keys and the audit log, and what they change. The rate of the tenant's operations
@@ -114,12 +116,19 @@ class TenantsActivity(Struct, frozen=True):
 
 class Console:
     def __init__(
-        self, secret: str, operations: Operations, directory: Directory, limiter: RateLimiter, status: ClusterStatus
+        self,
+        secret: str,
+        operations: Operations,
+        directory: Directory,
+        limiter: RateLimiter,
+        status: ClusterStatus,
+        tracer: Tracer | None = None,
     ) -> None:
         self._sign_in = SignIn(secret, directory.authenticate, directory.principal)
         self._operations = operations
         self._directory = directory
         self._status = status
+        self._tracer = tracer or Tracer()
         self.activity = Activity(limiter.counts, self._usage)
 
     def caller(self, request: Request) -> Caller:
@@ -138,6 +147,7 @@ class Console:
         yield "DELETE", f"{PATH}/session", self._end
         yield "GET", f"{PATH}/activity", self._activity
         yield "GET", f"{PATH}/awaited", self._awaited
+        yield "GET", f"{PATH}/traces", self._traces
         yield "GET", f"{PATH}/tenants", self._tenants
         yield "GET", f"{PATH}/cluster", self._cluster
 
@@ -199,6 +209,15 @@ class Console:
             if not cursor:
                 break
         return json_of({"locks": found, "looked_at": looked_at, "whole": not cursor})
+
+    async def _traces(self, request: Request) -> ASGIApp:
+        caller, asked = self.caller(request), read_query(request, TraceQuery)
+        of_all = caller.tenant == OPERATOR and not asked.tenant
+        tenant = None if of_all else self._directory.visible(caller.tenant, asked.tenant).number
+        recent = self._tracer.recent
+        found = recent.find(tenant, asked.id) if asked.id else recent.latest(tenant)
+        traces, more = select(found, asked, caller.principal.prefix)
+        return json_of(TraceList(traces, more, self._tracer.ratio, self._directory.routers))
 
     async def _tenants(self, request: Request) -> ASGIApp:
         caller, asked = self._operator(request), read_query(request, _Page)

@@ -1,0 +1,129 @@
+"""Recent traces as the pages get them: only what the key may see, with times relative to the request's start."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from time import time_ns
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from holdfast.protocol.limits import NAME_BYTES_MAX
+from holdfast.servers.spans import Attributes
+
+from ..operations.requests import Asked
+from ..traces.recent import Trace
+
+TRACES_SHOWN_MAX: Final = 50
+ID_CHARS_MAX: Final = 256
+_LOCK_NAME: Final = "holdfast.lock.name"
+
+
+class TraceQuery(Asked, frozen=True, kw_only=True):
+    tenant: str = ""
+    """Empty for the caller's own; for the operator, all."""
+    id: Annotated[str, Meta(max_length=ID_CHARS_MAX)] = ""
+    """A trace id or a request id."""
+    span: Annotated[str, Meta(max_length=16)] = ""
+    """Chooses one of the requests that share an id."""
+    lock: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
+    only: Literal["", "waited", "failed"] = ""
+
+
+class SpanView(Struct, frozen=True):
+    id: str
+    parent: int | None
+    """Position of an earlier span."""
+    name: str
+    service: str
+    instance: str
+    start_ms: float
+    took_ms: float
+    """So far, while it is open."""
+    open: bool
+    attributes: Attributes
+    error: str
+
+
+class TraceView(Struct, frozen=True):
+    tenant: str
+    trace_id: str
+    span_id: str
+    request_id: str
+    tracestate: str
+    name: str
+    front: str
+    lock: str
+    outcome: str
+    contended: bool
+    failed: bool
+    at_ms: int
+    took_ms: float
+    spans: list[SpanView]
+
+
+class TraceList(Struct, frozen=True):
+    traces: list[TraceView]
+    more: bool
+    ratio: float
+    routers: int
+
+
+def select(traces: Iterable[Trace], query: TraceQuery, prefix: str) -> tuple[list[TraceView], bool]:
+    """The first that match and that a key with this prefix may see, and whether there are more."""
+    found = list(islice((trace for trace in traces if _matches(trace, query, prefix)), TRACES_SHOWN_MAX + 1))
+    return [_view(trace, prefix) for trace in found[:TRACES_SHOWN_MAX]], len(found) > TRACES_SHOWN_MAX
+
+
+def _matches(trace: Trace, query: TraceQuery, prefix: str) -> bool:
+    if (query.only == "waited" and not trace.contended) or (query.only == "failed" and not _has_failed(trace)):
+        return False
+    if query.span and query.span != f"{trace.root.span_id:016x}":
+        return False
+    # A request without a name, such as the end of a session, may concern any.
+    names = [str(span.attributes[_LOCK_NAME]) for span in trace.spans if _LOCK_NAME in span.attributes] or [""]
+    return all(name.startswith(prefix) for name in names) and (not query.lock or query.lock in names)
+
+
+def _has_failed(trace: Trace) -> bool:
+    return any(span.error for span in trace.spans)
+
+
+def _view(trace: Trace, prefix: str) -> TraceView:
+    now_ns, start_ns = time_ns(), min(span.start_ns for span in trace.spans)
+    # Callers choose the ids of their own spans. Only an earlier span can be a parent, so that no circle arises.
+    positions: dict[int, int] = {}
+    spans: list[SpanView] = []
+    for position, span in enumerate(trace.spans):
+        view = SpanView(
+            id=f"{span.span_id:016x}",
+            parent=positions.get(span.parent_id),
+            name=span.name,
+            service=span.service,
+            instance=span.instance,
+            start_ms=(span.start_ns - start_ns) / 1e6,
+            took_ms=max((span.end_ns or now_ns) - span.start_ns, 0) / 1e6,
+            open=not span.end_ns,
+            attributes=span.attributes,
+            # A batch is refused as a whole, and the message may name any of its locks.
+            error=str(span.attributes.get("error.type", "")) if prefix else span.error,
+        )
+        spans.append(view)
+        positions[span.span_id] = position
+    return TraceView(
+        tenant=str(trace.root.attributes["holdfast.tenant"]),
+        trace_id=trace.trace_id,
+        span_id=f"{trace.root.span_id:016x}",
+        request_id=trace.request_id,
+        tracestate=trace.root.tracestate,
+        name=trace.root.name.removeprefix("router "),
+        front=trace.front,
+        lock=trace.lock,
+        outcome=trace.outcome,
+        contended=trace.contended,
+        failed=_has_failed(trace),
+        at_ms=start_ns // 1_000_000,
+        took_ms=max(span.start_ms + span.took_ms for span in spans),
+        spans=spans,
+    )
