@@ -1,6 +1,6 @@
 """The metrics of a node.
 
-Groups are labels; tenants are not, for routers tell of those, and names of locks never are.
+Groups and tenants are labels; names of locks never are.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from ..raft.host import MultiRaftHost, Replica
 from .leadership import LeadershipLog
 from .service import GroupService
 from .surroundings import Clocks
+from .tenant_metrics import TenantMetrics
 
 POINTS_MAX: Final = 10_000
 """Values of one instrument: far more groups than a node has."""
@@ -38,17 +39,30 @@ class Watched(Protocol):
 class NodeMetrics:
     """``tls``: what the node listens with."""
 
-    def __init__(self, engine: Watched, leadership: LeadershipLog, clocks: Clocks, tls: Certificates | None) -> None:
+    def __init__(
+        self,
+        engine: Watched,
+        leadership: LeadershipLog,
+        clocks: Clocks,
+        tls: Certificates | None,
+        tenant_ids: Callable[[], Mapping[int, str]],
+    ) -> None:
         self._engine = engine
         self._leadership = leadership
         self._clocks = clocks
         self._counts: dict[int, dict[str, int]] = {}
         self._checkpoints: dict[int, dict[int, tuple[int, bytes]]] = {}
         self._clock_ahead_s = 0.0
+        self._tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
         self.instruments = Instruments(
             "holdfast.node", POINTS_MAX, lambda: tls.files.certificates if tls is not None else (), look=self._look
         )
         self._create()
+        self._tenants.create(self.instruments)
+
+    def _led_term(self, group: int) -> int | None:
+        replica = self._engine.host.replicas[group]
+        return replica.term if replica.engine.leading else None
 
     def _look(self) -> None:
         """Copies what changes with each entry, on the event loop. Instruments are read in a thread."""
@@ -58,6 +72,7 @@ class NodeMetrics:
             for group, machine in self._engine.machines.items()
         }
         self._clock_ahead_s = self._clocks.ahead_s()
+        self._tenants.collect()
 
     def _create(self) -> None:
         counter, gauge, histogram = self.instruments.counter, self.instruments.gauge, self.instruments.histogram

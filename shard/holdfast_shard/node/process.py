@@ -426,7 +426,9 @@ class Node:
         # Imported late: it takes a while, and needs memory, that nodes without metrics can do without.
         from .metrics import NodeMetrics  # noqa: PLC0415
 
-        return NodeMetrics(self.engine, self._leadership, self._clocks, self._tls).instruments
+        return NodeMetrics(
+            self.engine, self._leadership, self._clocks, self._tls, lambda: self.listener.tenant_ids
+        ).instruments
 
     def heed_signals(self) -> None:
         """From now on TERM and INT end :meth:`serve`; before anybody is told that this process is there."""
@@ -634,6 +636,7 @@ class Node:
             }
             if tenants and isinstance(machine, LockMachine):
                 table[group]["usage"] = {tenant: machine.usage_of(tenant) for tenant in tenants}
+                table[group]["handovers"] = self.engine.services[group].handovers.counts(tenants)
         return {
             "node": self.record.node,
             "address": self.address,
