@@ -29,3 +29,9 @@ def test_a_round_has_every_figure_of_both_builds():
     found = one_round([SOURCES, SOURCES], [2], 1)
     assert len(found) == 4
     assert all(len(values) == 2 and min(values) > 0 for values in found.values())
+
+
+@pytest.mark.long
+def test_with_telemetry_all_parts_of_one_build_report(capfd):
+    assert len(one_round([SOURCES, SOURCES], [2], 4, (0.0, 0.1))) == 4
+    assert capfd.readouterr().err.count("holdfast-node") == 1
