@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from math import inf
 from typing import Final
 
@@ -78,7 +79,7 @@ class Otlp:
                 self._spans.on_end(self._readable(span))
 
     def _readable(self, span: Span) -> ReadableSpan:
-        state = TraceState.from_header([span.tracestate]) if span.tracestate else None
+        state = _trace_state(span.tracestate)
         remote = span.kind == "SERVER"
         return ReadableSpan(
             span.name,
@@ -130,6 +131,12 @@ class Otlp:
         for thread in (self._sender, self._spans and _started(self._spans.shutdown)):
             if thread is not None:
                 await asyncio.to_thread(thread.join, max(ends - time.monotonic(), 0.0))
+
+
+@lru_cache(16)
+def _trace_state(text: str) -> TraceState:
+    """All spans of a trace have the same."""
+    return TraceState.from_header([text])
 
 
 def _identity(server: str, instance: str) -> dict[str, str]:

@@ -1,0 +1,64 @@
+"""When servers export, and how many traces tenants get."""
+
+import subprocess
+import sys
+
+import pytest
+
+from holdfast.servers.settings import SettingError, configure
+from holdfast.servers.telemetry import BURST_S, BUSY_TENANTS, TraceBudget, exporting, standard_ratio
+
+
+def test_many_greedy_tenants_are_bounded_together_and_leave_room_for_a_quiet_one():
+    budget, taken = TraceBudget(2), 0
+    for tenth in range(300):
+        taken += sum(budget.take(tenant, tenth / 10) for tenant in range(5 * BUSY_TENANTS))
+        if tenth >= 50 and not tenth % 10:
+            assert budget.take("quiet", tenth / 10)
+    assert 2 * BUSY_TENANTS * 25 < taken <= 2 * BUSY_TENANTS * (30 + BURST_S)
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        {"OTEL_EXPORTER_OTLP_ENDPOINT": ""},
+        {"OTEL_SDK_DISABLED": "true"},
+        {"OTEL_TRACES_EXPORTER": "none", "OTEL_METRICS_EXPORTER": "none"},
+        {"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"},
+    ],
+)
+def test_standard_variables_turn_the_export_off(monkeypatch, said):
+    for name, value in {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector.invalid", **said}.items():
+        monkeypatch.setenv(name, value)
+    assert exporting("router", None, "1") is None
+
+
+@pytest.mark.parametrize(
+    ("sampler", "argument", "ratio"),
+    [("", "", 0), ("always_on", "", 1), ("parentbased_traceidratio", "0.25", 0.25), ("traceidratio", "x", 0)],
+)
+def test_the_standard_sampler(sampler, argument, ratio):
+    assert standard_ratio({"OTEL_TRACES_SAMPLER": sampler, "OTEL_TRACES_SAMPLER_ARG": argument}) == ratio
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "cure"),
+    [
+        ("trace_ratio", "5", "0.01"),
+        ("trace_ratio", "nan", "0.01"),
+        ("otlp_endpoint", "collector:4318", "such as http"),
+        ("otlp_endpoint", "http://me:secret@collector", "OTEL_EXPORTER_OTLP_HEADERS"),
+    ],
+)
+def test_bad_settings_are_refused_with_a_cure(name, value, cure):
+    with pytest.raises(SettingError, match=cure) as caught:
+        configure("router", {name: value}, {})
+    assert "secret" not in str(caught.value)
+
+
+def test_servers_that_export_nothing_import_no_exporter():
+    program = (
+        "import sys, holdfast_shard.__main__; assert 'opentelemetry' not in sys.modules\n"
+        "import holdfast_router.__main__; assert 'opentelemetry.exporter' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
