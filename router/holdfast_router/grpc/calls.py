@@ -15,7 +15,6 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from holdfast.clock import boottime_ms
 from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Overloaded, Unauthenticated
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.servers.connections import AddressLimit
@@ -270,7 +269,7 @@ def _described(context: Context, caller: Caller | None) -> dict[str, object]:
     named = dict(_named(context)).get(REQUEST_ID)
     found: dict[str, object] = {"correlation_id": named and named[:REQUEST_ID_CHARS_MAX]}
     if caller is not None:
-        found |= {"tenant_id": caller.tenant, "latency_ms": round(boottime_ms() - caller.arrived_ms, 1)}
+        found |= {"tenant_id": caller.tenant, "latency_ms": round(caller.elapsed_ms(), 1)}
     return found
 
 

@@ -16,7 +16,6 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.responses import HTMLResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from holdfast.clock import boottime_ms
 from holdfast.errors import BadMessage, HoldfastError, Unavailable, after_a_change
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.tenants import OPERATOR
@@ -271,7 +270,7 @@ class Application:
                 trace.root.attributes["http.response.status_code"] = status
                 self._tracer.end_request(trace, str(status), failed=status >= 500)
             if trace is not None or log.isEnabledFor(logging.DEBUG):
-                fields = request.exchange.described((boottime_ms() - caller.arrived_ms) / 1000)
+                fields = request.exchange.described(caller.elapsed_ms() / 1000)
                 log_answer(trace, f"{endpoint.method} {endpoint.path}", status, fields)
 
     def _begin_trace(self, endpoint: Endpoint, request: Request, caller: Caller) -> Trace | None:

@@ -30,6 +30,9 @@ class Caller(Struct, frozen=True):
     def tenant(self) -> int:
         return self.principal.tenant
 
+    def elapsed_ms(self) -> float:
+        return boottime_ms() - self.arrived_ms
+
     def heard(self) -> Caller:
         """The same caller, with a request that came now. Of a stream, the latest message counts."""
         return replace(self, arrived_ms=boottime_ms())

@@ -14,6 +14,7 @@ from holdfast.core.call import LeaseAnswer, LeaseCall
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
+from holdfast.core.trace import TraceContext
 from holdfast.errors import Unavailable
 from holdfast.protocol.frames import Kind, Options, Status, encode
 from holdfast.protocol.messages import GroupRole, Msg, SlotTable
@@ -21,7 +22,7 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
 
 from ..sdk.listener import ClientListener
-from ..traces.tracer import REQUEST_CONTEXT
+from ..traces.tracer import TRACEPARENT
 from .signed_text import Cursor
 
 TIMEOUT_MS: Final = 5_000.0
@@ -158,6 +159,12 @@ class Links:
         self._links.clear()
 
 
+def trace_context() -> TraceContext | None:
+    """Of the request that this task serves, if it is traced."""
+    traceparent = TRACEPARENT.get()
+    return TraceContext(traceparent) if traceparent else None
+
+
 async def ask(
     core: ClientCore,
     kind: Kind,
@@ -171,7 +178,7 @@ async def ask(
     """Send one operation and wait for its answer. Raises when there is none."""
     core.check_open()
     waiter: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    LeaseCall(core, waiter, int(kind), name, token, options, group, ttl_ms, trace=REQUEST_CONTEXT.get())
+    LeaseCall(core, waiter, int(kind), name, token, options, group, ttl_ms, trace=trace_context())
     return await waiter
 
 

@@ -25,9 +25,8 @@ from holdfast.protocol.tenants import KeyRole
 from holdfast.wait_for_release import until_let_go
 
 from ..sdk.connection import attribution
-from ..traces.tracer import REQUEST_CONTEXT
 from .callers import Caller
-from .local_link import Answer, ask, gather_page
+from .local_link import Answer, ask, gather_page, trace_context
 from .requests import (
     MODES,
     Acquire,
@@ -113,7 +112,7 @@ class LockOperations:
         for hold in Hold.valid_in(core, name, token):
             # Of a caller of this router who listens: to the group it is ours, which tells nobody of its own release.
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            hold.trace = REQUEST_CONTEXT.get()
+            hold.trace = trace_context()
             hold.release_by_token(waiter)
             await waiter
             return Done()
@@ -187,7 +186,7 @@ def _hold_for(caller: Caller, core: ClientCore, asked: Acquire, ttl_ms: int, opt
     if core.group_of(asked.name).level >= COORDINATING:
         options.change = attribution(caller.principal, caller.address).encode()
     hold = Hold(core, asked.name, ttl_ms, asked.wait_ms, options, None, True)
-    hold.trace = REQUEST_CONTEXT.get()
+    hold.trace = trace_context()
     return hold
 
 

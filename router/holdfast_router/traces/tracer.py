@@ -18,7 +18,6 @@ from typing import Final
 
 import msgspec
 
-from holdfast.core.trace import TraceContext
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import UNREADABLE, Event, EventKind, Kind, OperationBatch, Reason, Status, decode_batch
 from holdfast.protocol.limits import NAME_BYTES_MAX
@@ -63,7 +62,7 @@ _CODES: Final = {int(code): code.name.lower() for code in Code}
 Ticket = tuple[int, int, int]
 """Group, client and sequence number of an acquire that waits."""
 
-REQUEST_CONTEXT: Final[ContextVar[TraceContext | None]] = ContextVar("request context", default=None)
+TRACEPARENT: Final[ContextVar[str]] = ContextVar("traceparent", default="")
 """Of the traced request over HTTP or gRPC that this task serves, for the operations that follow from it."""
 
 log = logging.getLogger("holdfast.router")
@@ -165,11 +164,11 @@ class Tracer:
         else:
             return None
         self._requests[trace.root.span_id] = trace, 0
-        REQUEST_CONTEXT.set(TraceContext(format_traceparent(trace.root.trace_id, trace.root.span_id)))
+        TRACEPARENT.set(format_traceparent(trace.root.trace_id, trace.root.span_id))
         return trace
 
     def end_request(self, trace: Trace, status: str, *, failed: bool) -> None:
-        REQUEST_CONTEXT.set(None)
+        TRACEPARENT.set("")
         del self._requests[trace.root.span_id]
         if trace.request_id:
             trace.root.attributes["holdfast.request.id"] = trace.request_id
