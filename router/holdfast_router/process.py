@@ -100,6 +100,8 @@ class Router:
             deliver=self._deliver,
             draw=draw,
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
+            roles=self._groups.roles,
+            handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - made further down
         )
         self.administration = self._auditor.administration
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
@@ -109,7 +111,7 @@ class Router:
         )
         self._node_connections = self._links(formation, tls, draw(8).hex())
         self._groups.start(self._node_connections.live, self._requests.deliver)
-        self._status = ClusterStatus(self._node_connections, self._account)
+        self._status: ClusterStatus = ClusterStatus(self._node_connections, self._account)
         self._listener = self._sdks(formation)
         self._node_connections.keep({record.node: record.address for record in formation.nodes})
         self.operations = Operations(
@@ -140,7 +142,7 @@ class Router:
             nodes=self._node_connections.up,
             usage=self._console.activity.used,
             certificates=self._certificates.files,
-        )._instruments
+        ).instruments
         durations, counts = self.tracer.durations, self.tracer.counts
         instruments.histogram(
             "tenant.request_seconds",

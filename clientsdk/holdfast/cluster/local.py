@@ -194,11 +194,15 @@ class LocalCluster:
         processes = list(self._processes())
         for process in processes:
             process.signal(signal.SIGCONT)
-            process.signal(signal.SIGTERM)
-        deadline = time.monotonic() + STOP_TIMEOUT_S
-        for process in processes:
-            process.wait(deadline)
-            process.kill()
+        nodes = list(self._nodes.values())
+        # Routers first: they send their last report of usage to the nodes.
+        for tier in ([process for process in processes if process not in nodes], nodes):
+            for process in tier:
+                process.signal(signal.SIGTERM)
+            deadline = time.monotonic() + STOP_TIMEOUT_S
+            for process in tier:
+                process.wait(deadline)
+                process.kill()
         if self._guardian is not None:
             self._guardian.close()
             self._guardian = None

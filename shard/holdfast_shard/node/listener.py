@@ -29,6 +29,7 @@ from holdfast.protocol.messages import (
     Watched,
     Welcome,
     decode_level,
+    decode_tenant_ids,
     decode_tenants,
     decode_watch,
     refusal_of,
@@ -114,6 +115,8 @@ class Listener:
         self._acceptor = Acceptor(
             self._accept, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
         )
+        self.tenant_ids: dict[int, str] = {}
+        """As the balancer told them last; only nodes without a replica of the meta group are told."""
         self._callers: dict[Connection, Caller] = {}
         self._routes: dict[int, OrderedDict[Client, Caller]] = {group: OrderedDict() for group in services}
         """Per group: the router from which each client was last heard; events may be lost."""
@@ -194,12 +197,20 @@ class Listener:
             self._on_levels(connection, kind, group, request, body)
         elif kind == Msg.STATUS:
             self._on_status(connection, request, body)
+        elif kind == Msg.TENANT_IDS and caller.role == Role.BALANCER:
+            self._on_tenant_ids(connection, request, body)
         elif kind == Msg.PING:
             connection.send(Msg.PONG, 0, request, b"")
         elif kind == Msg.PONG:
             pass  # a sign of life, which the connection has noted
         else:
             self._refuse(connection, request, Refusal(Code.BAD_MESSAGE, f"a {caller.role} does not send kind {kind}"))
+
+    def _on_tenant_ids(self, connection: Connection, request: int, body: bytes) -> None:
+        try:
+            self.tenant_ids = decode_tenant_ids(body)
+        except UNREADABLE as error:
+            self._refuse(connection, request, Refusal(Code.BAD_MESSAGE, f"invalid ids of tenants: {error}"))
 
     def _on_status(self, connection: Connection, request: int, body: bytes) -> None:
         try:
