@@ -8,17 +8,15 @@ import os
 import ssl
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 from urllib.request import urlopen
 
 import pytest
 from msgspec.structs import astuple
-from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from prometheus_client.parser import text_string_to_metric_families
 
 import holdfast.sync
@@ -27,6 +25,7 @@ from holdfast.cluster.certificates import make_certificates
 from holdfast.protocol.agent import Acquire, AgentMsg, decode_held
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.tracing import Hop, Traced, format_traceparent
+from loadtests.otlp_receiver import OtlpReceiver
 from tests.cli.processes import wait_until
 from tests.integration.running import HOLDFAST
 from tests.sdk.observed import Observed, Tracing
@@ -37,34 +36,14 @@ from .conftest import RunningAgent
 PARENT = format_traceparent(7, 8)
 
 
-class Collector(HTTPServer):
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Export)
-        self.url = f"http://127.0.0.1:{self.server_port}"
-        self.spans: list[Any] = []
-        self.metrics: set[str] = set()
-
-
-class _Export(BaseHTTPRequestHandler):
-    server: Collector
-
-    def do_POST(self) -> None:
-        body = self.rfile.read(int(self.headers["Content-Length"]))
-        if self.path == "/v1/traces":
-            self.server.spans += ExportTraceServiceRequest.FromString(body).resource_spans[0].scope_spans[0].spans
-        else:
-            for scope in ExportMetricsServiceRequest.FromString(body).resource_metrics[0].scope_metrics:
-                self.server.metrics |= {metric.name for metric in scope.metrics}
-        self.send_response(200)
-        self.end_headers()
-
-
 @pytest.fixture
-def collector() -> Iterator[Collector]:
-    with Collector() as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
-        yield server
-        server.shutdown()
+def collector() -> Iterator[OtlpReceiver]:
+    with closing(OtlpReceiver()) as receiver:
+        yield receiver
+
+
+def spans_in(collector: OtlpReceiver) -> list[Any]:
+    return [span for service, span in collector.spans() if service == "holdfast-agent"]
 
 
 @pytest.fixture
@@ -95,7 +74,7 @@ def scrape(agent: RunningAgent, tls: ssl.SSLContext | None = None) -> dict[str, 
 
 
 async def test_the_agent_is_a_hop_between_process_and_router(
-    service: LocalCluster, tmp_path: Path, collector: Collector
+    service: LocalCluster, tmp_path: Path, collector: OtlpReceiver
 ) -> None:
     router, seen = Tracing(), Observed()
 
@@ -110,8 +89,8 @@ async def test_the_agent_is_a_hop_between_process_and_router(
             with client.lock("a", shared=True) as lock:
                 lock.renew()
             client.get("a")
-            wait_until(lambda: len(collector.spans) == 3, "spans")
-            wait_until(lambda: "holdfast.agent.grants" in collector.metrics, "metrics")
+            wait_until(lambda: len(spans_in(collector)) == 3, "spans")
+            wait_until(lambda: "holdfast.agent.grants" in {each.name for _, each in collector.metrics()}, "metrics")
 
     await router.start()
     try:
@@ -119,10 +98,10 @@ async def test_the_agent_is_a_hop_between_process_and_router(
     finally:
         await router.stop()
     *calls, tunnelled = (f"{span.context.span_id:016x}" for span in seen.spans())
-    assert [span.name for span in collector.spans] == ["agent acquire", "agent renew", "agent release"]
-    assert [span.parent_span_id.hex() for span in collector.spans] == calls
+    assert [span.name for span in spans_in(collector)] == ["agent acquire", "agent renew", "agent release"]
+    assert [span.parent_span_id.hex() for span in spans_in(collector)] == calls
     parents = [traceparent.split("-")[2] for _, _, traceparent, _ in router.contexts]
-    assert parents == [*(span.span_id.hex() for span in collector.spans), tunnelled]
+    assert parents == [*(span.span_id.hex() for span in spans_in(collector)), tunnelled]
 
 
 async def test_an_agent_without_spans_passes_on_what_is_good_of_a_context(
@@ -153,7 +132,7 @@ async def test_an_agent_without_spans_passes_on_what_is_good_of_a_context(
 
 
 def test_metrics_count_what_processes_do(
-    service: LocalCluster, tmp_path: Path, name: str, collector: Collector
+    service: LocalCluster, tmp_path: Path, name: str, collector: OtlpReceiver
 ) -> None:
     options = ("--metrics", "127.0.0.1:0", "--otlp-endpoint", collector.url)
     with (
@@ -169,16 +148,16 @@ def test_metrics_count_what_processes_do(
             "grants_total upstream": 2, "grants_total local": 1, "locks_held": 1, "locks_delegated": 1, "locks_idle": 0,
             "processes": 1, "connections process": 1, "upstream_connected": 1, "losses_total forced": 0,
         }.items()  # fmt: skip
-        wait_until(lambda: len(collector.spans) == 5, "spans")
-        acquires = collector.spans[::2]
+        wait_until(lambda: len(spans_in(collector)) == 5, "spans")
+        acquires = spans_in(collector)[::2]
         assert [attribute(span, "holdfast.agent.local").bool_value for span in acquires] == [False, False, True]
 
         waiter = agent.client()
         waiter.send(AgentMsg.ACQUIRE, (*astuple(Acquire(1, name, 30_000, 60_000)), Traced(0, PARENT)))
         wait_until(lambda: scrape(agent).items() >= {"waiters": 1, "recalls_total": 1}.items(), "a recall")
         waiter.close()
-        wait_until(lambda: len(collector.spans) == 6, "the waiter's span")
-        assert attribute(collector.spans[-1], "holdfast.outcome").string_value == "cancelled"
+        wait_until(lambda: len(spans_in(collector)) == 6, "the waiter's span")
+        assert attribute(spans_in(collector)[-1], "holdfast.outcome").string_value == "cancelled"
 
         client.force_release(name)
         assert lock.lost.wait(20)
@@ -191,7 +170,7 @@ def test_metrics_count_what_processes_do(
 
 
 @pytest.mark.long
-def test_telemetry_survives_a_reload(service: LocalCluster, tmp_path: Path, name: str, collector: Collector) -> None:
+def test_telemetry_survives_a_reload(service: LocalCluster, tmp_path: Path, name: str, collector: OtlpReceiver) -> None:
     config = tmp_path / "agent.toml"
     config.write_text('[agent]\nmetrics = "127.0.0.1:0"')
     options = ("--config", str(config), "--otlp-endpoint", collector.url)
@@ -205,9 +184,9 @@ def test_telemetry_survives_a_reload(service: LocalCluster, tmp_path: Path, name
         config.write_text(f'[agent]\nmetrics = "{address_of(agent)}"')
         agent.reload()
         assert scrape(agent).items() >= kept
-        assert [attribute(span, "holdfast.outcome").string_value for span in collector.spans] == ["reloaded"]
+        assert [attribute(span, "holdfast.outcome").string_value for span in spans_in(collector)] == ["reloaded"]
 
-        config.write_text(f'[agent]\nmetrics = "127.0.0.1:{collector.server_port}"')
+        config.write_text(f'[agent]\nmetrics = "127.0.0.1:{urlsplit(collector.url).port}"')
         agent.reload()
         assert "cannot start telemetry" in agent.said()
         holder.release(name, token)
@@ -240,12 +219,12 @@ WITHOUT_THE_EXTRA = "import sys; sys.modules['opentelemetry'] = None; from holdf
     ],
 )
 def test_fatal_errors_are_lines_of_the_log(
-    service: LocalCluster, tmp_path: Path, collector: Collector, options: str, told: str
+    service: LocalCluster, tmp_path: Path, collector: OtlpReceiver, options: str, told: str
 ) -> None:
     program = [sys.executable, "-c", WITHOUT_THE_EXTRA] if told == "pip install" else [HOLDFAST]
     path = tmp_path / "agent.sock"
     done = subprocess.run(
-        [*program, "agent", "--listen", str(path), *options.format(port=collector.server_port).split()],
+        [*program, "agent", "--listen", str(path), *options.format(port=urlsplit(collector.url).port).split()],
         env={**os.environ, **service.environment}, capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     first, *_, last = map(json.loads, done.stderr.splitlines())
