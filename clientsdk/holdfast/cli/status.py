@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus, fetch_status
+from holdfast.cluster.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of
 from holdfast.cluster.status import Percentiles, RouterStatus
 
 from . import credentials
@@ -19,7 +20,6 @@ from .exits import Exit
 from .output import Json, note, print_json
 
 META_GROUP = 0
-CATCH_UP_S = 2.0
 LOOK_AGAIN_S = 0.15
 """More than routers keep what nodes said."""
 COLUMNS = (
@@ -28,11 +28,6 @@ COLUMNS = (
 )
 TIMING_COLUMNS = ("group", "leader", "leader changes", "commit ms", "apply ms")
 SERVER_COLUMNS = ("server", "sync ms", "loop late ms", "clock ahead s", "certificate ends")
-# The thresholds of the alerts in infra/monitoring/rules.yaml.
-SLOW_SYNC_MS = 100
-SLOW_LOOP_MS = 250
-CLOCK_WRONG_S = 1
-CERTIFICATE_DAYS = 30
 
 
 def status(as_json: Json = False) -> int:
@@ -48,8 +43,8 @@ def status(as_json: Json = False) -> int:
     found = credentials.find(rules=True)
     fetch = partial(fetch_status, credentials.address_of(found), found.operator_key or found.api_key)
     cluster = fetch()
-    troubles = [*_troubles(cluster), *_behind(cluster, fetch)]
-    warnings = list(_warnings(cluster))
+    troubles = [each.text for each in (*find_troubles(cluster), *_behind(cluster, fetch))]
+    warnings = [each.text for each in find_warnings(cluster)]
     if as_json:
         print_json({**msgspec.to_builtins(cluster), "troubles": troubles, "warnings": warnings})
     else:
@@ -61,68 +56,13 @@ def status(as_json: Json = False) -> int:
     return Exit.NO if troubles else Exit.OK
 
 
-def _troubles(cluster: ClusterStatus) -> list[str]:
-    down = [f"node {node.node}{_at(node)} does not answer" for node in cluster.nodes if not node.up]
-    groups = {group.group for node in cluster.nodes for group in node.groups}
-    groups.update(map(int, cluster.router.leaders))  # also those of which no replica answers
-    headless = sorted(groups - cluster.leaders().keys())
-    lost = [
-        f"node {member} has lost entries of group {group} that it had acknowledged: replace its disk"
-        for (group, _), replica in _replicas(cluster).items()
-        for member in replica.members_diverged
-    ]
-    return [*down, *(f"group {group} has no leader that serves" for group in headless), *cluster.diverged(), *lost]
-
-
-def _warnings(cluster: ClusterStatus) -> Iterator[str]:
-    up = {node.node for node in cluster.nodes if node.up}
-    for node in cluster.nodes:
-        for member in sorted(up & {member for group in node.groups for member in group.members_away}):
-            yield f"node {node.node} is not connected with node {member}"
-        if node.sync_ms and node.sync_ms[1] > SLOW_SYNC_MS:
-            yield f"node {node.node} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)"
-        if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
-            yield f"node {node.node} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes"
-        yield from _server_warnings(f"node {node.node}", node)
-    yield from _server_warnings("the router", cluster.router)
-
-
-def _server_warnings(name: str, server: NodeStatus | RouterStatus) -> Iterator[str]:
-    if server.loop_late_ms and server.loop_late_ms[1] > SLOW_LOOP_MS:
-        yield f"{name} has a slow event loop: it runs {server.loop_late_ms[1]:.0f} ms late (p99)"
-    for file, end in server.certificates.items():
-        left_s = end - time.time()
-        if left_s < CERTIFICATE_DAYS * 86400:
-            yield f"{name} has a certificate that {'ends' if left_s > 0 else 'ended'} on {_day(end)}: replace {file}"
-
-
-def _behind(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[str]:
-    """Replicas that do not apply in ``CATCH_UP_S`` what was committed. For a moment any may be behind."""
+def _behind(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[Finding]:
     deadline = time.monotonic() + CATCH_UP_S
-    replicas = _replicas(cluster)
-    goals: dict[int, int] = {}
-    for (group, _), replica in replicas.items():
-        goals[group] = max(goals.get(group, 0), replica.commit)
-    applied = {at: replica.applied for at, replica in replicas.items()}
-    late = [at for at in sorted(applied) if applied[at] < goals[at[0]]]
-    now = applied
+    late = list(find_behind(cluster, cluster))
     while late and time.monotonic() < deadline:
         time.sleep(LOOK_AGAIN_S)
-        now = {at: replica.applied for at, replica in _replicas(fetch()).items()}
-        late = [at for at in late if at in now and now[at] < goals[at[0]]]
-    return [
-        f"node {node} {'is stuck' if now[group, node] == applied[group, node] else 'lags'} in group {group}: it has "
-        f"applied {now[group, node]} of {goals[group]} entries"
-        for group, node in late
-    ]
-
-
-def _replicas(cluster: ClusterStatus) -> dict[tuple[int, int], GroupStatus]:
-    return {(group.group, node.node): group for node in cluster.nodes for group in node.groups}
-
-
-def _at(node: NodeStatus) -> str:
-    return f" at {node.address}" if node.address else ""
+        late = list(find_behind(cluster, fetch()))
+    return late
 
 
 def _print(cluster: ClusterStatus) -> None:
@@ -149,7 +89,7 @@ def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
 
 
 def _timing_rows(cluster: ClusterStatus) -> Iterator[tuple[str, ...]]:
-    replicas, leaders = _replicas(cluster), cluster.leaders()
+    replicas, leaders = replicas_of(cluster), cluster.leaders()
     for group in sorted({group for group, _ in replicas}):
         # Each node counts from its own start.
         changes = [one.leader_changes for one in replicas.values() if one.group == group]
@@ -171,11 +111,7 @@ def _times(percentiles: Percentiles) -> str:
 
 
 def _first_end(server: NodeStatus | RouterStatus) -> str:
-    return _day(min(server.certificates.values())) if server.certificates else "-"
-
-
-def _day(unix_s: float) -> str:
-    return time.strftime("%Y-%m-%d", time.gmtime(unix_s))
+    return day_of(min(server.certificates.values())) if server.certificates else "-"
 
 
 def _group_name(group: int) -> str:

@@ -105,6 +105,10 @@ class ClusterStatus(msgspec.Struct):
 
     def diverged(self) -> list[str]:
         """Groups whose replicas had different digests at the same index; empty as long as all is well."""
+        return list(self.disagreements().values())
+
+    def disagreements(self) -> dict[tuple[int, int, int], str]:
+        """The same by group and the two nodes."""
         seen: dict[tuple[int, int], tuple[int, str]] = {}
         found: dict[tuple[int, int, int], int] = {}
         for node in self.nodes:
@@ -113,7 +117,7 @@ class ClusterStatus(msgspec.Struct):
                     other, others_digest = seen.setdefault((group.group, index), (node.node, digest))
                     if digest != others_digest:
                         found.setdefault((group.group, other, node.node), index)
-        return [f"group {at[0]}: nodes {at[1]} and {at[2]} differ at index {index}" for at, index in found.items()]
+        return {at: f"group {at[0]}: nodes {at[1]} and {at[2]} differ at index {index}" for at, index in found.items()}
 
 
 _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
