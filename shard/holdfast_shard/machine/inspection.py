@@ -192,7 +192,8 @@ class Inspection:
             if lock.queue is not None and lock.slot != POOLS
             for waiter in lock.queue.values()
         )
-        sample += islice(waiting, max(budget.rows_left, 0))
+        # The other half is for the views.
+        sample += islice(waiting, max(budget.rows_left // 2, 0))
         budget.rows_left -= len(sample)
         found: dict[tuple[int, str], Contention] = {}
         for slot, name, waited_ms in sample:
@@ -211,7 +212,7 @@ class Inspection:
                 row.lock = self._view(lock, budget)
             shown.append(row)
             budget.bytes_left -= ROW_BYTES + len(name)
-            if budget.bytes_left <= 0:
+            if budget.spent:
                 break
         return shown
 
