@@ -233,9 +233,11 @@ class Acquire:
         tenant, exclusive = client.tenant, options.mode == TREE
         options = replace(options, mode=EXCLUSIVE if exclusive else SHARED)
         if tenant.tree.blocks(lock.name, tenant.last_order + 1, exclusive):
-            mine = self._mine(lock, session, options) if session is not None else None
-            if mine is not None or not wait:
-                return mine or self._busy(lock)
+            mine = self._mine(lock, session, options)
+            if mine is not None:
+                return mine
+            if not wait:
+                return self._busy(lock)
             answer = self.queue(lock, client, session, seq, ttl, wait, options, believed)
         elif self._lock_table.is_free(lock):
             answer = self._grant_free(lock, client, session, seq, ttl, options, FREE, believed)
@@ -271,14 +273,9 @@ class Acquire:
         mode = options.mode
         if mode == PERMITS and lock.capacity != options.capacity and lock.is_semaphore:
             return refused(Status.CAPACITY_MISMATCH, [lock.capacity, options.capacity])
-        if session is not None:
-            mine = self._mine(lock, session, options)
-            if mine is not None:
-                return mine
-        elif options.session:
-            for hold in lock.holders:
-                if hold.lease.session == options.session and hold.revocation is None:
-                    return refused(Status.ALREADY_HELD, hold.token)
+        mine = self._mine(lock, session, options)
+        if mine is not None:
+            return mine
         delegated = lock_table.unsettled(lock)
         if delegated is not None:
             # Whether anybody uses the lock is not known here: to refuse a try would be to refuse a free one.
@@ -323,8 +320,13 @@ class Acquire:
             lock_table.pass_on(lock)
         return None
 
-    def _mine(self, lock: Lock, session: Session, options: Options) -> Answer | None:
-        """The answer when the session holds or awaits the name already."""
+    def _mine(self, lock: Lock, session: Session | None, options: Options) -> Answer | None:
+        """The answer when the session, or the one on whose behalf it is asked, holds or awaits the name already."""
+        if session is None:
+            for hold in lock.holders if options.session else []:
+                if hold.lease.session == options.session and hold.revocation is None:
+                    return refused(Status.ALREADY_HELD, hold.token)
+            return None
         holds: Iterable[Hold] = lock.holders
         if len(session.held) < len(lock.holders):
             holds = session.held.values()
