@@ -6,6 +6,8 @@ count for quotas and go into snapshots like all other waiters.
 
 from __future__ import annotations
 
+from heapq import heapify, heappop, heappush
+
 from holdfast.protocol.frames import BELIEVED, Options, Status
 from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of
@@ -49,8 +51,8 @@ class Claims:
             if lock is None or lock_table.is_free(lock):
                 return self._grant(client, seq, slot, name, token, ttl, options)
             taken.append(lock)
-        offered = None if names else self._first_offered(tenant, prefix)
-        if offered is not None:
+        if not names and prefix in tenant.offered:
+            offered = next(iter(tenant.offered[prefix])).lock
             return self._grant(client, seq, offered.slot, offered.name, token, ttl, options)
         if not wait:
             unsure = [at for at, lock in enumerate(taken) if self._may_be_unused(lock)]
@@ -61,15 +63,6 @@ class Claims:
         for lock in unasked if answer[0] == QUEUED else {}:
             lock_table.recall_unused(lock)
         return answer
-
-    def _first_offered(self, tenant: Tenant, prefix: str) -> Lock | None:
-        while prefix in tenant.offered:
-            offer = next(iter(tenant.offered[prefix]))
-            if self._lock_table.is_free(offer.lock):
-                return offer.lock
-            # It was acquired by its name. It comes back when it is free.
-            self._lock_table.unlist(offer)
-        return None
 
     def _may_be_unused(self, lock: Lock) -> bool:
         """Whether a try by its name might get it: only an agent or negative caches have it."""
@@ -92,9 +85,7 @@ class Claims:
 
     def _take_offer(self, hold: Hold) -> None:
         """The offer counts for the hold: offers that fill the quota can still be worked off."""
-        offer = hold.lock.mark(OFFER)
-        if offer is not None:
-            self._lock_table.unlist(offer)
+        if hold.lock.mark(OFFER) is not None:
             hold.counted = False
             hold.lock.tenant.held -= 1
 
@@ -111,57 +102,57 @@ class Claims:
         return answer
 
     def serve(self) -> None:
-        """Give the names that were woken to the tree locks and claims that wait for them."""
+        """Give what has become free to the tree locks that wait for it, then to the claims."""
         lock_table = self._lock_table
-        while lock_table.woken:
-            woken, lock_table.woken = lock_table.woken, {}
-            for tenant, slot, name in woken:
-                lock = lock_table.find(tenant, slot, name)
-                if lock is None or lock_table.is_free(lock):
-                    self._serve_free(tenant, slot, name, lock)
-                elif lock.queue is not None:
-                    lock_table.pass_on(lock)
+        lock_table.pass_on_in_trees()
+        woken, lock_table.woken = lock_table.woken, {}
+        for number, slot, name in woken:
+            # A deleted tenant may have been forgotten since.
+            tenant = lock_table.tenants.get(number)
+            if tenant is not None:
+                self._serve_name(tenant, slot, name)
 
-    def _serve_free(self, tenant: Tenant, slot: int, name: str, lock: Lock | None) -> None:
+    def _serve_name(self, tenant: Tenant, slot: int, name: str) -> None:
         lock_table = self._lock_table
+        lock = lock_table.find(tenant, slot, name)
+        if lock is not None and not lock_table.is_free(lock):
+            return
         offer = None if lock is None else lock.mark(OFFER)
         pools = list(tenant.wanted.get(name, ()))
         if offer is not None:
             pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
-        has_room = _has_room(tenant, lock)
-        for pool in sorted(pools, key=_order_of):
-            self._turn_away(pool, has_room)
-        pools = [pool for pool in pools if pool.queue is not None]
-        if pools:
-            pool = min(pools, key=_order_of)
+        waiter = self._oldest(pools, _has_room(tenant, lock))
+        if waiter is not None:
             lock_table.touch_slot(slot)
-            self._take_offer(lock_table.grant_ticket(lock_table.row(tenant, slot, name), _first(pool)))
-            lock_table.drop_if_free(pool)
+            self._take_offer(lock_table.grant_ticket(lock_table.row(tenant, slot, name), waiter))
+            lock_table.drop_if_free(waiter.lock)
         elif offer is not None and not offer.order:
             lock_table.enlist(offer, tenant.next_order())
 
-    def _turn_away(self, pool: Lock, has_room: bool) -> None:
-        """End the first claims of the pool, as far as they cannot have the name."""
+    def _oldest(self, pools: list[Lock], has_room: bool) -> Waiter | None:
+        """The oldest claim of these pools that can have the name. Older ones end."""
         lock_table = self._lock_table
-        while pool.queue is not None:
+        heads = [(_first(pool).order, pool) for pool in pools]
+        heapify(heads)
+        while heads:
+            _, pool = heappop(heads)
             waiter = _first(pool)
             if lock_table.is_void(waiter):
                 lock_table.end_ticket(waiter, TIMED_OUT)
             elif has_room:
-                return
+                return waiter
             else:
                 lock_table.note_refusal(pool.tenant, OF_HELD)
                 lock_table.end_ticket(waiter, REFUSED)
-        lock_table.drop_if_free(pool)
+            if pool.queue is not None:
+                heappush(heads, (_first(pool).order, pool))
+            lock_table.drop_if_free(pool)
+        return None
 
 
 def _first(pool: Lock) -> Waiter:
     assert pool.queue is not None, "a pool goes with its last claim"
     return next(iter(pool.queue.values()))
-
-
-def _order_of(pool: Lock) -> int:
-    return _first(pool).order
 
 
 def _has_room(tenant: Tenant, lock: Lock | None) -> bool:

@@ -210,16 +210,20 @@ class LockTable(ClientTable):
         self.observer: Observer | None = None
         self.caller = ""
         """Of the operation that is being applied."""
-        self.woken: dict[tuple[Tenant, int, str], None] = {}
-        """(tenant, slot, name) that a tree lock or a claim may get now. Empty between entries. To serve them at once
-        would remove rows that the operation at hand still uses."""
+        # Both are empty between entries. To serve them at once would remove rows that the operation at hand still uses.
+        self.woken: dict[tuple[int, int, str], None] = {}
+        """(tenant, slot, name) that a claim may get, in the order in which they became free."""
+        self.unblocked: dict[Lock, None] = {}
+        """Rows whose first waiter may have waited for a tree lock that has ended."""
 
     def wall_ms(self) -> int:
         """Roughly the time since ``levels.EPOCH_S``. Unlike the clock it goes on while the group is down."""
         return self.stamp * 1000 + self.clock - self.lifted_ms
 
-    def wake(self, tenant: Tenant, slot: int, name: str) -> None:
-        self.woken[tenant, slot, name] = None
+    def wake(self, lock: Lock) -> None:
+        place = (lock.tenant.number, lock.slot, lock.name)
+        self.woken.pop(place, None)
+        self.woken[place] = None
 
     def show(self, lock: Lock) -> None:
         """The lock looks different now, or is about to. What runs by itself (ages, remaining times) is not told."""
@@ -413,8 +417,6 @@ class LockTable(ClientTable):
         self.timers.discard(lock)
         if lock.slot == POOLS:
             self._forget_pool(lock)
-        elif self.is_claimable(lock):
-            self.wake(lock.tenant, lock.slot, lock.name)
         if lock.marks is not None:
             return
         table = self.tables[lock.slot]
@@ -451,7 +453,7 @@ class LockTable(ClientTable):
         assert lock.marks is not None
         self.touch_slot(lock.slot)
         self.timers.discard(mark)
-        self.unlist(mark)
+        self._unlist(mark)
         del lock.marks[mark.kind]
         lock.marks = lock.marks or None
         del lock.tenant.marks[mark]
@@ -474,8 +476,8 @@ class LockTable(ClientTable):
                 offered[prefix] = OrderedDict()
             offered[prefix][offer] = None
 
-    def unlist(self, offer: Mark) -> None:
-        if not offer.order:
+    def _unlist(self, offer: Mark | None) -> None:
+        if offer is None or not offer.order:
             return
         self.touch_slot(offer.lock.slot)
         offer.order = 0
@@ -496,6 +498,8 @@ class LockTable(ClientTable):
         hold = Hold(lock, lease, seq, token, mode, permits, self.clock)
         lock.add(hold)
         lease.attach(hold)
+        if lock.marks is not None:
+            self._unlist(lock.mark(OFFER))
         if mode != CACHE:
             tenant.held += 1
             hold.caller = self.caller
@@ -627,8 +631,10 @@ class LockTable(ClientTable):
         account.note_end(ended)
 
     def _leave_tree(self, lock: Lock, order: int, mode: int) -> None:
-        for name in lock.tenant.tree.remove(lock.name, order, mode == EXCLUSIVE):
-            self.wake(lock.tenant, lock.slot, name)
+        for name in lock.tenant.tree.remove(order, mode == EXCLUSIVE):
+            other = self.find(lock.tenant, lock.slot, name)
+            if other is not None and other.queue is not None:
+                self.unblocked[other] = None
 
     def _close(self, lock: Lock, delay: int) -> None:
         """Nobody gets the name for ``delay`` milliseconds (lock delay: Chubby, OSDI'06, 2.4)."""
@@ -708,6 +714,7 @@ class LockTable(ClientTable):
         if queue is None:
             queue = lock.queue = OrderedDict()
             lock.tenant.awaited[lock] = None
+            self._unlist(lock.mark(OFFER))
         waiter.caller = self.caller
         lock.note_request(waiter)
         key = (waiter.lease.client.number, waiter.seq)
@@ -793,7 +800,23 @@ class LockTable(ClientTable):
                     self.grant_ticket(lock, waiter)
         if lock.queue is None and lock.held is None:
             lock.capacity = 0
+            if lock.slot != POOLS and self.is_claimable(lock):
+                self.wake(lock)
         self.drop_if_free(lock)
+
+    def pass_on_in_trees(self) -> None:
+        """Grant the tree locks that nothing blocks any more, earliest first."""
+        while self.unblocked:
+            heads = [next(iter(lock.queue.values())) for lock in self.unblocked if lock.queue is not None]
+            self.unblocked = {}
+            ready = {(head.lock.tenant.number, head.order): head.lock for head in heads if self._may_go(head)}
+            for key in sorted(ready):
+                self.pass_on(ready[key])
+
+    def _may_go(self, waiter: Waiter) -> bool:
+        if not waiter.order or self.is_void(waiter) or self._is_blocked(waiter):
+            return False
+        return self.fits(waiter.lock, waiter.mode, waiter.permits)
 
     def _is_blocked(self, waiter: Waiter) -> bool:
         """Whether it waits for another name than that of its row: a claim, or a tree lock."""

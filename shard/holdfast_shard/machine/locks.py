@@ -113,7 +113,7 @@ class LockMachine(BaseMachine):
     def _finish(self) -> list[Event]:
         if self._lock_table.unfreed:
             self._expiry.settle()
-        if self._lock_table.woken:
+        if self._lock_table.woken or self._lock_table.unblocked:
             self._claims.serve()
         events, self._lock_table.events = self._lock_table.events, []
         return events
@@ -151,7 +151,7 @@ class LockMachine(BaseMachine):
 
     def _operate(self, client: Client, batch: OperationBatch, slots: memoryview) -> Answers:
         """The inner loop: one turn for each operation."""
-        handlers, relays, answered_before = self._handlers, client.caller == EACH_CALLER, len(client.answers)
+        handlers, relays, applied = self._handlers, client.caller == EACH_CALLER, 0
         owned, answered, watermark = self._owned, client.answers, client.watermark
         ceiling = watermark + ANSWERS_PER_CLIENT_MAX
         options = batch.options
@@ -181,12 +181,13 @@ class LockMachine(BaseMachine):
                     if relays:
                         self._lock_table.caller = given.change[:CALLER_CHARS_MAX].decode(errors="replace")
                     answer = answered[seq] = handler(client, seq, slot, name, lease, token, ttl, wait, given)
+                    applied += 1
             statuses.append(answer[0])
             tokens.append(answer[1])
             deadlines.append(answer[2])
             if answer[3] is not None:
                 details[position] = answer[3]
-        client.tenant.account.writes += len(answered) - answered_before
+        client.tenant.account.writes += applied
         return Answers(bytes(statuses), tokens, deadlines, details)
 
     def _newcomer(self, tenant: int, batch: OperationBatch) -> Answers:

@@ -51,7 +51,7 @@ class Marks:
         lock_table.add_mark(Mark(lock, kind, value, until))
         if kind == OFFER:
             lock_table.recall_unused(lock)
-            lock_table.wake(tenant, slot, name)
+            lock_table.wake(lock)
         return (OK, 1, 0, None)
 
     def _withdraw(

@@ -251,7 +251,7 @@ class Tenant:
         self.tree = Tree()
         self.marks: dict[Mark, None] = {}
         self.offered: dict[str, OrderedDict[Mark, None]] = {}
-        """Offers whose names may be free, under each of their prefixes."""
+        """Offers whose names are free, under each of their prefixes."""
         self.pools: dict[str, Lock] = {}
         """By a prefix of offers, or by names with a line end before each."""
         self.wanted: dict[str, dict[Lock, None]] = {}
