@@ -72,7 +72,7 @@ class Beliefs:
                 self._asked[tenant, client, asked.seq] = clock
                 new.append(at)
                 marks = asked.token == BELIEVED or (level >= 3 and asked.token > BELIEVED)
-                if level >= 2 and asked.kind == Kind.ACQUIRE and marks:
+                if level >= 2 and asked.kind in (Kind.ACQUIRE, Kind.CLAIM) and marks:
                     self._believers.add((tenant, client, asked.seq))
         for event in events:
             if event.kind == EventKind.GRANTED:
@@ -103,7 +103,7 @@ class Beliefs:
     def _answer(self, clock: int, tenant: int, client: int, asked: Asked, answer: Answer, *, first: bool) -> None:
         status, token, deadline, detail = answer
         lease = (tenant, client, asked.lease or asked.seq)
-        if asked.kind == Kind.ACQUIRE:
+        if asked.kind in (Kind.ACQUIRE, Kind.CLAIM):
             if asked.options.steal and asked.options.now:
                 self._forget_name(tenant, asked.name)
             again = (tenant, token) in self._given
@@ -114,7 +114,8 @@ class Beliefs:
             # what a session has ends with the session.
             if status == Status.OK and first and (not again or (self._level >= 2 and self._given[tenant, token])):
                 last_token = detail if isinstance(detail, int) else 0
-                belief = Belief(tenant, asked.name, token, clock + deadline, last_token)
+                name = detail if isinstance(detail, str) else asked.name
+                belief = Belief(tenant, name, token, clock + deadline, last_token)
                 self._held.setdefault(lease, {})[token] = belief
         elif asked.kind == Kind.KEEPALIVE and status in (Status.OK, Status.CHANGED) and first:
             if not asked.options.session:  # what was said of a session by its id tells nothing of its holds

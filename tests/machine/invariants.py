@@ -2,23 +2,41 @@
 
 from __future__ import annotations
 
+from itertools import combinations, compress
+
 from holdfast.protocol.frames import BELIEVED, Mode
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.rows import DelegatedHold, Hold, Session
+from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine.rows import OFFER, POOLS, DelegatedHold, Hold, Lock, Session, Tenant, Waiter
+from tests.machine.reference_book import are_nested
 
 
 def check(machine: LockMachine) -> None:
+    """For a machine whose shares were never lowered below what is used."""
+    check_rows(machine)
+    for tenant in machine._lock_table.tenants.values():
+        assert tenant.held <= tenant.held_max
+        assert tenant.waiters <= tenant.waiters_max
+
+
+def check_rows(machine: LockMachine) -> None:
     lock_table = machine._lock_table
+    assert not lock_table.woken
+    assert not lock_table.unblocked
+    rows: dict[int, list[Lock]] = {}
     held: dict[int, int] = {}
     waiting: dict[int, int] = {}
     handed_over: dict[tuple[int, int, int], Hold] = {}
     delegated: dict[int, set[Hold]] = {}
-    for slot, table in enumerate(lock_table.tables):
+    for slot, table in compress(enumerate(lock_table.tables), lock_table.tables):
         for tenant, names in table.items():
             for name, lock in names.items():
                 assert (lock.slot, lock.tenant.number, lock.name) == (slot, tenant, name)
-                assert lock_table.tenants[tenant] is lock.tenant
-                assert lock.holders or lock.queue or lock.closed_until > lock_table.clock, "a free lock leaves no row"
+                assert lock_table.tenants.get(tenant) is lock.tenant
+                is_closed = lock.closed_until > lock_table.clock
+                assert lock.holders or lock.queue or lock.marks or is_closed, "a free lock leaves no row"
+                rows.setdefault(tenant, []).append(lock)
+                held[tenant] = held.get(tenant, 0) + len(lock.marks or ())
                 tokens = [hold.token for hold in lock.holders]
                 assert tokens == sorted(set(tokens))
                 assert all(0 < token <= lock.tenant.last_token for token in tokens)
@@ -36,7 +54,8 @@ def check(machine: LockMachine) -> None:
                         assert hold.flags & BELIEVED, "nobody else ends it"
                         if not hold.answer_until:
                             delegated.setdefault(tenant, set()).add(hold)
-                    if hold.mode != Mode.CACHE and not lock_table.is_over(hold):
+                    assert hold.counted == (hold.mode != Mode.CACHE) or (lock.mark(OFFER) and not hold.counted)
+                    if hold.counted and not lock_table.is_over(hold):
                         held[tenant] = held.get(tenant, 0) + 1
                 queue = list(lock.queue.values()) if lock.queue is not None else []
                 for waiter in queue:
@@ -45,7 +64,7 @@ def check(machine: LockMachine) -> None:
                         waiting[tenant] = waiting.get(tenant, 0) + 1
                 if queue and not lock_table.unfreed and lock.closed_until <= lock_table.clock:
                     assert not lock_table.is_void(queue[0])
-                    assert not lock_table.fits(lock, queue[0].mode, queue[0].permits), (
+                    assert queue[0].order or not lock_table.fits(lock, queue[0].mode, queue[0].permits), (
                         "whoever can be granted is granted"
                     )
     assert lock_table.handed_over == handed_over
@@ -54,8 +73,11 @@ def check(machine: LockMachine) -> None:
         assert set(tenant_row.delegated) == delegated.get(number, set())
         assert tenant_row.waiters == waiting.get(number, 0)
         assert tenant_row.sessions == len(lock_table.sessions.get(number, {}))
-        assert tenant_row.held <= tenant_row.held_max
-        assert tenant_row.waiters <= tenant_row.waiters_max
+        locks = rows.get(number, [])
+        assert set(tenant_row.awaited) == {lock for lock in locks if lock.queue}
+        assert tenant_row.account.holding == sum(hold.mode != Mode.CACHE for lock in locks for hold in lock.holders)
+        _check_claims(lock_table, tenant_row, locks)
+        _check_tree(lock_table, tenant_row, [lock for lock in locks if lock.slot != POOLS])
     clients: dict[int, int] = {}
     for bucket in lock_table.clients:
         for key, client in bucket.items():
@@ -70,3 +92,44 @@ def check(machine: LockMachine) -> None:
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.clients == clients.get(number, 0)
         assert (tenant_row.bucket is not None) == tenant_row.is_gone
+
+
+def _check_claims(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:
+    marks = [mark for lock in locks for mark in (lock.marks or {}).values()]
+    assert set(tenant.marks) == set(marks)
+    offered: dict[str, list[object]] = {}
+    for mark in sorted(marks, key=lambda mark: mark.order):
+        assert not mark.until or mark.until > lock_table.clock
+        assert (mark.bucket is not None) == bool(mark.until)
+        assert bool(mark.order) == (mark.kind == OFFER and lock_table.is_free(mark.lock)), "free offers are in line"
+        for end, letter in enumerate(mark.lock.name, start=1):
+            if mark.order and letter in "/:":
+                offered.setdefault(mark.lock.name[:end], []).append(mark)
+    assert {prefix: list(line) for prefix, line in tenant.offered.items()} == offered
+    assert tenant.pools == {lock.name: lock for lock in locks if lock.slot == POOLS}
+    assert not any(pool.holders or pool.marks for pool in tenant.pools.values())
+    wanted: dict[str, set[Lock]] = {}
+    for key, pool in tenant.pools.items():
+        for name in key.split("\n")[1:]:
+            wanted.setdefault(name, set()).add(pool)
+    assert {name: set(pools) for name, pools in tenant.wanted.items()} == wanted
+    assert offered.keys().isdisjoint(tenant.pools), "no claim waits while an offer is free"
+    assert set(wanted) <= {lock.name for lock in locks if not lock_table.is_free(lock)}, "nor while a name is free"
+    for hold in tenant.delegated:
+        assert lock_table.is_over(hold) or not lock_table.is_claimable(hold.lock), "no agent keeps what claims want"
+
+
+def _check_tree(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:
+    items: list[Hold | Waiter] = [item for lock in locks for item in (*lock.holders, *(lock.queue or {}).values())]
+    requests = sorted((item for item in items if item.order), key=lambda item: item.order)
+    assert tenant.tree.names == {item.order: item.lock.name for item in requests}
+    blocked = {
+        later
+        for earlier, later in combinations(requests, 2)
+        if are_nested((0, earlier.lock.name), (0, later.lock.name)) and Mode.EXCLUSIVE in (earlier.mode, later.mode)
+    }
+    assert not any(isinstance(item, Hold) for item in blocked), "no tree lock is held beside an earlier rival"
+    for lock in locks:
+        if lock.queue and not lock_table.unfreed and lock.closed_until <= lock_table.clock:
+            head = next(iter(lock.queue.values()))
+            assert head in blocked or not lock_table.fits(lock, head.mode, head.permits), "nobody waits for nothing"

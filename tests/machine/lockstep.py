@@ -15,8 +15,10 @@ import msgspec
 
 from holdfast.protocol.frames import (
     BELIEVED,
+    EACH_CALLER,
     GONE,
     LEFT,
+    Attributed,
     HoldsView,
     Kind,
     Options,
@@ -27,9 +29,10 @@ from holdfast.protocol.frames import (
     decode_group_request,
     encode,
 )
-from holdfast.protocol.levels import STAMP_MIN
+from holdfast.protocol.levels import COORDINATING, STAMP_MIN
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX, FREED_PER_ENTRY_MAX, SLOTS
 from holdfast_shard.machine import Control, EntryResult, Genesis, LockMachine, build_entry
+from tests.machine import invariants
 from tests.machine.beliefs import Belief, Beliefs
 from tests.machine.driver import GENESIS, Op, section, stamped
 from tests.machine.reference import Answer, Reference
@@ -136,8 +139,15 @@ class World:
             case Swap():
                 machine = LockMachine(self.genesis)
                 machine.restore(list(self.machine.export()))
+                if self.copy is not None:
+                    self._compare_copy(self.copy)
                 self.machine, self.copy = machine, None
-            case Export() if self.copy is None:
+                for diary in self.reference.diaries.values():
+                    diary.contention.clear()
+                self._check_rows()
+            case Export():
+                if self.copy is not None:
+                    self._compare_copy(self.copy)
                 digest, rows = self.machine.digest, self.machine.rows_digest()
                 export = self.machine.export()
                 self.copy = Copy([next(export)], export, step.pace, digest, rows)
@@ -156,8 +166,20 @@ class World:
                 self._look(Look(Kind.TICKETS, who, back=back))
             self._look(Look(Kind.LIST, who, 3))
             self._look(Look(Kind.SESSIONS, who))
+        for tenant in sorted(set(TENANTS)):
+            self._read(Caller(0, tenant), Op(Kind.CONTENDED))
+        for tenant, name in self.tokens:
+            self._read(Caller(0, tenant), Op(Kind.HISTORY, 0, name))
+        self._check_rows()
         if self.copy is not None:
             self._compare_copy(self.copy)
+
+    def _check_rows(self) -> None:
+        if not self.compared:
+            return
+        invariants.check_rows(self.machine)
+        for tenant in set(TENANTS):
+            assert self.machine.totals_of(tenant) == Reads(self.reference).totals(tenant), f"totals of tenant {tenant}"
 
     # Operations.
 
@@ -169,6 +191,10 @@ class World:
         op = self._operation(caller, step)
         caller.watermark = max(caller.watermark, caller.seq - step.unanswered)
         stamp = stamped(caller.tenant, section(caller.number, caller.watermark, [op]))
+        if self.reference.level >= COORDINATING and step.who != 2:
+            # The third client is behind a router that does not know of the level yet.
+            who = EACH_CALLER if op.options and op.options.change else f"key{step.who} 10.0.0.{op.seq % 3}"
+            stamp = Attributed(stamp.tenant, stamp.slots, stamp.batch, who)
         self.sent.append(stamp)
         if not step.late:
             self.pending.append(stamp)
@@ -184,12 +210,14 @@ class World:
                 op.options = op.options or Options(session=SESSIONS[step.back % len(SESSIONS)])
                 caller.leases.append(op.seq)
                 caller.sessions.append(op.seq)
-            case Kind.ACQUIRE:
+            case Kind.ACQUIRE | Kind.CLAIM:
                 op.lease = back_in(caller.sessions, step.lease - 1) if step.lease else 0
                 op.token = (BELIEVED, 0, BELIEVED + 3, BELIEVED + 1, BELIEVED + DELEGATED_TOKENS_MAX + 1)[step.back]
                 if not op.lease:
                     caller.leases.append(op.seq)
-            case Kind.RELEASE:
+            case Kind.MARK:
+                op.lease, op.token = step.lease, step.back
+            case Kind.RELEASE | Kind.PROCLAIM:
                 holders = [hold.token for hold in self.reference.holders((caller.tenant, name))]
                 op.token = back_in(holders or tokens if step.back < 2 else tokens, step.back)
             case Kind.RENEW:
@@ -197,7 +225,7 @@ class World:
             case Kind.SETTLE:
                 op.lease = (BELIEVED, 0, LEFT)[min(step.lease, 2)]
                 op.token = back_in(tokens, step.back)
-            case Kind.FORCE:
+            case Kind.FORCE | Kind.WITHDRAW:
                 op.token = back_in(tokens, step.back - 1) if step.back else 0
             case Kind.KEEPALIVE:
                 op.lease = back_in(caller.leases, step.back)
@@ -372,7 +400,7 @@ class World:
     def _read(self, caller: Caller, op: Op) -> Answer:
         body = section(caller.number, 1, [op])
         answer = plain(decode_answer_list(self.machine.read(encode([stamped(caller.tenant, body)])))[0])[0]
-        if op.kind in (Kind.LIST, Kind.SESSIONS, Kind.HOLDS):
+        if op.kind in (Kind.LIST, Kind.SESSIONS, Kind.HOLDS, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED):
             answer = (answer[0], 0, *answer[2:])  # how much was looked at is the machine's own affair
         expected = encoded(Reads(self.reference).read(caller.tenant, body)[0])
         assert answer == expected or not self.compared, f"{Kind(op.kind).name} {op}"

@@ -170,9 +170,10 @@ def heavy_waiter_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
 def missed_grant_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LockTable.grant_ticket
 
-    def grant_ticket(self: LockTable, lock: Lock, waiter: Waiter) -> None:
-        real(self, lock, waiter)
+    def grant_ticket(self: LockTable, lock: Lock, waiter: Waiter) -> Hold:
+        hold = real(self, lock, waiter)
         waiter.lease.change -= 1
+        return hold
 
     monkeypatch.setattr(LockTable, "grant_ticket", grant_ticket)
 
@@ -290,9 +291,9 @@ def cache_extended(monkeypatch: pytest.MonkeyPatch) -> None:
 def count_not_decremented(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LockTable.free
 
-    def free(self: LockTable, hold: Hold, reason: int) -> None:
+    def free(self: LockTable, hold: Hold, reason: int, text: str = "") -> None:
         counts = hold.mode != CACHE and not self.is_over(hold) and reason == Reason.RELEASED
-        real(self, hold, reason)
+        real(self, hold, reason, text)
         hold.lock.tenant.held += counts
 
     monkeypatch.setattr(LockTable, "free", free)

@@ -5,16 +5,21 @@ It takes what an entry means, not its bytes. Of ``INVALID`` it says no reason, f
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
+from math import inf
 
 import msgspec
 
 from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
     BELIEVED,
+    EACH_CALLER,
     GONE,
     LEFT,
+    Attributed,
     Kind,
+    MarkKind,
     Mode,
     OperationBatch,
     Options,
@@ -30,10 +35,12 @@ from holdfast.protocol.limits import (
     DELEGATED_TOKENS_MAX,
     DELEGATED_TTL_MS_MAX,
     LOCK_DELAY_MS_MAX,
+    MARK_TTL_MS_MAX,
     METADATA_BYTES_MAX,
     PERMITS_MAX,
     REASON_BYTES_MAX,
     SESSION_ID_BYTES,
+    TOKEN_MAX,
     TTL_MS_MAX,
     TTL_MS_MIN,
     WAIT_MS_MAX,
@@ -41,7 +48,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.names import check_name, slot_of
 from holdfast_shard.machine import Control, Genesis
 from tests.machine.reference_book import Book
-from tests.machine.reference_rows import Allotted, Client, Hold, Lease, Name, Waiter
+from tests.machine.reference_rows import Allotted, Client, Hold, Lease, Mark, Name, Waiter
 
 Answer = tuple[int, int, int, object]
 """(status, token, deadline, detail)."""
@@ -65,6 +72,9 @@ class Asked:
     ttl: int
     wait: int
     options: Options
+    caller: str = ""
+    tree: int = 0
+    """Of a tree lock: its turn."""
 
 
 class Reference(Book):
@@ -93,6 +103,7 @@ class Reference(Book):
             self._obey(control)
         answers = [[self._section(stamped) for stamped in sections] for sections in frames]
         self.settle()
+        self.serve()
         events: list[object] = list(self.events)
         self.events = []
         return answers, events
@@ -102,8 +113,12 @@ class Reference(Book):
         if before == 1 < self.level:
             for lease in self.leases:
                 lease.lost = [(lease.change, name, token, reason) for _, name, token, reason in lease.lost]
-        if self.level >= 2:
-            self.stamp = max(self.stamp, control.stamp)
+        if before < 3 <= self.level:
+            self.stamped_ms = self.clock
+        if before < 4 <= self.level:
+            self.diaries.clear()
+        if self.level >= 2 and control.stamp > self.stamp:
+            self.stamp, self.stamped_ms = control.stamp, self.clock
 
     def owns(self, name: Name) -> bool:
         return name[1] != "" and slot_of(*name) in self.owned
@@ -130,7 +145,8 @@ class Reference(Book):
         client.seen = self.clock
         client.watermark = max(client.watermark, section.watermark)
         client.answers = {seq: answer for seq, answer in client.answers.items() if seq >= client.watermark}
-        return [self._once(client, asked) for asked in operations_of(section)]
+        caller = stamped.caller if isinstance(stamped, Attributed) else ""
+        return [self._once(client, asked) for asked in operations_of(section, caller)]
 
     def _system(self, asked: Asked) -> Answer:
         quota_share = asked.options.quota_share
@@ -162,14 +178,17 @@ class Reference(Book):
             Kind.OPEN: self._open, Kind.ACQUIRE: self._acquire, Kind.RELEASE: self._release,
             Kind.KEEPALIVE: self._keepalive, Kind.CANCEL: self._cancel, Kind.FORCE: self._force, Kind.END: self._end,
             Kind.RENEW: self._renew, Kind.SETTLE: self._settle_hold,
+            Kind.MARK: self._mark, Kind.WITHDRAW: self._withdraw, Kind.UNMARK: self._unmark, Kind.CLAIM: self._claim,
+            Kind.PROCLAIM: self._proclaim,
         }.get(Kind(asked.kind))  # fmt: skip
-        if operation is None or (asked.kind == Kind.SETTLE and self.level < 3):
+        if operation is None or self.level < (4 if asked.kind >= Kind.MARK else 3 if asked.kind == Kind.SETTLE else 1):
             return INVALID
-        named = asked.kind in (Kind.ACQUIRE, Kind.RELEASE, Kind.FORCE, Kind.RENEW, Kind.SETTLE)
+        named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM)
         if named and not self.owns((client.tenant, asked.name)):
             return (Status.MOVED, 0, 0, None)
         answer = operation(client, asked)
         client.answers[asked.seq] = answer
+        self.diaries[client.tenant].writes += 1
         return answer
 
     # Limits of the tenant.
@@ -197,7 +216,7 @@ class Reference(Book):
             return INVALID
         sessions_max = self.quota_share(client.tenant).sessions
         if len(self.sessions(client.tenant)) >= sessions_max:
-            return (Status.QUOTA_SESSIONS, 0, 0, sessions_max)
+            return self.refuse(client.tenant, Status.QUOTA_SESSIONS, sessions_max)
         deadline = self.clock + asked.ttl
         self.leases.append(Lease(client, number, deadline, options.session, asked.ttl, options.metadata))
         return (Status.OK, 0, asked.ttl, None)
@@ -359,7 +378,7 @@ class Reference(Book):
         lease = self.lease(client, asked.lease or target)
         for waiter in self.waiters_of(lease) if lease else []:
             if waiter.seq == target:
-                self.waiters.remove(waiter)
+                self.dequeue(waiter)
                 if not waiter.lease.session:
                     self.remove_lease(waiter.lease)
                 self.pass_on(waiter.name)
@@ -414,7 +433,117 @@ class Reference(Book):
                 hold.kept = (0, 0)
         return (Status.OK, hold.token, hold.lease.deadline - self.clock, None)
 
+    def _living(self, name: Name, token: int) -> Hold | None:
+        holds = [hold for hold in self.holders(name) if hold.mode != Mode.CACHE and not self.is_over(hold)]
+        return next((hold for hold in holds if hold.has(token)), None)
+
+    def _proclaim(self, client: Client, asked: Asked) -> Answer:
+        wrong = self._text(client.tenant, asked.options) if good_name(asked.name) else INVALID
+        if wrong is not None:
+            return wrong
+        hold = self._living((client.tenant, asked.name), asked.token)
+        if hold is None or hold.revocation or hold.lease.revoked:
+            return NOT_HELD
+        if hold.last_token:
+            self.recall(hold)
+            return ASK_AGAIN
+        hold.metadata = asked.options.metadata
+        return DONE
+
+    # Marks.
+
+    def _mark(self, client: Client, asked: Asked) -> Answer:
+        tenant, name, kind, value = client.tenant, (client.tenant, asked.name), asked.lease, asked.token
+        if not good_name(asked.name) or kind not in list(MarkKind):
+            return INVALID
+        if not 0 <= value <= TOKEN_MAX or not 0 <= asked.ttl <= MARK_TTL_MS_MAX:
+            return INVALID
+        if kind == MarkKind.OFFER:
+            if "/" not in asked.name and ":" not in asked.name:
+                return INVALID
+            value = self.token(tenant, 0) - 1
+        until, mark = self.clock + (asked.ttl or inf), self.mark(name, kind)
+        if mark is not None:
+            if (kind == MarkKind.GATE and value < mark.value) or (kind == MarkKind.WINDOW and value <= mark.value):
+                return (Status.BUSY, mark.value, 0, None)
+            mark.value, mark.until = value, max(mark.until, until)
+            return DONE
+        if self.held(tenant) >= self.quota_share(tenant).held:
+            return self.refuse(tenant, Status.QUOTA_HELD, self.quota_share(tenant).held)
+        self.marks.append(Mark(name, kind, value, until))
+        if kind == MarkKind.OFFER:
+            self.free_since[name] = next(self.turns)
+            self.recall_unused(name)
+        return (Status.OK, 1, 0, None)
+
+    def _withdraw(self, client: Client, asked: Asked) -> Answer:
+        name = (client.tenant, asked.name)
+        if not good_name(asked.name):
+            return INVALID
+        offer = self.mark(name, MarkKind.OFFER)
+        if not (self._living(name, asked.token) if asked.token else offer):
+            return NOT_HELD
+        if offer is not None:
+            if 0 < asked.token <= offer.value:
+                return (Status.CHANGED, 0, 0, None)
+            self.marks.remove(offer)
+        return DONE
+
+    def _unmark(self, client: Client, asked: Asked) -> Answer:
+        if not good_name(asked.name):
+            return INVALID
+        before, self.marks = self.marks, [mark for mark in self.marks if mark.name != (client.tenant, asked.name)]
+        return DONE if before != self.marks else NOT_HELD
+
+    # Claims.
+
+    def _claim(self, client: Client, asked: Asked) -> Answer:
+        tenant, options = client.tenant, asked.options
+        if any([asked.lease, options.mode, options.session, options.request, options.steal, options.reentrant]):
+            return INVALID
+        wrong = self._wrong_request(client, asked)
+        if wrong is not None:
+            return wrong
+        names = [(tenant, name) for name in options.cursor.split("\n")] if options.cursor else []
+        if not all(good_name(name[1]) and name[1].startswith(asked.name) and self.owns(name) for name in names):
+            return INVALID
+        if not names and not (good_name(asked.name) and asked.name[-1] in "/:"):
+            return INVALID
+        self.serve()
+        offered = [name for name in self.free_names() if name[0] == tenant and self.matches(asked.name, name)]
+        name = next(filter(self.is_free, names or offered), None)
+        if name is not None:
+            if not self.has_room_for_claim(name):
+                return self.refuse(tenant, Status.QUOTA_HELD, self.quota_share(tenant).held)
+            hold = self._hold(name, self._lease_for(client, None, asked), asked, "free")
+            hold.offer = self.mark(name, MarkKind.OFFER)
+            return (Status.OK, hold.token, asked.ttl, name[1])
+        if not asked.wait:
+            return (Status.BUSY, 0, 0, [0, 0, 0, [at for at, name in enumerate(names) if self._may_be_unused(name)]])
+        unasked = [name for name in dict.fromkeys(names) if not self.queue(name) and not self.is_claimable(name)]
+        answer = self._queue((tenant, f"\0{sorted(set(names)) or asked.name}"), client, None, asked, asked.wait)
+        if answer[0] == Status.QUEUED:
+            self.waiters[-1].wants = frozenset(name for _, name in names) or asked.name
+            for name in unasked:
+                self.recall_unused(name)
+        return answer
+
+    def _may_be_unused(self, name: Name) -> bool:
+        is_cached = any(hold.mode == Mode.CACHE for hold in self.holders(name))
+        return not self.queue(name) and (is_cached or self.unsettled(name))
+
     # Acquiring.
+
+    def _wrong_request(self, client: Client, asked: Asked) -> Answer | None:
+        if not asked.lease:
+            wrong = INVALID if not good_ttl(asked.ttl) else self._long(client.tenant, asked.ttl)
+            if wrong is not None:
+                return wrong
+            if self.lease(client, asked.seq):
+                return INVALID
+        if not 0 <= asked.wait <= WAIT_MS_MAX or not good_options(asked.options, asked, self.level):
+            return INVALID
+        return self._text(client.tenant, asked.options)
 
     def _acquire(self, client: Client, asked: Asked) -> Answer:
         options, session = asked.options, None
@@ -423,30 +552,30 @@ class Reference(Book):
             if session is None or not session.session or session.dead or session.revoked:
                 return self._ended(client, asked.lease, session)
         tokens = asked.token - BELIEVED if self.level >= 3 else 0
-        if tokens > DELEGATED_TOKENS_MAX:
-            return INVALID
-        if not asked.lease:
-            wrong = INVALID if not good_ttl(asked.ttl) else self._long(client.tenant, asked.ttl)
-            if wrong is not None:
-                return wrong
-            if self.lease(client, asked.seq):
-                return INVALID
-        if not 0 <= asked.wait <= WAIT_MS_MAX or not good_options(options, asked):
-            return INVALID
-        wrong = self._text(client.tenant, options)
+        wrong = INVALID if tokens > DELEGATED_TOKENS_MAX else self._wrong_request(client, asked)
         if wrong is not None:
             return wrong
-        if not good_name(asked.name):
-            return INVALID
         name = (client.tenant, asked.name)
         part = self.session(client.tenant, options.session) if options.session and session is None else None
         if options.session and session is None and (part is None or part.revoked):
             return self._ended(client, 0, part)
+        if not good_name(asked.name):
+            return INVALID
         self.free_dead(name)
         again = self._again(name, options.request) if options.request else None
         if again is not None:
             return again
         holders, queue = self.holders(name), self.queue(name)
+        if options.mode >= Mode.TREE:
+            if not good_path(asked.name):
+                return INVALID
+            mode = Mode.EXCLUSIVE if options.mode == Mode.TREE else Mode.SHARED
+            options = msgspec.structs.replace(options, mode=mode)
+            asked = replace(asked, options=options, tree=next(self.turns))
+        if asked.tree or self.is_claimable(name):
+            tokens = 0
+            if options.mode == Mode.CACHE:
+                return (Status.BUSY, 0, 0, self._obstacle(name, len(queue)))
         if options.mode == Mode.PERMITS and self.capacity(name) not in (0, options.capacity):
             return (Status.CAPACITY_MISMATCH, 0, 0, [self.capacity(name), options.capacity])
         for hold in holders:
@@ -460,6 +589,8 @@ class Reference(Book):
         for hold in holders:
             if part is not None and hold.lease is part and hold.revocation is None:
                 return (Status.ALREADY_HELD, 0, 0, hold.token)
+        if self.is_blocked(name, options.mode, asked.tree):
+            return self._wait(name, client, session, asked)
         if self.unsettled(name):
             if not options.steal and options.mode != Mode.CACHE:
                 queued = self._queue(name, client, session, asked, asked.wait)
@@ -479,9 +610,15 @@ class Reference(Book):
                 return self._queue(name, client, session, asked, asked.wait)
         if options.steal and not cached:
             return self._steal(name, client, session, asked)
-        if options.mode == Mode.CACHE or asked.wait == 0:
+        if options.mode == Mode.CACHE:
             return (Status.BUSY, 0, 0, self._obstacle(name, len(queue)))
-        return self._queue(name, client, session, asked, asked.wait)
+        return self._wait(name, client, session, asked)
+
+    def _wait(self, name: Name, client: Client, session: Lease | None, asked: Asked) -> Answer:
+        if asked.wait:
+            return self._queue(name, client, session, asked, asked.wait)
+        self.diaries[client.tenant].contention.append((self.clock, asked.name, None))
+        return (Status.BUSY, 0, 0, self._obstacle(name, len(self.queue(name))))
 
     def _again(self, name: Name, request: bytes) -> Answer | None:
         """The same request, through whichever client: its hold is answered again, its place in the queue given up."""
@@ -505,30 +642,31 @@ class Reference(Book):
     def _grant(self, name: Name, client: Client, session: Lease | None, asked: Asked, why: str) -> Answer:
         options, held_max = asked.options, self.quota_share(client.tenant).held
         if options.mode != Mode.CACHE and self.held(client.tenant) >= held_max:
-            self.recall_all(client.tenant)
-            return (Status.QUOTA_HELD, 0, 0, held_max)
+            return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
         lease = self._lease_for(client, session, asked)
+        return (Status.OK, self._hold(name, lease, asked, why).token, lease.deadline - self.clock, None)
+
+    def _hold(self, name: Name, lease: Lease, asked: Asked, why: str) -> Hold:
+        options = asked.options
         permits = options.permits if options.mode == Mode.PERMITS else 1
-        token = self.token(client.tenant)
-        self.holds.append(
-            Hold(
-                name, lease, asked.seq, token, options.mode, permits, options.capacity, self.clock, self.clock,
-                options.metadata, options.lock_delay_ms, why, options.request, self._is_believed(asked),
-            )
+        hold = Hold(
+            name, lease, asked.seq, self.token(name[0]), options.mode, permits, options.capacity, self.clock,
+            self.clock, options.metadata, options.lock_delay_ms, why, options.request, self._is_believed(asked),
+            caller=asked.caller, tree=asked.tree,
         )  # fmt: skip
-        return (Status.OK, token, lease.deadline - self.clock, None)
+        self.add_hold(hold)
+        return hold
 
     def _delegate(self, name: Name, client: Client, asked: Asked, tokens: int) -> Answer:
         held_max = self.quota_share(client.tenant).held
         if self.held(client.tenant) >= held_max:
-            self.recall_all(client.tenant)
-            return (Status.QUOTA_HELD, 0, 0, held_max)
+            return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
         lease, first = self._lease_for(client, None, asked), self.token(client.tenant, tokens)
         hold = Hold(
             name, lease, asked.seq, first, Mode.EXCLUSIVE, 1, 1, self.clock, self.clock, b"", 0, "free", believed=True,
-            last_token=first + tokens - 1,
+            last_token=first + tokens - 1, caller=asked.caller,
         )  # fmt: skip
-        self.holds.append(hold)
+        self.add_hold(hold)
         return (Status.OK, first, asked.ttl, hold.last_token)
 
     def _is_believed(self, asked: Asked) -> bool:
@@ -540,7 +678,7 @@ class Reference(Book):
         if len(self.queue(name)) >= per_lock:
             return (Status.TOO_MANY_WAITERS, 0, 0, per_lock)
         if self.waiting(client.tenant) >= waiters_max:
-            return (Status.QUOTA_WAITERS, 0, 0, waiters_max)
+            return self.refuse(client.tenant, Status.QUOTA_WAITERS, waiters_max)
         ahead = 0 if options.steal else len(self.queue(name))
         obstacle = self._obstacle(name, ahead)
         lease = self._lease_for(client, session, asked)
@@ -551,6 +689,7 @@ class Reference(Book):
             Waiter(
                 name, lease, asked.seq, self.clock, until, options.mode, permits, options.capacity, options.metadata,
                 options.lock_delay_ms, options.steal, wait > 0, options.request, self._is_believed(asked),
+                asked.caller, asked.tree,
             )
         )  # fmt: skip
         return (Status.QUEUED, 0, lease.deadline - self.clock, obstacle)
@@ -567,9 +706,8 @@ class Reference(Book):
             for hold in holders if answer[0] == Status.QUEUED else []:
                 self.revoke(hold, Reason.STOLEN, asked.options.reason)
             return answer
-        if self.held(client.tenant) - len(holders) >= held_max:
-            self.recall_all(client.tenant)
-            return (Status.QUOTA_HELD, 0, 0, held_max)
+        if self.held(client.tenant) - sum(map(self.counts, holders)) >= held_max:
+            return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
         for hold in holders:
             self.break_now(hold, Reason.STOLEN, asked.options.reason)
         self.closed.pop(name, None)
@@ -578,15 +716,16 @@ class Reference(Book):
         return answer
 
 
-def operations_of(section: OperationBatch) -> list[Asked]:
+def operations_of(section: OperationBatch, caller: str = "") -> list[Asked]:
     columns = zip(
         section.kinds, section.seqs, section.names, section.leases, section.tokens, section.ttls, section.waits,
         strict=True,
     )  # fmt: skip
-    return [
-        Asked(kind, seq, name, lease, token, ttl, wait, section.options.get(at, Options()))
-        for at, (kind, seq, name, lease, token, ttl, wait) in enumerate(columns)
-    ]
+    found = []
+    for at, row in enumerate(columns):
+        options = section.options.get(at, Options())
+        found.append(Asked(*row, options, options.change.decode() if caller == EACH_CALLER else caller))
+    return found
 
 
 def good_ttl(ttl: int) -> bool:
@@ -605,17 +744,25 @@ def good_name(name: str) -> bool:
     return True
 
 
+def good_path(name: str) -> bool:
+    """A tag, and after it no folder that is empty, ``.`` or ``..``."""
+    tagged = re.fullmatch(r"[^{]*\{[^}]+\}(.*)", name)
+    return tagged is not None and not re.search(r"/\.{0,2}(/|$)", tagged[1])
+
+
 def is_plain(options: Options, ttl: int) -> bool:
     """Whether what is asked for may be delegated."""
     plain = Options(
         permits=options.permits, capacity=options.capacity, metadata=options.metadata, now=options.now,
-        reason=options.reason, cursor=options.cursor, limit=options.limit,
+        reason=options.reason, cursor=options.cursor, limit=options.limit, change=options.change,
     )  # fmt: skip
     return options == plain and ttl <= DELEGATED_TTL_MS_MAX
 
 
-def good_options(options: Options, asked: Asked) -> bool:
-    if not 0 <= options.mode <= Mode.CACHE or not 0 <= options.lock_delay_ms <= LOCK_DELAY_MS_MAX:
+def good_options(options: Options, asked: Asked, level: int) -> bool:
+    if not 0 <= options.mode <= Mode.TREE_SHARED or not 0 <= options.lock_delay_ms <= LOCK_DELAY_MS_MAX:
+        return False
+    if options.mode >= Mode.TREE and (level < 4 or options.steal or options.reentrant or options.lock_delay_ms):
         return False
     if options.mode == Mode.PERMITS and not 1 <= options.permits <= options.capacity <= PERMITS_MAX:
         return False

@@ -6,21 +6,30 @@ the machine keeps in wheels, indices and counters is judged by it.
 
 from __future__ import annotations
 
-from holdfast.protocol.frames import EventKind, Mode, Reason
+from collections import defaultdict
+from itertools import count
+from math import inf
+
+from holdfast.protocol.frames import EventKind, MarkKind, Mode, Reason, Status
 from holdfast.protocol.levels import TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX
 from holdfast_shard.machine.expiry import FREED_PER_TURN
-from tests.machine.reference_rows import Allotted, Client, Hold, Lease, Name, Waiter
+from tests.machine.reference_rows import Allotted, Client, Diary, Ended, Hold, Lease, Mark, Name, Waiter
 
 
 def _tenant_of(item: Lease | Hold | Waiter) -> int:
     return item.client.tenant if isinstance(item, Lease) else item.name[0]
 
 
+def are_nested(one: Name, other: Name) -> bool:
+    """Whether one of two tree locks is above the other."""
+    return one[0] == other[0] and (one[1].startswith(other[1] + "/") or other[1].startswith(one[1] + "/"))
+
+
 class Book:
     def __init__(self, freed_max: int) -> None:
         self.level = 1
-        self.stamp = 0
+        self.stamp = self.stamped_ms = 0
         self.freed_max = freed_max
         self.freed_left = 0
         self.served = 0
@@ -43,6 +52,11 @@ class Book:
         self.over: list[Lease | Hold | Waiter] = []
         """Marked, and to be freed in this order."""
         self.events: list[tuple[int, int, int, int, int, str, int, int, int, int, str]] = []
+        self.marks: list[Mark] = []
+        self.turns = count(1)
+        self.free_since: dict[Name, int] = {}
+        """The turn at which a name was last passed on, or newly offered."""
+        self.diaries: dict[int, Diary] = defaultdict(Diary)
 
     # Questions.
 
@@ -87,7 +101,21 @@ class Book:
         return hold.revocation[1] if hold.revocation is not None else hold.lease.deadline
 
     def held(self, tenant: int) -> int:
-        return sum(hold.name[0] == tenant and hold.mode != Mode.CACHE and not self.is_over(hold) for hold in self.holds)
+        holds = [hold for hold in self.holds if hold.name[0] == tenant and self.counts(hold)]
+        return len(holds) + sum(mark.name[0] == tenant for mark in self.marks)
+
+    def counts(self, hold: Hold) -> bool:
+        """A claimed name and its offer count as one."""
+        return hold.mode != Mode.CACHE and not self.is_over(hold) and hold.offer not in self.marks
+
+    def is_free(self, name: Name) -> bool:
+        return not self.holders(name) and not self.queue(name) and not self.is_closed(name)
+
+    def mark(self, name: Name, kind: int) -> Mark | None:
+        return next((mark for mark in self.marks if (mark.name, mark.kind) == (name, kind)), None)
+
+    def wall_ms(self) -> int:
+        return self.stamp * 1000 + self.clock - self.stamped_ms
 
     def waiting(self, tenant: int) -> int:
         return sum(waiter.name[0] == tenant and not self.is_void(waiter) for waiter in self.waiters)
@@ -118,6 +146,7 @@ class Book:
             hold.revocation[1] for hold in self.holds if hold.revocation is not None and hold.revocation[1] > self.clock
         ]
         times += [until for until in self.closed.values() if until > self.clock]
+        times += [int(mark.until) for mark in self.marks if mark.until < inf]
         return min(times, default=None)
 
     def backlog(self) -> bool:
@@ -127,6 +156,9 @@ class Book:
 
     def advance(self, clock: int) -> None:
         """First everything that has run out is marked; then what it had passes on."""
+        for hold in self.holds:
+            if hold.mode != Mode.CACHE:
+                self.diaries[hold.name[0]].lock_ms += clock - self.clock
         self.clock, self.freed_left = clock, self.freed_max
         for client in [client for client in self.clients if client.seen + CLIENT_IDLE_MS <= clock]:
             if any(lease.client is client for lease in self.leases):
@@ -137,8 +169,9 @@ class Book:
             if any(client.tenant == tenant for client in self.clients):
                 self.gone[tenant] = clock
             else:
-                for rows in (self.gone, self.allotted, self.tokens, self.client_numbers):
+                for rows in (self.gone, self.allotted, self.tokens, self.client_numbers, self.diaries):
                     rows.pop(tenant, None)
+                self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
         single: list[tuple[tuple[int, int, int, int, int], Hold | Waiter]] = [
             ((waiter.until, 1, waiter.name[0], waiter.lease.client.number, waiter.seq), waiter)
             for waiter in self.waiters
@@ -158,6 +191,7 @@ class Book:
             del self.closed[name]
         for _, name in opened:
             self.pass_on(name)
+        self.marks = [mark for mark in self.marks if mark.until > clock]
         self.settle()
 
     def settle(self) -> None:
@@ -249,9 +283,19 @@ class Book:
 
     # Ends of holds.
 
-    def free(self, hold: Hold, reason: int) -> None:
+    def _record(self, hold: Hold, reason: int, text: str) -> None:
+        """History tells what first took the hold away."""
+        if hold.revocation:
+            reason, text = hold.revocation[0], hold.revocation_text
+        elif hold.lease.session and (hold.lease.revoked or hold.lease.dead):
+            reason, text = hold.lease.revoked or reason, hold.lease.text
+        self.diaries[hold.name[0]].ended.append(Ended(hold, self.clock - hold.since, self.wall_ms(), reason, text))
+
+    def free(self, hold: Hold, reason: int, text: str = "") -> None:
         lease = hold.lease
         self.holds.remove(hold)
+        if self.level >= 4 and hold.mode != Mode.CACHE:
+            self._record(hold, reason, text)
         if hold.lock_delay and reason == Reason.EXPIRED:
             self.closed[hold.name] = max(self.closed.get(hold.name, 0), self.clock + hold.lock_delay)
         if not lease.session or (lease.dead and not self.has(lease)):
@@ -278,7 +322,7 @@ class Book:
     def break_now(self, hold: Hold, reason: int, text: str) -> None:
         if hold.revocation is None:
             self.lose(hold, reason, text)
-        self.free(hold, reason)
+        self.free(hold, reason, text)
 
     def release_dead(self, hold: Hold) -> None:
         reason = hold.revocation[0] if hold.revocation is not None else hold.lease.dead
@@ -315,6 +359,71 @@ class Book:
             if hold.name[0] == tenant:
                 self.recall(hold)
 
+    def recall_unused(self, name: Name) -> None:
+        for hold in self.holders(name):
+            if hold.mode == Mode.CACHE:
+                self.tell(EventKind.RECALL, hold.lease, hold.seq, hold.name[1], hold.token)
+            self.recall(hold)
+
+    def refuse(self, tenant: int, status: Status, share: int) -> tuple[int, int, int, object]:
+        """One of the tenant's shares is used up."""
+        self.diaries[tenant].refusals.append(status)
+        if status == Status.QUOTA_HELD:
+            self.recall_all(tenant)
+        return (status, 0, 0, share)
+
+    # Tree locks and claims.
+
+    def is_blocked(self, name: Name, mode: int, turn: int) -> bool:
+        """Whether an earlier request for a tree lock, granted or waiting, conflicts from above or below."""
+        requests: list[Hold | Waiter] = [*self.holds, *self.waiters]
+        return any(
+            0 < other.tree < turn and are_nested(name, other.name) and Mode.EXCLUSIVE in (mode, other.mode)
+            for other in requests
+        )
+
+    def matches(self, wants: str | frozenset[str] | None, name: Name) -> bool:
+        if isinstance(wants, str):
+            return name[1].startswith(wants) and self.mark(name, MarkKind.OFFER) is not None
+        return wants is not None and name[1] in wants
+
+    def claims_for(self, name: Name) -> list[Waiter]:
+        """Oldest first."""
+        return [waiter for waiter in self.waiters if waiter.name[0] == name[0] and self.matches(waiter.wants, name)]
+
+    def is_claimable(self, name: Name) -> bool:
+        return bool(self.mark(name, MarkKind.OFFER) or self.claims_for(name))
+
+    def has_room_for_claim(self, name: Name) -> bool:
+        if self.mark(name, MarkKind.OFFER):
+            return name[0] not in self.gone
+        return self.held(name[0]) < self.quota_share(name[0]).held
+
+    def free_names(self) -> list[Name]:
+        """All that were ever used and are free now, longest free first."""
+        return sorted(filter(self.is_free, self.free_since), key=self.free_since.__getitem__)
+
+    def serve(self) -> None:
+        """Look at every tree lock that waits, then at every free name. So no wake-up can get lost."""
+        while ready := [waiter for waiter in self.waiters if waiter.tree and self._may_go(waiter)]:
+            for waiter in sorted(ready, key=lambda waiter: (waiter.name[0], waiter.tree)):
+                self.pass_on(waiter.name)
+        for name in self.free_names():
+            for claim in self.claims_for(name):
+                if self.is_void(claim):
+                    self.end_ticket(claim, Reason.TIMED_OUT)
+                elif not self.has_room_for_claim(name):
+                    self._refuse_ticket(claim)
+                else:
+                    self._grant_ticket(claim, name).offer = self.mark(name, MarkKind.OFFER)
+                    break
+
+    def _may_go(self, waiter: Waiter) -> bool:
+        name = waiter.name
+        if self.queue(name)[0] is not waiter or self.is_void(waiter) or self.is_closed(name):
+            return False
+        return self.fits(name, waiter.mode, 1) and not self.is_blocked(name, waiter.mode, waiter.tree)
+
     # Queues.
 
     def enqueue(self, waiter: Waiter) -> None:
@@ -324,24 +433,27 @@ class Book:
         else:
             self.waiters.append(waiter)
         if not queue:
-            for hold in self.holders(waiter.name):
-                if hold.mode == Mode.CACHE:
-                    self.tell(EventKind.RECALL, hold.lease, hold.seq, hold.name[1], hold.token)
-                self.recall(hold)
+            self.recall_unused(waiter.name)
+
+    def dequeue(self, waiter: Waiter) -> None:
+        self.waiters.remove(waiter)
+        if waiter.wants is None:
+            self.diaries[waiter.name[0]].contention.append((self.clock, waiter.name[1], self.clock - waiter.asked))
 
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
         lease = waiter.lease
         reason = lease.dead or reason
-        self.waiters.remove(waiter)
+        self.dequeue(waiter)
         if reason != Reason.RELEASED and not (lease.session and (lease.dead or lease.revoked)):
             lease.change += 1
             self.remember(lease.client, waiter.seq, reason)
-            self.tell(EventKind.ENDED, lease, waiter.seq, waiter.name[1], reason=reason)
+            self.tell(EventKind.ENDED, lease, waiter.seq, "" if waiter.wants else waiter.name[1], reason=reason)
         if not lease.session:
             self.remove_lease(lease)
 
     def pass_on(self, name: Name) -> None:
         """To the living at the head of the queue, as far as it fits."""
+        self.free_since[name] = next(self.turns)
         while self.queue(name) and not self.is_closed(name):
             waiter = self.queue(name)[0]
             if self.is_void(waiter):
@@ -349,28 +461,40 @@ class Book:
                     return
                 self.freed_left -= 1
                 self.end_ticket(waiter, Reason.TIMED_OUT)
+            elif waiter.wants or self.is_blocked(name, waiter.mode, waiter.tree):
+                return
             elif not self.fits(name, waiter.mode, waiter.permits):
                 if waiter.patient or self.holders(name)[0].mode == Mode.CACHE or self.unsettled(name):
                     return
                 self.end_ticket(waiter, Reason.TIMED_OUT)
             elif self.held(name[0]) >= self.quota_share(name[0]).held:
-                self.recall_all(name[0])
-                self.end_ticket(waiter, Reason.REFUSED)
+                self._refuse_ticket(waiter)
             else:
-                self._grant_ticket(waiter)
+                self._grant_ticket(waiter, name)
 
-    def _grant_ticket(self, waiter: Waiter) -> None:
+    def _refuse_ticket(self, waiter: Waiter) -> None:
+        self.refuse(waiter.name[0], Status.QUOTA_HELD, 0)
+        self.end_ticket(waiter, Reason.REFUSED)
+
+    def _grant_ticket(self, waiter: Waiter, name: Name) -> Hold:
         lease = waiter.lease
-        self.waiters.remove(waiter)
+        self.dequeue(waiter)
         hold = Hold(
-            waiter.name, lease, waiter.seq, self.token(waiter.name[0]), waiter.mode, waiter.permits, waiter.capacity,
+            name, lease, waiter.seq, self.token(name[0]), waiter.mode, waiter.permits, waiter.capacity,
             self.clock, waiter.asked, waiter.metadata, waiter.lock_delay, "stolen" if waiter.steals else "queued",
-            waiter.request, waiter.believed,
+            waiter.request, waiter.believed, caller=waiter.caller, tree=waiter.tree,
         )  # fmt: skip
-        self.holds.append(hold)
+        self.add_hold(hold)
         lease.change += 1
         deadline = lease.deadline - waiter.asked
-        self.tell(EventKind.GRANTED, lease, waiter.seq, waiter.name[1], hold.token, deadline)
+        self.tell(EventKind.GRANTED, lease, waiter.seq, name[1], hold.token, deadline)
+        return hold
+
+    def add_hold(self, hold: Hold) -> None:
+        self.holds.append(hold)
+        hold.waited_ms = self.clock - hold.asked
+        if hold.mode != Mode.CACHE:
+            self.diaries[hold.name[0]].waits.append(hold.waited_ms)
 
     # Numbers and events.
 

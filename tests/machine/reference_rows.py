@@ -69,6 +69,12 @@ class Hold:
     """(client that keeps it alive by its token, until when others may rely on it)."""
     answer_until: int = 0
     """Once it is recalled: until when others wait for what its client says."""
+    caller: str = ""
+    tree: int = 0
+    """Of a tree lock: its turn."""
+    waited_ms: int = 0
+    offer: Mark | None = None
+    """The offer that its name had when it was claimed."""
 
     def has(self, token: int) -> bool:
         return token == self.token or self.token <= token <= self.last_token
@@ -90,6 +96,43 @@ class Waiter:
     patient: bool
     request: bytes = b""
     believed: bool = False
+    caller: str = ""
+    tree: int = 0
+    wants: str | frozenset[str] | None = None
+    """Of a claim: a prefix of offers, or names. Its ``name`` is one that no lock can have."""
+
+
+@dataclass(slots=True, eq=False)
+class Mark:
+    name: Name
+    kind: int
+    value: int
+    until: float
+    """Infinite if it is kept for ever."""
+
+
+@dataclass(slots=True)
+class Ended:
+    hold: Hold
+    held_ms: int
+    wall_ms: int
+    reason: int
+    text: str
+
+
+@dataclass(slots=True)
+class Diary:
+    """All that a tenant has done since level 4."""
+
+    writes: int = 0
+    lock_ms: int = 0
+    waits: list[int] = field(default_factory=list)
+    """Of each grant."""
+    ended: list[Ended] = field(default_factory=list)
+    refusals: list[int] = field(default_factory=list)
+    """Their statuses."""
+    contention: list[tuple[int, str, int | None]] = field(default_factory=list)
+    """(when, name, wait); None for a try."""
 
 
 @dataclass(slots=True)

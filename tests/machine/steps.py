@@ -8,8 +8,10 @@ from holdfast.protocol.frames import Kind, Options, QuotaShare
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import METADATA_BYTES_MAX, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
 
-NAMES = ("a", "b", "{a}c", "\x07", "elsewhere", "")
-"""The fourth is no name, the fifth one's slot is another group's, and the last has none."""
+PATHS = ("{t}", "{t}/a", "{t}/a/x", "{t}/a/y:1", "{t}/ab", "q/1", "q/2", "{t}/a/..")
+PREFIXES = ("{t}/", "{t}/a/", "{t}/a/y:", "q/")
+NAMES = ("a", "b", "{a}c", "\x07", "elsewhere", "", *PATHS, *PREFIXES)
+"""The fourth is no name, the fifth one's slot is another group's, and the sixth has none."""
 SESSIONS = (b"s" * 16, b"t" * 16, b"u" * 16, b"short")
 TENANTS = (1, 1, 1, 2)
 """Of the clients that a trace begins with."""
@@ -25,7 +27,7 @@ class Do:
     who: int = 0
     name: int = 0
     lease: int = 0
-    """0: a lease of its own; else one of the client's sessions."""
+    """0: a lease of its own; else one of the client's sessions. With MARK its kind, and ``back`` is the value."""
     back: int = 0
     ttl: int = 1000
     wait: int = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
 
 import pytest
@@ -11,16 +12,16 @@ from hypothesis import strategies as st
 from holdfast.protocol import limits
 from tests.machine.lockstep import failure, shortened
 from tests.machine.steps import Step
-from tests.machine.traces import trace
+from tests.machine.traces import coordinating_trace, trace
 
 TRACES = 250
 STEPS = 60
 
 
-def drawn(rng: Random) -> tuple[list[Step], int]:
+def drawn(rng: Random, make: Callable[[Random, int], list[Step]] = trace) -> tuple[list[Step], int]:
     """A trace, and how much an entry may free of what is over: at times little, for then every order of freeing is
     met."""
-    return trace(rng, STEPS), rng.choice([limits.FREED_PER_ENTRY_MAX] * 3 + [1, 2])
+    return make(rng, STEPS), rng.choice([limits.FREED_PER_ENTRY_MAX] * 3 + [1, 2])
 
 
 def agree(steps: list[Step], freed_max: int, *, short: bool = True) -> None:
@@ -43,7 +44,7 @@ run = settings(max_examples=TRACES, deadline=None, phases=[Phase.explicit, Phase
 @run
 @given(st.randoms(use_true_random=True))
 def test_the_machine_and_the_reference_agree_on_everything(rng: Random) -> None:
-    agree(*drawn(rng))
+    agree(*drawn(rng, rng.choice([trace, coordinating_trace])))
 
 
 @pytest.mark.long
@@ -51,4 +52,4 @@ def test_the_machine_and_the_reference_agree_on_everything(rng: Random) -> None:
 @settings(run, max_examples=20_000)
 @given(st.randoms(use_true_random=True))
 def test_the_machine_and_the_reference_agree_for_long(rng: Random) -> None:
-    agree(*drawn(rng))
+    agree(*drawn(rng, rng.choice([trace, coordinating_trace])))

@@ -7,12 +7,15 @@ narrow quota_share, some hardly anything but steals. All at once would seldom ge
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
-from holdfast.protocol.frames import Kind, Mode, Options, QuotaShare
-from holdfast.protocol.levels import NEWEST
+from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
+from holdfast.protocol.levels import DELEGATING, NEWEST
 from tests.machine.steps import (
+    NAMES,
+    PATHS,
+    PREFIXES,
     SESSIONS,
     WIDE,
     Again,
@@ -57,10 +60,43 @@ class Leaning:
 
 def trace(rng: Random, length: int) -> list[Step]:
     leaning = _leaning(rng)
-    steps: list[Step] = [Rise(rng.choice([2, NEWEST, NEWEST, NEWEST]))] if rng.random() < 0.7 else []
+    steps: list[Step] = [Rise(rng.choice([2, DELEGATING, NEWEST, NEWEST]))] if rng.random() < 0.7 else []
     if leaning.narrow:
         steps.append(_allot(rng))
-    makers: list[Callable[[], Step]] = [lambda: _do(rng, leaning)] * 22 + [
+    return _filled(rng, leaning, steps, length, [lambda: _do(rng, leaning)] * 22)
+
+
+def coordinating_trace(rng: Random, length: int) -> list[Step]:
+    """Marks, claims and tree locks among all the rest. Some traces rise to their level with holds in place."""
+    base, has_trees = _leaning(rng), rng.random() < 0.5
+    names = rng.sample(PATHS[:5] if has_trees else PATHS[1:7], rng.choice([2, 3, 3, 5]))
+    leaning = replace(base, names=list(map(NAMES.index, names)), narrow=rng.random() < 0.4)
+    kinds = rng.choice([[MarkKind.OFFER], [MarkKind.OFFER], list(MarkKind)])
+    makers: list[Callable[[], Step]] = [
+        *[lambda: _do(rng, leaning)] * rng.choice([6, 14]),
+        *[lambda: _like(rng, leaning, Kind.RELEASE)] * 3,
+        *[lambda: _tree_lock(rng, leaning)] * (rng.choice([4, 14]) if has_trees else 0),
+        *[lambda: _claim(rng, leaning)] * rng.choice([0, 3] if has_trees else [4, 10]),
+        *[lambda: _mark(rng, leaning, kinds)] * rng.choice([0, 3] if has_trees else [1, 4, 8]),
+        lambda: _proclaim(rng, leaning),
+        *[lambda: _inspect(rng, leaning)] * 2,
+        *[lambda: rng.choice([Swap(), Export(0)])] * rng.choice([0, 0, 1]),
+    ]
+    steps: list[Step] = [_allot(rng)] if leaning.narrow else []
+    if rng.random() < 0.2:
+        steps = _filled(rng, leaning, [*steps, Rise(rng.choice([1, 2, DELEGATING, DELEGATING]))], length // 3, makers)
+    steps = _filled(rng, leaning, [*steps, Rise()], length, makers)
+    if rng.random() < 0.3:
+        # Long entries: operations meet names that have become free and are not yet served.
+        steps = [replace(step, closes=False) if isinstance(step, Do) else step for step in steps]
+    return [*steps, Delete(1), *[Pass(600_000)] * 3] if leaning.deleted else steps
+
+
+def _filled(
+    rng: Random, leaning: Leaning, steps: list[Step], length: int, operations: list[Callable[[], Step]]
+) -> list[Step]:
+    makers: list[Callable[[], Step]] = [
+        *operations,
         *[lambda: Pass(rng.choice(leaning.passes), rng.random() < 0.7)] * 5,
         *[lambda: Again(rng.choice([0, 0, 0, 1, 2, 5, 9]))] * 2,
         *[lambda: Look(rng.choice(LOOKS), rng.randrange(4), rng.randrange(4), _back(rng), rng.randrange(3))] * 2,
@@ -156,6 +192,53 @@ def _options(rng: Random, leaning: Leaning, kind: Kind, sloppy: bool) -> Options
         session=rng.choice(SESSIONS) if rng.random() < leaning.behalf else b"",
         request=rng.choice(REQUESTS) if mode != Mode.CACHE and rng.random() < leaning.behalf else b"",
     )
+
+
+def _like(rng: Random, leaning: Leaning, kind: Kind) -> Do:
+    return _do(rng, replace(leaning, kinds=[kind]))
+
+
+def _tree_lock(rng: Random, leaning: Leaning) -> Do:
+    step = _like(rng, leaning, Kind.ACQUIRE)
+    given, mode = step.options or Options(), rng.choice([Mode.TREE, Mode.TREE_SHARED]).value
+    options = Options(mode=mode, session=given.session, request=given.request, change=rng.choice([b"", b"key web"]))
+    if rng.random() < leaning.sloppy:
+        options.steal, options.reentrant, options.lock_delay_ms = given.steal, given.reentrant, given.lock_delay_ms
+        step = replace(step, name=rng.randrange(len(NAMES)))
+    return replace(step, options=options)
+
+
+def _claim(rng: Random, leaning: Leaning) -> Do:
+    step = _like(rng, leaning, Kind.CLAIM)
+    names = [NAMES[name] for name in rng.choices(leaning.names, k=rng.choice([1, 2, 3]))]
+    options = Options(metadata=rng.choice([b"", b"worker"]), lock_delay_ms=rng.choice([0, 0, 150]))
+    if rng.random() < leaning.sloppy:
+        options.cursor, options.steal = "\n".join(rng.sample(NAMES, rng.randrange(3))), rng.random() < 0.2
+        return replace(step, name=rng.randrange(len(NAMES)), options=options)
+    prefixes = [prefix for prefix in PREFIXES if names[0].startswith(prefix)]
+    prefix = rng.choice(prefixes) if prefixes and rng.random() < 0.5 else ""
+    options.cursor = "" if prefix else "\n".join(names)
+    return replace(step, name=NAMES.index(prefix), lease=0, options=options)
+
+
+def _mark(rng: Random, leaning: Leaning, kinds: list[MarkKind]) -> Do:
+    step = _like(rng, leaning, rng.choice([Kind.MARK] * 8 + [Kind.WITHDRAW] * 3 + [Kind.UNMARK]))
+    if step.kind != Kind.MARK:
+        return replace(step, back=rng.choice([0, 1, 1, 1, 2]))
+    fields = {"lease": rng.choice(kinds).value, "back": rng.randrange(3), "ttl": rng.choice([0, 0, 1, 300, 60_000])}
+    if rng.random() < leaning.sloppy:
+        fields[rng.choice(list(fields))] = rng.choice([-1, -(1 << 63), (1 << 64) - 1])
+    return replace(step, **fields)
+
+
+def _proclaim(rng: Random, leaning: Leaning) -> Do:
+    return replace(_like(rng, leaning, Kind.PROCLAIM), options=Options(metadata=rng.choice([b"", b"v", b"value"])))
+
+
+def _inspect(rng: Random, leaning: Leaning) -> Look:
+    kind = rng.choice([Kind.GET, Kind.LIST, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED])
+    name = rng.choice(leaning.names) if rng.random() < 0.8 else rng.randrange(len(NAMES))
+    return Look(kind, rng.randrange(4), name, limit=rng.randrange(3))
 
 
 def _allot(rng: Random) -> Allot:
