@@ -125,7 +125,9 @@ class Router:
             roles=self._groups.roles,
             longest_ttl_ms=lambda tenant: self.directory.quotas[tenant].ttl_ms,
         )
-        self._console = Console(formation.secret, self.operations, self.directory, self.limiter, self._status)
+        self._console = Console(
+            formation.secret, self.operations, self.directory, self.limiter, self._status, self.tracer
+        )
         self.limiter.start()
         if otlp is not None:
             otlp.send_metrics(self._measure())
