@@ -1,0 +1,507 @@
+"""Writes the Grafana dashboards: ``python infra/monitoring/dashboards.py [DIRECTORY]``.
+
+Change them here, not in the JSON files. The queries need the recording rules in ``rules.yaml``.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+Json = dict[str, Any]
+Row = str | list[Json]
+"""A heading, or panels side by side."""
+
+GRID_WIDTH = 24
+HEIGHTS = {"stat": 4, "text": 5}
+CHART_HEIGHT = 8
+DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
+METRIC = re.compile(r"\b((?:\w+:)?(?:holdfast|process)_[\w:]+|up|ALERTS)\b(?:\{(.*?)\})?")
+LAST = {"calcs": ["lastNotNull"], "fields": "", "values": False}
+TENANT = '{tenant=~"$tenant"}'
+GROUP = '{group=~"$group"}'
+SERVERS = '{job=~"holdfast-(node|router)"}'
+
+# Queries.
+
+
+def in_namespace(query: str) -> str:
+    """Limits every metric to the chosen cluster. Where there are no namespaces, the empty choice matches."""
+    return METRIC.sub(lambda found: f'{found[1]}{{namespace=~"$namespace"{"," + found[2] if found[2] else ""}}}', query)
+
+
+def rate(counter: str, by: str) -> str:
+    return f"sum by ({by}) (rate({counter}[$__rate_interval]))"
+
+
+def quantile(part: float, histogram: str, by: str, matchers: str = "") -> str:
+    return f"histogram_quantile({part}, {rate(f'{histogram}_bucket{matchers}', f'{by}, le')})"
+
+
+# Panels.
+
+
+def panel(kind: str, title: str, description: str, queries: dict[str, str], field: Json, options: Json) -> Json:
+    """``queries``: by legend."""
+    over_time = kind == "timeseries"
+    targets = [
+        {
+            "refId": chr(ord("A") + at),
+            "expr": in_namespace(query),
+            "legendFormat": legend,
+            "range": over_time,
+            "instant": not over_time,
+        }
+        for at, (legend, query) in enumerate(queries.items())
+    ]
+    return {
+        "type": kind,
+        "title": title,
+        "description": description,
+        "datasource": DATASOURCE,
+        "targets": targets,
+        "fieldConfig": {"defaults": field, "overrides": []},
+        "options": options,
+    }
+
+
+def colors(base: str, **starts: float) -> Json:
+    steps = [{"color": color, "value": value} for color, value in {base: None, **starts}.items()]
+    return {"color": {"mode": "thresholds"}, "thresholds": {"mode": "absolute", "steps": steps}}
+
+
+NEUTRAL = colors("blue")
+
+
+def stat(title: str, description: str, query: str, unit: str = "short", color: Json = NEUTRAL) -> Json:
+    options = {"reduceOptions": LAST, "colorMode": "value", "graphMode": "none", "textMode": "value"}
+    return panel("stat", title, description, {title: query}, {"unit": unit, **color}, options)
+
+
+def bars(title: str, description: str, query: str, legend: str, unit: str = "short", color: Json = NEUTRAL) -> Json:
+    field = {"unit": unit, "min": 0, "displayName": re.sub(r"{{(\w+)}}", r"${__field.labels.\1}", legend), **color}
+    if unit == "percentunit":
+        field["max"] = 1
+    options = {"reduceOptions": LAST, "orientation": "horizontal", "displayMode": "basic"}
+    return panel("bargauge", title, description, {legend: query}, field, options)
+
+
+def lines(title: str, description: str, queries: dict[str, str], unit: str = "short") -> Json:
+    style = {"drawStyle": "line", "lineWidth": 2, "fillOpacity": 8, "showPoints": "never", "axisSoftMin": 0}
+    options = {
+        "legend": {"showLegend": True, "displayMode": "list", "placement": "bottom", "calcs": []},
+        "tooltip": {"mode": "multi", "sort": "desc"},
+    }
+    field = {"unit": unit, "color": {"mode": "palette-classic"}, "custom": style}
+    return panel("timeseries", title, description, queries, field, options)
+
+
+def chart(title: str, description: str, query: str, legend: str, unit: str = "short") -> Json:
+    return lines(title, description, {legend: query}, unit)
+
+
+def latency(title: str, description: str, histogram: str, by: str, matchers: str) -> Json:
+    queries = {
+        f"{by} {{{{{by}}}}} p{percent}": quantile(percent / 100, histogram, by, matchers) for percent in (50, 99)
+    }
+    made = lines(title, description, queries, "s")
+    made["targets"][-1]["exemplar"] = True
+    return made
+
+
+def table(title: str, description: str, query: str) -> Json:
+    """Of the labels alone."""
+    made = panel("table", title, description, {"": query}, {}, {"showHeader": True})
+    made["targets"][0]["format"] = "table"
+    made["transformations"] = [{"id": "organize", "options": {"excludeByName": {"Time": True, "Value": True}}}]
+    return made
+
+
+def text(title: str, content: str) -> Json:
+    return {"type": "text", "title": title, "options": {"mode": "markdown", "content": content}}
+
+
+# Dashboards.
+
+ADMITTED = 'holdfast_admission_operations_total{outcome="admitted"}'
+FULLNESS = colors("green", orange=0.75, red=0.9)
+NONE_IS_GOOD = colors("green", red=1)
+
+SERVICE_ROWS: list[Row] = [
+    [
+        stat(
+            "Alerts",
+            "Warnings and critical alerts that fire now.",
+            'count(ALERTS{alertname=~"Holdfast.+",alertstate="firing",severity!="info"}) or vector(0)',
+            color=NONE_IS_GOOD,
+        ),
+        stat(
+            "Groups without a leader",
+            "They grant nothing.",
+            "sum(1 - max by (group) (holdfast_group_led))",
+            color=NONE_IS_GOOD,
+        ),
+        stat(
+            "Servers down",
+            "Nodes and routers that do not answer Prometheus.",
+            f"sum(1 - up{SERVERS})",
+            color=NONE_IS_GOOD,
+        ),
+        stat("Operations", "Admitted by all routers.", rate(ADMITTED, "namespace"), "ops"),
+        stat(
+            "Request p99",
+            "From arrival at a router to the answer.",
+            quantile(0.99, "holdfast_tenant_request_seconds", "namespace"),
+            "s",
+        ),
+        stat("Locks held", "Of all tenants.", "sum(max by (group) (holdfast_group_held))"),
+    ],
+    "Traffic",
+    [
+        chart("Busiest tenants", "Admitted operations.", f"topk(10, {rate(ADMITTED, 'tenant')})", "{{tenant}}", "ops"),
+        chart(
+            "Throttled tenants",
+            "Operations refused by a quota or for load. Empty is good.",
+            "topk(10, tenant_reason:holdfast_refusals:rate2m > 0)",
+            "{{tenant}}: {{reason}}",
+            "ops",
+        ),
+        bars(
+            "Fullest quotas",
+            "Used now, of what the tenant may have.",
+            "topk(6, tenant_quota:holdfast_used:ratio)",
+            "{{tenant}}: {{quota}}",
+            "percentunit",
+            FULLNESS,
+        ),
+    ],
+    "Servers",
+    [
+        chart(
+            "Disk sync p99",
+            "Every grant waits for the disks of a majority.",
+            "instance:holdfast_sync_seconds:p99_2m",
+            "{{instance}}",
+            "s",
+        ),
+        chart(
+            "Event loop delay p99",
+            "How late a process does what is due.",
+            "topk(10, instance:holdfast_event_loop_late_seconds:p99_2m)",
+            "{{instance}}",
+            "s",
+        ),
+        chart(
+            "Clock offset",
+            "A node's clock less that of most nodes.",
+            "holdfast_clock_ahead_seconds",
+            "{{instance}}",
+            "s",
+        ),
+    ],
+    [
+        chart(
+            "CPU",
+            "A server uses one core at most.",
+            rate(f"process_cpu_seconds_total{SERVERS}", "instance"),
+            "{{instance}}",
+            "percentunit",
+        ),
+        chart("Memory", "Resident.", f"process_resident_memory_bytes{SERVERS}", "{{instance}}", "bytes"),
+        bars(
+            "Certificates: days left",
+            "Of the first to end on each server. Empty without TLS.",
+            "bottomk(6, floor((min by (instance) (holdfast_certificate_expiry_timestamp_seconds) - time()) / 86400))",
+            "{{instance}}",
+            "none",
+            colors("red", orange=7, green=30),
+        ),
+    ],
+    "Agents",
+    [
+        chart(
+            "Grants by agents",
+            "Local ones never reach the service.",
+            rate("holdfast_agent_grants_total", "source"),
+            "{{source}}",
+            "ops",
+        ),
+        lines(
+            "Locks at agents",
+            "Idle ones are kept for the next process.",
+            {"held": "sum(holdfast_agent_locks_held)", "idle": "sum(holdfast_agent_locks_idle)"},
+        ),
+        chart(
+            "Agents without a router",
+            "Their locks run out.",
+            "sum(1 - min by (instance) (holdfast_agent_upstream_connected))",
+            "agents",
+        ),
+    ],
+]
+
+
+def used(quota: str) -> str:
+    return f'max by (tenant) (holdfast_tenant_used{{tenant=~"$tenant",quota="{quota}"}})'
+
+
+WAIT = latency("Wait", "From an acquire to its grant.", "holdfast_tenant_wait_seconds", "tenant", TENANT)
+HOLD = latency("Hold", "From a grant to its end.", "holdfast_tenant_hold_seconds", "tenant", TENANT)
+HANDOVER = latency(
+    "Hand-over", "From a release to the next waiter's grant.", "holdfast_tenant_handover_seconds", "tenant", TENANT
+)
+ESTIMATE = "In the chosen time range, estimated from samples. Bill by `holdfast usage`."
+
+TENANT_ROWS: list[Row] = [
+    [
+        stat("Locks held", "Now.", f"sum({used('held')})"),
+        stat("Waiters", "Acquires that wait now.", f"sum({used('waiters')})"),
+        stat("Sessions", "One counts in each group that it uses.", f"sum({used('sessions')})"),
+        stat("Lock-hours", ESTIMATE, f"sum(increase(holdfast_tenant_lock_seconds_total{TENANT}[$__range])) / 3600"),
+        stat("Grants", ESTIMATE, f"round(sum(increase(holdfast_tenant_grants_total{TENANT}[$__range])))"),
+        stat("Writes", ESTIMATE, f"round(sum(increase(holdfast_tenant_writes_total{TENANT}[$__range])))"),
+    ],
+    "Quotas",
+    [
+        bars(
+            "Quota used",
+            "Now, of what the tenant may have.",
+            f"tenant_quota:holdfast_used:ratio{TENANT}",
+            "{{tenant}}: {{quota}}",
+            "percentunit",
+            FULLNESS,
+        ),
+        chart(
+            "Operations",
+            "Admitted or refused by routers.",
+            rate(f"holdfast_admission_operations_total{TENANT}", "outcome"),
+            "{{outcome}}",
+            "ops",
+        ),
+        chart(
+            "Refusals",
+            "By a quota or for load. Empty is good.",
+            f"tenant_reason:holdfast_refusals:rate2m{TENANT} > 0",
+            "{{tenant}}: {{reason}}",
+            "ops",
+        ),
+    ],
+    "Latency",
+    [
+        latency(
+            "Request",
+            "From arrival at a router to the answer. Dots lead to traces.",
+            "holdfast_tenant_request_seconds",
+            "tenant",
+            TENANT,
+        ),
+        WAIT,
+    ],
+    [HOLD, HANDOVER],
+    "API keys",
+    [
+        chart(
+            "Operations by key",
+            "`holdfast key list` shows the last use and its addresses.",
+            rate(f"holdfast_key_operations_total{TENANT}", "key, kind") + " > 0",
+            "{{key}}: {{kind}}",
+            "ops",
+        )
+    ],
+]
+
+OF_GROUP = "group {{group}}"
+GROUP_ROWS: list[Row] = [
+    [
+        stat(
+            "Groups without a leader",
+            "They grant nothing.",
+            f"sum(1 - max by (group) (holdfast_group_led{GROUP}))",
+            color=NONE_IS_GOOD,
+        ),
+        stat(
+            "Failures to spare",
+            "Replicas that the weakest group may still lose.",
+            f"min(group:holdfast_spare_replicas:max{GROUP})",
+            color=colors("red", orange=0, green=1),
+        ),
+        stat(
+            "Replicas behind",
+            "By more than a minute.",
+            f"sum(replica:holdfast_lag_entries:offset1m{GROUP} > bool 0)",
+            color=NONE_IS_GOOD,
+        ),
+        stat(
+            "Groups that disagree",
+            "Their replicas have different digests at the same index.",
+            f"sum(max_over_time(group:holdfast_digests_differ:bool{GROUP}[5m]))",
+            color=NONE_IS_GOOD,
+        ),
+    ],
+    "Leaders and replicas",
+    [
+        table(
+            "Leaders", "Group 0 is the meta group.", f"max by (group, instance) (holdfast_group_leading{GROUP}) == 1"
+        ),
+        chart(
+            "Leader changes",
+            "In the ten minutes before.",
+            f"round(max by (group) (increase(holdfast_group_leader_changes_total{GROUP}[10m])))",
+            OF_GROUP,
+        ),
+    ],
+    [
+        chart(
+            "Replica lag",
+            "Entries that were committed a minute before and are not applied.",
+            f"replica:holdfast_lag_entries:offset1m{GROUP}",
+            OF_GROUP + " on {{instance}}",
+        ),
+        chart(
+            "Members away",
+            "Members that each node is not connected with.",
+            f"max by (instance) (holdfast_group_members_away{GROUP})",
+            "{{instance}}",
+        ),
+    ],
+    "Log",
+    [
+        latency("Commit", "Until a majority has an entry on disk.", "holdfast_group_commit_seconds", "group", GROUP),
+        latency("Apply", "Of one entry, or several in a row.", "holdfast_group_apply_seconds", "group", GROUP),
+        chart(
+            "Entries",
+            "Committed per second. One carries many operations.",
+            rate(f"holdfast_group_commit_seconds_count{GROUP}", "group"),
+            OF_GROUP,
+        ),
+    ],
+    "Load",
+    [
+        chart(
+            "Queued at routers",
+            "Operations that wait to be sent. They pile up when a group is overloaded.",
+            f"sum by (group) (holdfast_group_waiting{GROUP})",
+            OF_GROUP,
+        ),
+        chart("Locks held", "Of all tenants.", f"max by (group) (holdfast_group_held{GROUP})", OF_GROUP),
+        chart(
+            "Log in memory",
+            "Snapshots shorten it.",
+            f"max by (group) (holdfast_group_log_bytes{GROUP})",
+            OF_GROUP,
+            "bytes",
+        ),
+    ],
+]
+
+CONTENTION_ROWS: list[Row] = [
+    [
+        chart("Waiters by tenant", "Acquires that wait.", f"topk(10, {used('waiters')})", "{{tenant}}"),
+        chart(
+            "Waiters by group",
+            "Of all tenants. One high line suggests one hot name.",
+            "max by (group) (holdfast_group_waiters)",
+            OF_GROUP,
+        ),
+        chart(
+            "Contended grants",
+            "The part of grants that went to a waiter.",
+            f"{rate(f'holdfast_tenant_handover_seconds_count{TENANT}', 'tenant')} / "
+            f"{rate(f'holdfast_tenant_grants_total{TENANT}', 'tenant')}",
+            "{{tenant}}",
+            "percentunit",
+        ),
+    ],
+    [WAIT, HOLD, HANDOVER],
+    [
+        chart(
+            "How holds end",
+            "A hold that expires keeps others waiting for its whole TTL.",
+            rate(f"holdfast_tenant_holds_ended_total{TENANT}", "reason"),
+            "{{reason}}",
+            "ops",
+        ),
+        chart(
+            "Recalls from agents",
+            "Of all tenants: another machine wanted a lock that an agent kept.",
+            f"topk(10, {rate('holdfast_agent_recalls_total', 'instance')})",
+            "{{instance}}",
+            "ops",
+        ),
+    ],
+    [
+        text(
+            "Which names?",
+            "Lock names are never labels. Open the console, or run:\n\n"
+            "- `holdfast top` for the contended names and their holders\n"
+            "- `holdfast locks history NAME` for the last holders of one",
+        ),
+    ],
+]
+
+
+def variable(label: str, metric: str, *, several: bool = False) -> Json:
+    made = {
+        "type": "query",
+        "name": label,
+        "label": label.title(),
+        "datasource": DATASOURCE,
+        "query": f"label_values({metric}, {label})",
+        "refresh": 2,
+        "sort": 1,
+    }
+    everything = {"multi": True, "includeAll": True, "allValue": ".+", "current": {"text": "All", "value": "$__all"}}
+    return made | everything if several else made
+
+
+def laid_out(rows: list[Row]) -> list[Json]:
+    panels: list[Json] = []
+    top = 0
+    for row in rows:
+        if isinstance(row, str):
+            cells, height = [{"type": "row", "title": row, "collapsed": False, "panels": []}], 1
+        else:
+            cells, height = row, HEIGHTS.get(row[0]["type"], CHART_HEIGHT)
+        width = GRID_WIDTH // len(cells)
+        for at, cell in enumerate(cells):
+            place = {"x": at * width, "y": top, "w": width, "h": height}
+            panels.append({"id": len(panels) + 1, **cell, "gridPos": place})
+        top += height
+    return panels
+
+
+def dashboard(name: str, rows: list[Row], *variables: Json) -> Json:
+    source = {"type": "datasource", "name": "datasource", "label": "Data source", "query": "prometheus"}
+    return {
+        "uid": f"holdfast-{name}",
+        "title": f"Holdfast / {name.title()}",
+        "tags": ["holdfast"],
+        "schemaVersion": 39,
+        "graphTooltip": 1,
+        "refresh": "30s",
+        "time": {"from": "now-1h", "to": "now"},
+        "links": [
+            {"type": "dashboards", "title": "Holdfast", "tags": ["holdfast"], "keepTime": True, "includeVars": True}
+        ],
+        "templating": {"list": [source, variable("namespace", "holdfast_group_led"), *variables]},
+        "panels": laid_out(rows),
+    }
+
+
+def main(directory: Path) -> None:
+    tenants, groups = in_namespace("holdfast_tenant_quota"), in_namespace("holdfast_group_led")
+    for name, rows, variables in (
+        ("service", SERVICE_ROWS, []),
+        ("tenant", TENANT_ROWS, [variable("tenant", tenants)]),
+        ("group", GROUP_ROWS, [variable("group", groups, several=True)]),
+        ("contention", CONTENTION_ROWS, [variable("tenant", tenants, several=True)]),
+    ):
+        # With a prefix, because Grafana's sidecar puts the dashboards of all products into one folder.
+        (directory / f"holdfast-{name}.json").write_text(json.dumps(dashboard(name, rows, *variables), indent=2) + "\n")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]) if sys.argv[1:] else Path(__file__).with_name("dashboards"))

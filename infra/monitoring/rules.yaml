@@ -1,0 +1,202 @@
+# Recording and alert rules, as the Prometheus operator takes them. A plain Prometheus takes what is under "spec":
+#   sed '1,/^spec:/d' rules.yaml > holdfast.rules
+# Scrape every 30 s or more often. The label "namespace", where there is one, keeps several clusters apart.
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: holdfast
+spec:
+  # One group, so that alerts see what was recorded in the same round.
+  groups:
+    - name: holdfast
+      rules:
+        - record: group:holdfast_committed_index:max
+          expr: max by (namespace, group) (holdfast_group_committed_index)
+        # Entries that were committed a minute ago and are not applied yet. Nodes are scraped at different moments,
+        # so their latest indexes differ even when all is well.
+        - record: replica:holdfast_lag_entries:offset1m
+          expr: |
+            clamp_min(
+              group:holdfast_committed_index:max offset 1m
+              - on (namespace, group) group_right () holdfast_group_applied_index, 0)
+        # Compares digests wherever all replicas report the same index.
+        - record: group:holdfast_digests_differ:bool
+          expr: |
+            max by (namespace, group) (
+              max by (namespace, group, stride) (holdfast_group_digest)
+                != bool min by (namespace, group, stride) (holdfast_group_digest)
+              and
+              max by (namespace, group, stride) (holdfast_group_digest_index)
+                == min by (namespace, group, stride) (holdfast_group_digest_index))
+        # How many more replicas may fail. Below 0 there is no majority.
+        - record: group:holdfast_spare_replicas:max
+          expr: max by (namespace, group) (ceil(holdfast_group_members / 2) - 1 - holdfast_group_members_away)
+        - record: instance:holdfast_sync_seconds:p99_2m
+          expr: histogram_quantile(0.99, rate(holdfast_sync_seconds_bucket[2m]))
+        - record: instance:holdfast_event_loop_late_seconds:p99_2m
+          expr: histogram_quantile(0.99, rate(holdfast_event_loop_late_seconds_bucket[2m]))
+        - record: tenant_outcome:holdfast_admission_operations:rate2m
+          expr: sum by (namespace, tenant, outcome) (rate(holdfast_admission_operations_total[2m]))
+        # Routers refuse by rate, operations in flight and load. Nodes refuse by totals.
+        - record: tenant_reason:holdfast_refusals:rate2m
+          expr: |
+            sum by (namespace, tenant, reason) (
+              label_join(tenant_outcome:holdfast_admission_operations:rate2m{outcome!="admitted"}, "reason", "", "outcome")
+              or label_join(rate(holdfast_tenant_quota_refusals_total[2m]), "reason", "", "quota"))
+        - record: tenant_quota:holdfast_used:ratio
+          expr: |
+            (
+              max by (namespace, tenant, quota) (holdfast_tenant_used)
+              or
+              sum by (namespace, tenant, quota) (label_replace(
+                tenant_outcome:holdfast_admission_operations:rate2m{outcome="admitted"}, "quota", "rate", "", ""))
+            ) / max by (namespace, tenant, quota) (holdfast_tenant_quota > 0)
+
+        - alert: HoldfastNoQuorum
+          expr: group:holdfast_spare_replicas:max < 0
+          for: 30s
+          labels: {severity: critical}
+          annotations:
+            summary: Most replicas of group {{ $labels.group }} are down or cut off.
+            runbook: docs/runbooks.md#holdfastnoquorum
+
+        - alert: HoldfastNoLeader
+          expr: |
+            max by (namespace, group) (holdfast_group_ready) == 0
+            or max by (namespace, group) (holdfast_group_led) == 0
+          for: 30s
+          labels: {severity: critical}
+          annotations:
+            summary: Group {{ $labels.group }} has no leader that serves.
+            runbook: docs/runbooks.md#holdfastnoleader
+
+        - alert: HoldfastLeaderLost
+          expr: max by (namespace, group) (increase(holdfast_group_leader_changes_total[5m])) > 0
+          labels: {severity: info}
+          annotations:
+            summary: Group {{ $labels.group }} lost its leader and elected one.
+            runbook: docs/runbooks.md#holdfastleaderlost
+
+        - alert: HoldfastFrequentElections
+          expr: max by (namespace, group) (increase(holdfast_group_leader_changes_total[10m])) > 4
+          labels: {severity: warning}
+          annotations:
+            summary: Group {{ $labels.group }} keeps changing its leader.
+            runbook: docs/runbooks.md#holdfastfrequentelections
+
+        - alert: HoldfastRedundancyLost
+          expr: max by (namespace, group) (holdfast_group_members_away) > 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: A replica of group {{ $labels.group }} is down or cut off.
+            runbook: docs/runbooks.md#holdfastredundancylost
+
+        - alert: HoldfastReplicaStuck
+          expr: replica:holdfast_lag_entries:offset1m > 0 and changes(holdfast_group_applied_index[2m]) == 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: Node {{ $labels.instance }} applies nothing in group {{ $labels.group }}.
+            runbook: docs/runbooks.md#holdfastreplicastuck
+
+        - alert: HoldfastReplicaLagging
+          expr: replica:holdfast_lag_entries:offset1m > 0 and changes(holdfast_group_applied_index[2m]) > 0
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: Node {{ $labels.instance }} is over a minute behind in group {{ $labels.group }}.
+            runbook: docs/runbooks.md#holdfastreplicalagging
+
+        - alert: HoldfastReplicasDisagree
+          expr: max_over_time(group:holdfast_digests_differ:bool[5m]) > 0
+          labels: {severity: critical}
+          annotations:
+            summary: Replicas of group {{ $labels.group }} have different states at the same index.
+            runbook: docs/runbooks.md#holdfastreplicasdisagree
+
+        - alert: HoldfastReplicaLostEntries
+          expr: max by (namespace, group) (holdfast_group_members_diverged) > 0
+          labels: {severity: critical}
+          annotations:
+            summary: A replica of group {{ $labels.group }} has lost entries that it had acknowledged.
+            runbook: docs/runbooks.md#holdfastreplicalostentries
+
+        - alert: HoldfastTargetDown
+          expr: up{job=~"holdfast-(node|router|agent)"} == 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: Prometheus cannot scrape {{ $labels.instance }}.
+            runbook: docs/runbooks.md#holdfasttargetdown
+
+        - alert: HoldfastRouterNotAdmitting
+          expr: holdfast_meta_fresh == 0
+          for: 30s
+          labels: {severity: critical}
+          annotations:
+            summary: Router {{ $labels.instance }} does not hear the meta group and admits no new locks.
+            runbook: docs/runbooks.md#holdfastrouternotadmitting
+
+        - alert: HoldfastAgentDisconnected
+          expr: min without (key) (holdfast_agent_upstream_connected) == 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: Agent {{ $labels.instance }} reaches no router.
+            runbook: docs/runbooks.md#holdfastagentdisconnected
+
+        - alert: HoldfastRedisUnreachable
+          expr: holdfast_redis_shared == 0
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: Router {{ $labels.instance }} does not share rates through Redis.
+            runbook: docs/runbooks.md#holdfastredisunreachable
+
+        - alert: HoldfastSlowDisk
+          expr: instance:holdfast_sync_seconds:p99_2m > 0.1
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: Syncs of {{ $labels.instance }} take over 100 ms (p99).
+            runbook: docs/runbooks.md#holdfastslowdisk
+
+        - alert: HoldfastSlowEventLoop
+          expr: instance:holdfast_event_loop_late_seconds:p99_2m > 0.25
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: The event loop of {{ $labels.instance }} runs over 250 ms late (p99).
+            runbook: docs/runbooks.md#holdfastsloweventloop
+
+        - alert: HoldfastClockWrong
+          expr: abs(holdfast_clock_ahead_seconds) > 1
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: The clock of {{ $labels.instance }} differs by over a second from most nodes.
+            runbook: docs/runbooks.md#holdfastclockwrong
+
+        - alert: HoldfastCertificateExpiring
+          expr: holdfast_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          labels: {severity: warning}
+          annotations:
+            summary: The certificate {{ $labels.file }} of {{ $labels.instance }} ends within 30 days.
+            runbook: docs/runbooks.md#holdfastcertificateexpiring
+
+        - alert: HoldfastTenantThrottled
+          expr: tenant_reason:holdfast_refusals:rate2m > 0
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: Operations of tenant {{ $labels.tenant }} are refused ({{ $labels.reason }}).
+            runbook: docs/runbooks.md#holdfasttenantthrottled
+
+        - alert: HoldfastTenantNearQuota
+          expr: tenant_quota:holdfast_used:ratio{quota!="rate"} > 0.9
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: Tenant {{ $labels.tenant }} uses over 90 % of its quota {{ $labels.quota }}.
+            runbook: docs/runbooks.md#holdfasttenantnearquota
