@@ -2,7 +2,7 @@
 # Nodes, routers, the agent and all commands: docker run holdfast COMMAND
 
 FROM python:3.11-slim AS build
-# With a compiler, the package compiles its most used modules.
+# With a compiler, the package compiles its most used modules. It would fall back to pure Python silently, hence "ls".
 RUN apt-get update \
     && apt-get install -y --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
@@ -13,6 +13,7 @@ COPY router router
 COPY shard shard
 RUN python -m venv /opt/holdfast \
     && /opt/holdfast/bin/pip install --no-cache-dir -c constraints.txt '.[server]' \
+    && ls /opt/holdfast/lib/python3.11/site-packages/*__mypyc.* \
     && /opt/holdfast/bin/pip uninstall -y pip
 
 FROM python:3.11-slim

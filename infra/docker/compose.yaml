@@ -1,4 +1,4 @@
-# Three nodes, two routers that share rates through Redis, and Prometheus, on one machine and without TLS:
+# Three nodes, two routers that share rates through Redis, and what watches them, on one machine and without TLS:
 #   docker compose -f infra/docker/compose.yaml up --build
 # The API keys are in the volume "keys":
 #   docker compose -f infra/docker/compose.yaml run --rm --entrypoint cat form /keys/api_key
@@ -19,6 +19,7 @@ x-node: &node
   <<: *server
   environment:
     HOLDFAST_NODE_METRICS: 0.0.0.0:7002
+    HOLDFAST_NODE_OTLP_ENDPOINT: http://collector:4318
   healthcheck:
     test: ["CMD", "python", "-c", "import os, socket; socket.create_connection((os.uname().nodename, 7001), 2)"]
     interval: 5s
@@ -28,6 +29,8 @@ x-router: &router
   command: ["router", "--formation", "/cluster/formation.json", "--listen", "0.0.0.0:8420", "--plaintext"]
   environment:
     HOLDFAST_REDIS_URL: redis://redis:6379
+    HOLDFAST_ROUTER_OTLP_ENDPOINT: http://collector:4318
+    HOLDFAST_ROUTER_TRACE_RATIO: "0.01"
   volumes: ["cluster:/cluster:ro"]
 
 services:
@@ -81,12 +84,51 @@ services:
     image: prom/prometheus:v3.5.0
     restart: unless-stopped
     user: "8420" # whom the file with the operator's key belongs to
-    command: ["--config.file=/etc/prometheus/prometheus.yaml", "--storage.tsdb.path=/tmp/prometheus"]
+    entrypoint: ["sh", "-c"]
+    command:
+      - >-
+        sed '1,/^spec:/d' /etc/prometheus/rules.yaml > /tmp/holdfast.rules &&
+        exec prometheus --config.file=/etc/prometheus/prometheus.yaml --storage.tsdb.path=/tmp/prometheus
+        --enable-feature=exemplar-storage
     ports: ["127.0.0.1:9090:9090"]
-    volumes: ["./prometheus.yaml:/etc/prometheus/prometheus.yaml:ro", "keys:/keys:ro"]
+    volumes:
+      - ./prometheus.yaml:/etc/prometheus/prometheus.yaml:ro
+      - ../monitoring/rules.yaml:/etc/prometheus/rules.yaml:ro
+      - keys:/keys:ro
     depends_on:
       form:
         condition: service_completed_successfully
+
+  grafana:
+    image: grafana/grafana:12.1.0
+    restart: unless-stopped
+    environment:
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_ANONYMOUS_ORG_ROLE: Editor # viewers cannot open traces
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /dashboards/holdfast-service.json
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
+      GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
+      GF_PLUGINS_PREINSTALL_DISABLED: "true"
+    ports: ["127.0.0.1:3000:3000"]
+    volumes:
+      - ./grafana/datasources:/etc/grafana/provisioning/datasources:ro
+      - ./grafana/dashboards:/etc/grafana/provisioning/dashboards:ro
+      - ../monitoring/dashboards:/dashboards:ro
+
+  collector:
+    image: otel/opentelemetry-collector-contrib:0.131.0
+    restart: unless-stopped
+    command: ["--config=/etc/collector/config.yaml"]
+    environment:
+      TRACES_ENDPOINT: http://jaeger:4318
+    ports: ["127.0.0.1:4317-4318:4317-4318"]
+    volumes: ["../monitoring/collector/config.yaml:/etc/collector/config.yaml:ro"]
+
+  jaeger:
+    image: jaegertracing/jaeger:2.10.0
+    restart: unless-stopped
+    ports: ["127.0.0.1:16686:16686"]
 
 volumes:
   cluster:

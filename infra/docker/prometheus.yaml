@@ -1,5 +1,8 @@
 global:
   scrape_interval: 5s
+  evaluation_interval: 5s
+
+rule_files: [/tmp/holdfast.rules]
 
 scrape_configs:
   - job_name: holdfast-router
@@ -10,3 +13,7 @@ scrape_configs:
   - job_name: holdfast-node
     static_configs:
       - targets: ["node-1:7002", "node-2:7002", "node-3:7002"]
+  - job_name: collector
+    honor_labels: true
+    static_configs:
+      - targets: ["collector:8889"]

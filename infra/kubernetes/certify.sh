@@ -16,4 +16,5 @@ apply secret generic holdfast-node-tls --from-file="$tls/authority.pem" \
     --from-file=holdfast-node-2.pem="$tls/node-3.pem" --from-file=holdfast-node-2-key.pem="$tls/node-3-key.pem"
 apply secret generic holdfast-router-tls --from-file="$tls/authority.pem" \
     --from-file="$tls/router.pem" --from-file="$tls/router-key.pem"
+apply secret generic holdfast-prometheus-tls --from-file="$tls/client.pem" --from-file="$tls/client-key.pem"
 apply configmap holdfast-authority --from-file="$tls/authority.pem"

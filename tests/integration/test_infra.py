@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import re
+import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 import yaml
 
@@ -51,6 +55,25 @@ def with_lock(url: str, key: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@contextmanager
+def agent_running(words: list[str], listen: Path) -> Iterator[str]:
+    """Yields its URL."""
+    with subprocess.Popen([HOLDFAST, *words], stderr=subprocess.DEVNULL) as agent:
+        try:
+            wait_until(listen.exists, "the agent")
+            yield f"holdfast+unix://{listen}"
+        finally:
+            agent.terminate()
+
+
+@pytest.fixture
+def absent() -> Iterator[str]:
+    """The address of a server that is down."""
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{taken.getsockname()[1]}"
+
+
 def replaced(text: str, changes: dict[str, str]) -> str:
     for old, new in changes.items():
         assert old in text, old
@@ -71,21 +94,20 @@ def test_units_of_systemd(deployment: Deployment, tmp_path: Path, monkeypatch: p
     key = re.findall('"api_key": "(.+?)"', formed.stdout)[0]
     holdfast("certs", "--formation", str(out / "formation.json"), "--out", str(tmp_path / "tls"))
     places = {"/var/lib/holdfast/node": "cluster/node-1", '"formation.json"': '"cluster/formation.json"'}
-    text = replaced((units / "holdfast.toml").read_text(), {**places, "0.0.0.0:8420": "127.0.0.1:0"})
+    ports = dict.fromkeys(("0.0.0.0:8420", "0.0.0.0:7002", "127.0.0.1:7003"), "127.0.0.1:0")
+    text = replaced((units / "holdfast.toml").read_text(), places | ports)
     settings.write_text(text)
     deployment.run("node", *command_of("holdfast-node.service"))
     router = deployment.run("router", *command_of("holdfast-router.service"))
     settings.write_text(replaced(text, {"locks.example:8420": router}))
     monkeypatch.setenv("HOLDFAST_AGENT_LISTEN", str(tmp_path / "agent.sock"))
-    with subprocess.Popen([HOLDFAST, *command_of("holdfast-agent.service")], stderr=subprocess.DEVNULL) as agent:
-        try:
-            wait_until((tmp_path / "agent.sock").exists, "the agent")
-            with_lock(f"holdfast+unix://{tmp_path}/agent.sock", key)
-        finally:
-            agent.terminate()
+    with agent_running(command_of("holdfast-agent.service"), tmp_path / "agent.sock") as url:
+        with_lock(url, key)
 
 
-def test_services_of_compose(deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_services_of_compose(
+    deployment: Deployment, absent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "keys").mkdir()
     docker = INFRA / "docker"
     nodes = {f"node-{number}:7001": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), start=1)}
@@ -93,6 +115,10 @@ def test_services_of_compose(deployment: Deployment, tmp_path: Path, monkeypatch
         "/form.sh": str(docker / "form.sh"),
         "/cluster": str(tmp_path / "cluster"),
         "/keys": str(tmp_path / "keys"),
+        "0.0.0.0:7002": "127.0.0.1:0",
+        # Servers start before these two, and do without them.
+        "collector:4318": absent,
+        "redis:6379": absent,
     }
     text = re.sub("^ +#.*|^#.*", "", (docker / "compose.yaml").read_text(), flags=re.MULTILINE)
     text = text.replace('"./form.sh:/form.sh:ro"', "")
@@ -102,8 +128,8 @@ def test_services_of_compose(deployment: Deployment, tmp_path: Path, monkeypatch
     path = f"{Path(HOLDFAST).parent}{os.pathsep}{os.environ['PATH']}"
     for _ in range(2):  # "up" runs it each time
         subprocess.run(services["form"]["entrypoint"], env={**os.environ, "PATH": path}, check=True)
-    for variable, value in services["node-1"]["environment"].items():
-        monkeypatch.setenv(variable, replaced(value, {"0.0.0.0:7002": "127.0.0.1:0"}))
+    for variable, value in (services["node-1"]["environment"] | services["router-1"]["environment"]).items():
+        monkeypatch.setenv(variable, value)
     for name in ("node-1", "node-2", "node-3"):
         deployment.run(name, *services[name]["command"])
     router = deployment.run("router", *services["router-1"]["command"])
@@ -113,7 +139,8 @@ def test_services_of_compose(deployment: Deployment, tmp_path: Path, monkeypatch
 
 def test_pods_of_kubernetes(deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     base = INFRA / "kubernetes" / "base"
-    ports = {f"holdfast-node-{number}": str(port) for number, port in enumerate(free_ports(3))}
+    *node_ports, node_metrics, agent_metrics = free_ports(5)
+    ports = {f"holdfast-node-{number}": str(port) for number, port in enumerate(node_ports)}
     for pod, port in ports.items():
         (tmp_path / f"{pod}.port").write_text(port)
     (tmp_path / "kubectl").write_text(KUBECTL)
@@ -128,8 +155,8 @@ def test_pods_of_kubernetes(deployment: Deployment, tmp_path: Path, monkeypatch:
     form = [tmp_path / "form.sh", tmp_path / "kept"]
     subprocess.run(form, env={**os.environ, "PATH": path}, check=True, stdout=subprocess.DEVNULL)
 
-    def run(file: str, kind: str, pod: str, tls: str, listen: dict[str, str]) -> str:
-        """The container of ``kind`` in ``file``, with its settings and its environment."""
+    def command(file: str, kind: str, pod: str, tls: str, listen: dict[str, str]) -> list[str]:
+        """Of the container of ``kind`` in ``file``, with its settings and its environment."""
         places = {
             "/tls": str(tmp_path / tls),
             "/data": str(tmp_path / pod),
@@ -143,11 +170,36 @@ def test_pods_of_kubernetes(deployment: Deployment, tmp_path: Path, monkeypatch:
             if "value" in variable:
                 value = variable["value"].replace("$(POD).holdfast-node:7001", f"127.0.0.1:{ports[pod]}")
                 monkeypatch.setenv(variable["name"], value.replace("$(POD)", pod).replace("/tls", str(tmp_path / tls)))
-        words = [word.replace("/etc/holdfast/holdfast.toml", str(settings)) for word in container["args"]]
-        return deployment.run(pod, *words)
+        return [word.replace("/etc/holdfast/holdfast.toml", str(settings)) for word in container["args"]]
 
     for pod, port in ports.items():
-        run("nodes.yaml", "StatefulSet", pod, "holdfast-node-tls", {"0.0.0.0:7001": f"127.0.0.1:{port}"})
-    router = run("routers.yaml", "Deployment", "router", "holdfast-router-tls", {"0.0.0.0:8420": "127.0.0.1:0"})
+        metrics = node_metrics if pod == "holdfast-node-2" else 0
+        listen = {"0.0.0.0:7001": f"127.0.0.1:{port}", "0.0.0.0:7002": f"127.0.0.1:{metrics}"}
+        deployment.run(pod, *command("nodes.yaml", "StatefulSet", pod, "holdfast-node-tls", listen))
+    listen = {"0.0.0.0:8420": "127.0.0.1:0"}
+    router = deployment.run("router", *command("routers.yaml", "Deployment", "router", "holdfast-router-tls", listen))
+    key = (tmp_path / "holdfast-keys" / "api_key").read_text()
+    listen = {
+        "holdfast-router:8420": router,
+        "/run/holdfast": str(tmp_path),
+        "0.0.0.0:7003": f"127.0.0.1:{agent_metrics}",
+    }
+    words = command("agents.yaml", "DaemonSet", "agent", "holdfast-authority", listen)
+    with agent_running(words, tmp_path / "agent.sock") as url:
+        with_lock(url, key)
+        assert "holdfast_agent_connections" in httpx.get(f"http://127.0.0.1:{agent_metrics}/metrics", timeout=20).text
     monkeypatch.setenv("HOLDFAST_CA", str(tmp_path / "holdfast-authority" / "authority.pem"))
-    with_lock(f"holdfasts://{router}", (tmp_path / "holdfast-keys" / "api_key").read_text())
+    with_lock(f"holdfasts://{router}", key)
+    assert "holdfast_group_leading" in scraped_as_the_monitor_says(tmp_path, node_metrics)
+
+
+def scraped_as_the_monitor_says(secrets: Path, port: int) -> str:
+    monitors = yaml.safe_load_all((INFRA / "kubernetes" / "base" / "monitoring.yaml").read_text())
+    monitor = next(each for each in monitors if each["metadata"]["name"] == "holdfast-node")
+    tls = monitor["spec"]["podMetricsEndpoints"][0]["tlsConfig"]
+    named = (tls["ca"]["configMap"], tls["cert"]["secret"], tls["keySecret"])
+    authority, certificate, key = (secrets / each["name"] / each["key"] for each in named)
+    context = ssl.create_default_context(cafile=authority)
+    context.load_cert_chain(certificate, key)
+    with httpx.Client(verify=context, timeout=20) as client:
+        return client.get(f"https://127.0.0.1:{port}/metrics", extensions={"sni_hostname": tls["serverName"]}).text

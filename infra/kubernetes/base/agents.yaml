@@ -19,6 +19,8 @@ spec:
           image: holdfast
           imagePullPolicy: IfNotPresent
           args: ["agent", "--config", "/etc/holdfast/holdfast.toml"]
+          ports:
+            - {name: metrics, containerPort: 7003}
           resources:
             requests: {cpu: 100m, memory: 128Mi}
             limits: {memory: 512Mi}

@@ -8,6 +8,7 @@ resources:
   - agents.yaml
   - network.yaml
   - monitoring.yaml
+  - ../../monitoring
 configMapGenerator:
   - name: holdfast-settings
     files:

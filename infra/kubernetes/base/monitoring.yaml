@@ -8,6 +8,9 @@ spec:
     matchLabels: {app: holdfast-router}
   endpoints:
     - port: http
+      interval: 15s
+      relabelings:
+        - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
       scheme: https
       authorization:
         credentials: {name: holdfast-keys, key: operator_key}
@@ -15,3 +18,39 @@ spec:
         serverName: holdfast-router
         ca:
           configMap: {name: holdfast-authority, key: authority.pem}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: holdfast-node
+spec:
+  jobLabel: app
+  selector:
+    matchLabels: {app: holdfast-node}
+  podMetricsEndpoints:
+    - port: metrics
+      interval: 15s
+      relabelings:
+        - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+      scheme: https
+      tlsConfig:
+        serverName: node.holdfast
+        ca:
+          configMap: {name: holdfast-authority, key: authority.pem}
+        cert:
+          secret: {name: holdfast-prometheus-tls, key: client.pem}
+        keySecret: {name: holdfast-prometheus-tls, key: client-key.pem}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: holdfast-agent
+spec:
+  jobLabel: app
+  selector:
+    matchLabels: {app: holdfast-agent}
+  podMetricsEndpoints:
+    - port: metrics
+      interval: 15s
+      relabelings:
+        - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}

@@ -27,3 +27,21 @@ spec:
         - {port: 8420}
         - {port: 8421}
         - {port: 8422}
+---
+# Prometheus, if it runs in the namespace "monitoring". This is all that may connect to an agent.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: holdfast-metrics
+spec:
+  podSelector:
+    matchExpressions:
+      - {key: app, operator: In, values: [holdfast-node, holdfast-agent]}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports:
+        - {port: 7002}
+        - {port: 7003}

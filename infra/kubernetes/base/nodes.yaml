@@ -72,6 +72,7 @@ spec:
             - {name: HOLDFAST_NODE_TLS_KEY, value: "/tls/$(POD)-key.pem"}
           ports:
             - {name: nodes, containerPort: 7001}
+            - {name: metrics, containerPort: 7002}
           readinessProbe:
             tcpSocket: {port: nodes}
           resources:

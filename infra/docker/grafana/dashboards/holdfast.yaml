@@ -1,0 +1,5 @@
+apiVersion: 1
+providers:
+  - name: holdfast
+    folder: Holdfast
+    options: {path: /dashboards}

@@ -1,0 +1,19 @@
+# The base with a collector. Set TRACES_ENDPOINT in collector.yaml to your store of traces.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+namespace: holdfast
+resources:
+  - ../../base
+  - ../../../monitoring/collector
+  - collector.yaml
+patches:
+  - target: {group: apps, name: holdfast-(node|router|agent)}
+    patch: |
+      - op: add
+        path: /spec/template/spec/containers/0/args/-
+        value: --otlp-endpoint=http://holdfast-collector:4318
+  - target: {kind: Deployment, name: holdfast-router}
+    patch: |
+      - op: add
+        path: /spec/template/spec/containers/0/args/-
+        value: --trace-ratio=0.01
