@@ -1,7 +1,7 @@
 # Every target installs what it needs into .venv first; the first command ever typed may be any of them.
 PYTHON ?= python3.11
 BIN := .venv/bin
-SOURCES := setup.py clientsdk shard router tests loadtests
+SOURCES := setup.py clientsdk shard router tests loadtests infra
 .DEFAULT_GOAL := help
 # Tests start hundreds of processes; without bytecode on disk each would compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
@@ -33,7 +33,7 @@ COMPILED := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
 	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Not compiled, so it takes more CPU. Is there a C compiler? $(BIN)/pip wheel -v --no-deps -w dist . tells."
 	@mv .venv/compiling $@  # as old as the sources that were read: what changed meanwhile is newer
 
-.PHONY: help install up test browser elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent
+.PHONY: help install up test browser monitoring stores elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent
 help:  ## What there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -49,6 +49,18 @@ test: .venv/installed  ## All fast tests, five at a time, for many wait
 # Beside Debian's chromium and chromium-driver.
 browser: .venv/installed  ## Install what judges the console's accessibility, for its tests in a browser
 	npm install --silent --no-save --prefix .venv axe-core@4.14.1
+
+.venv/validators-installed: .venv/serves
+	$(PYTHON) -m venv .venv/validators
+	.venv/validators/bin/pip install --quiet --disable-pip-version-check kubernetes-validate==1.37.0
+	@touch $@
+
+# Each file has a cluster of its own, and mostly waits. infra/README.md lists the programs that the tests need.
+monitoring: .venv/installed .venv/validators-installed  ## Prometheus watches a cluster: each alert on its fault, each query; infra/ by its own tools
+	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(BIN)/python -m pytest -n 3 --dist loadfile -m long tests/monitoring
+
+stores: .venv/installed  ## Stop a lock holder 200 times before real stores (needs minio on PATH); the test kit under xdist
+	$(BIN)/python -m pytest -m long tests/fencing tests/kit
 
 elsewhere: .venv/installed  ## Install the wheel and from git in fresh environments, and use them there
 	$(BIN)/python -m pytest -n 2 --dist loadfile tests/installation

@@ -1,0 +1,75 @@
+"""A node with faults that a test turns on and off by files: ``faulty_node.py SWITCHES PYTHON -m holdfast_shard …``.
+
+These are the faults that cannot be made from outside without special hardware or rights. Each is injected below the
+code that measures it.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from holdfast_shard.__main__ import main
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.raft import disk
+from holdfast_shard.raft.log import Durability
+
+STALL_S = 0.5
+BETWEEN_STALLS_S = 0.7
+APPLY_EVERY_S = 0.5
+
+
+def stall_syncs(switch: Path) -> None:
+    sync, stalled_at = disk._sync_data, 0.0
+
+    def stalling(descriptor: int) -> None:
+        nonlocal stalled_at
+        if switch.exists() and time.monotonic() > stalled_at + BETWEEN_STALLS_S:
+            time.sleep(STALL_S)
+            stalled_at = time.monotonic()
+        sync(descriptor)
+
+    disk._sync_data = stalling
+
+
+def slow_down_applying(switch: Path) -> None:
+    appliable = Durability.appliable
+    last_healthy: dict[int, tuple[int, float]] = {}
+
+    def limited(self: Durability, committed: int) -> int:
+        index = appliable(self, committed)
+        if not switch.exists():
+            last_healthy[id(self)] = index, time.monotonic()
+        reached, at = last_healthy[id(self)]
+        return min(index, reached + int((time.monotonic() - at) / APPLY_EVERY_S))
+
+    Durability.appliable = limited
+
+
+def skip_entries(switch: Path) -> None:
+    apply = LockMachine._apply
+
+    def skipping(self: LockMachine, term: int, stamped: int, elapsed_ms: int, requests: list[bytes], *more: Any) -> Any:
+        if requests and switch.exists():
+            switch.unlink()
+            requests = []
+        return apply(self, term, stamped, elapsed_ms, requests, *more)
+
+    LockMachine._apply = skipping
+
+
+def advance_clock(switch: Path) -> None:
+    wall = time.time
+    time.time = lambda: wall() + (60 if switch.exists() else 0)
+
+
+if __name__ == "__main__":
+    switches = Path(sys.argv[1])
+    stall_syncs(switches / "slow disk")
+    slow_down_applying(switches / "slow apply")
+    skip_entries(switches / "skip an entry")
+    advance_clock(switches / "wrong clock")
+    del sys.argv[1:5]
+    sys.exit(main())
