@@ -8,9 +8,11 @@ from msgspec import Struct
 
 from holdfast.errors import ClientClosed, HoldfastError, Unavailable
 from holdfast.protocol.frames import FIRST_READ, Options, Status
+from holdfast.protocol.levels import COORDINATING
 
 from .client import ClientCore
 from .lease import ELSEWHERE_MS, GroupClient, valid_until
+from .refusals import level_refusal, share_pause_ms
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext
 
@@ -98,6 +100,31 @@ class Call:
 
     def failed(self, kind: int, error: HoldfastError) -> None:
         fail(self._waiter, error)
+
+
+class CoordinatingCall(Call):
+    """A :class:`Call` that needs level 4. Like an acquire, it asks again while a quota share may be on its way."""
+
+    _out_of_share = 0
+
+    def _issue(self) -> None:
+        group = self._core.group_of(self._name)
+        if group.level >= COORDINATING or self._core.closing:
+            super()._issue()
+        elif (error := level_refusal(group, self._deadline_ms)) is not None:
+            fail(self._waiter, error)
+        else:
+            self._core.repeat_after(ELSEWHERE_MS, self._issue)
+
+    def answered(
+        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
+    ) -> None:
+        pause_ms = share_pause_ms(status, self._out_of_share, self._core.rng)
+        if pause_ms is not None and self._core.clock() + pause_ms < self._deadline_ms:
+            self._out_of_share += 1
+            self._core.repeat_after(pause_ms, self._issue)
+        else:
+            super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
 
 class LeaseAnswer(Struct, frozen=True):

@@ -18,6 +18,7 @@ from holdfast.protocol.frames import Kind, OperationBatch, Options, Status, deco
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     BATCH_BYTES_MAX,
+    CLAIM_BYTES_MAX,
     DEADLINE_MS_MAX,
     OPERATIONS_PER_BATCH_MAX,
 )
@@ -30,7 +31,7 @@ from .trace import TraceContext
 _OPERATION_BYTES: Final = 64
 """Room for the numbers of one operation; names and options are counted apart."""
 _OPTIONS_BYTES: Final = 96
-_FULL_BYTES: Final = BATCH_BYTES_MAX - 16_384
+_FULL_BYTES: Final = BATCH_BYTES_MAX - CLAIM_BYTES_MAX - 16_384
 """A batch takes no more once it is this large: whatever the last operation carries, it stays within bounds."""
 
 RELEASE: Final = int(Kind.RELEASE)

@@ -100,8 +100,8 @@ class AbstractHold:
     __slots__ = ("bucket",)
     bucket: int
 
-    def granted(self, token: int) -> None:
-        """The ticket became a hold; the deadline stays what it was."""
+    def granted(self, token: int, name: str) -> None:
+        """The ticket became a hold of ``name``; the deadline stays what it was."""
         raise NotImplementedError
 
     def ticket_ended(self, reason: Reason) -> None:
@@ -555,7 +555,7 @@ class GroupClient:
         hold = self.tickets.get(event.seq)
         lease = self.leases.get(event.lease)
         if hold is not None:
-            hold.granted(event.token)
+            hold.granted(event.token, event.name)
         elif self._keep_early(event, event.seq):
             return
         if lease is not None:

@@ -30,12 +30,13 @@ from holdfast.errors import (
     Unavailable,
 )
 from holdfast.protocol.frames import BELIEVED, HeldRow, HoldsView, Kind, Mode, Options, Reason, Status, TicketRow
+from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.limits import WAIT_MS_MAX
 
 from .channel import Batch
 from .client import ClientCore
 from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, AbstractHold, Lease, reason_of
-from .refusals import refusal, share_pause_ms
+from .refusals import refusal, share_pause_ms, too_old
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, fail, settle
 from .saved import SavedHold
 from .trace import TraceContext
@@ -363,6 +364,10 @@ class Hold(AbstractHold):
             self.ask_ticket()
 
     def _refused(self, status: int, detail: Any) -> None:
+        is_tree = self.options is not None and self.options.mode >= Mode.TREE
+        if status == Status.INVALID and is_tree and self.group.level < COORDINATING:
+            # An unknown mode, unlike an unknown kind, is refused alone. So it is sent without a look at the level.
+            self.refuse(too_old())
         if status == Status.LEASE_ENDED and self.lease is not None:
             self.lease.end(*reason_of(detail))
         if self.state is ASKED and not self._ask_for_a_share(status):
@@ -421,7 +426,7 @@ class Hold(AbstractHold):
         self.group.tickets.pop(self.seq, None)
         self.core.waits.discard(self)
 
-    def granted(self, token: int) -> None:
+    def granted(self, token: int, name: str) -> None:
         self._drop_ticket()
         self._held(token)
 
@@ -467,7 +472,7 @@ class Hold(AbstractHold):
         if row.status == QUEUED or not self._has_ticket(row.seq):
             return
         if row.status == OK and self.state is WAITING:
-            self.granted(row.token)
+            self.granted(row.token, row.name)
         if self.state is HELD:
             if row.reason or row.status != OK:
                 self.lose(Reason(row.reason or Reason.EXPIRED))
@@ -761,7 +766,7 @@ class PlainLease(LockLease):
         row: HeldRow | None = view.held[0] if view.held else None
         if hold.state is WAITING:
             if row is not None and not row.leaving:
-                hold.granted(row.token)
+                hold.granted(row.token, row.name)
             elif row is not None:
                 self.lost(row.token, Reason(row.leaving), view.text)
             elif hold.seq not in view.waiting:

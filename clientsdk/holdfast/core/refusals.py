@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from random import Random
 from typing import Any, Final
 
@@ -15,10 +16,12 @@ from holdfast.errors import (
     QuotaExceeded,
     Rejected,
     SessionLost,
+    Unavailable,
+    VersionMismatch,
 )
 from holdfast.protocol.frames import Status
 
-from .lease import reason_of
+from .lease import GroupClient, reason_of
 
 _LIMITS = {
     Status.TOO_MANY_WAITERS: "waiters_per_lock",
@@ -45,6 +48,20 @@ def share_pause_ms(status: int, asked: int, rng: Random) -> float | None:
     if status not in SHARED_OUT or asked >= len(SHARE_PAUSES_MS):
         return None
     return SHARE_PAUSES_MS[asked] * rng.uniform(1.0, 1.25)
+
+
+def too_old() -> VersionMismatch:
+    return VersionMismatch("this needs a cluster at level 4: update its nodes and routers, then run 'holdfast upgrade'")
+
+
+def level_refusal(group: GroupClient, deadline_ms: float) -> HoldfastError | None:
+    """Why an operation of level 4 is not sent to a group that is not known to have it: an older router would refuse
+    the whole batch. None while the level may yet be told."""
+    if group.led_ms != -inf:
+        return too_old()
+    if group.runtime.clock() < deadline_ms:
+        return None
+    return Unavailable(f"shard group {group.number} had no leader for {group.runtime.timeout_ms / 1000:g} s")
 
 
 def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> HoldfastError:

@@ -352,7 +352,7 @@ class SessionPart(LockLease):
             # a reentrant acquire under way may be about to get that same token.
             hold = group.tickets.get(row.seq)
             if hold is not None and hold in self._users and not row.leaving:
-                hold.granted(row.token)
+                hold.granted(row.token, row.name)
         reasons = {token: Reason(reason) for _, token, reason in view.lost}
         gone = set(reasons)
         if len(view.lost) >= LOST_REMEMBERED_MAX:

@@ -35,8 +35,9 @@ def _looks(view: LockView) -> bytes:
         (row.token, row.mode, row.permits, row.session, row.metadata, row.why, row.leaving, row.count, row.delegated)
         for row in view.holders
     ]
+    marks = [(mark.kind, mark.value) for mark in view.marks]
     return blake2b(
-        encode([view.capacity, view.waiters, view.closed_ms > 0, view.held, holders]), digest_size=16
+        encode([view.capacity, view.waiters, view.closed_ms > 0, view.held, holders, marks]), digest_size=16
     ).digest()
 
 

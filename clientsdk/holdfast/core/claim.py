@@ -1,0 +1,60 @@
+"""A claim in one group: a hold that learns its name when it is granted (``docs/protocol.md``, Claims)."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from holdfast.protocol.frames import BELIEVED, Kind, Options, Status
+from holdfast.protocol.levels import COORDINATING
+
+from .client import ClientCore
+from .lease import ELSEWHERE_MS, GroupClient
+from .lock import OK, Hold
+from .refusals import level_refusal
+
+CLAIM: Final = int(Kind.CLAIM)
+
+
+class ClaimHold(Hold):
+    """Acquired once. ``options.cursor`` has the names to choose from; without any it claims what is offered."""
+
+    __slots__ = ("_deadline_ms", "_home", "_prefix", "unsure")
+
+    def __init__(
+        self, core: ClientCore, group: GroupClient, prefix: str, ttl_ms: int, wait_ms: int, options: Options
+    ) -> None:
+        super().__init__(core, "", ttl_ms, wait_ms, options, None, True)
+        self._home = group
+        self._prefix = prefix
+        self._deadline_ms = core.clock() + core.timeout_ms
+        self.unsure: list[str] = []
+        """After a failed try: names that only an agent or a negative cache has. An acquire by name may get them."""
+
+    def issue(self, lease: int, wait_ms: int) -> None:
+        group = self.group = self._home
+        if group.level < COORDINATING:
+            error = level_refusal(group, self._deadline_ms)
+            if error is None:
+                self.core.after(ELSEWHERE_MS, partial(self._ask_later, self._asking))
+            else:
+                self._fail(error)
+            return
+        batch = group.writes.call(self, CLAIM, self._prefix, 0, BELIEVED, self.ttl_ms, wait_ms, self.options)
+        self._batch, self._at = batch, len(batch.callers) - 1
+        if self.trace is not None:
+            batch.trace_last(self.trace)
+
+    def answered(
+        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
+    ) -> None:
+        if kind == CLAIM and status == OK:
+            self.name = detail
+        elif kind == CLAIM and status == Status.BUSY and self.options is not None:
+            names = self.options.cursor.split("\n")
+            self.unsure = [names[at] for at in detail[3]]
+        super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
+
+    def granted(self, token: int, name: str) -> None:
+        self.name = name
+        super().granted(token, name)
