@@ -14,6 +14,7 @@ from holdfast.protocol.frames import Mode, Options
 from holdfast.protocol.limits import (
     DEADLINE_MS_MAX,
     LOCK_DELAY_MS_MAX,
+    MARK_TTL_MS_MAX,
     METADATA_BYTES_MAX,
     NAME_BYTES_MAX,
     PERMITS_MAX,
@@ -23,9 +24,14 @@ from holdfast.protocol.limits import (
     TTL_MS_MIN,
     WAIT_MS_MAX,
 )
+from holdfast.protocol.names import check_tree_name
 
 Seconds = float | timedelta
 """A duration as callers pass it."""
+
+EVERY_S_MIN: Final = 0.1
+EVERY_S_MAX: Final = 366 * 24 * 3600
+"""Of the windows of ``once``."""
 
 _TTL_S_MIN: Final = TTL_MS_MIN / 1000
 _TTL_S_MAX: Final = TTL_MS_MAX / 1000
@@ -54,6 +60,15 @@ def ttl_ms_of(ttl: Seconds) -> int:
 
 def max_hold_ms_of(max_hold: Seconds) -> int:
     return round(_seconds_of(max_hold, "max_hold", 1, MAX_HOLD_MS_MAX / 1000) * 1000)
+
+
+def every_ms_of(every: Seconds) -> int:
+    return round(_seconds_of(every, "every", EVERY_S_MIN, EVERY_S_MAX) * 1000)
+
+
+def keep_ms_of(keep: Seconds | None) -> int:
+    """The TTL of a mark; 0 is for ever."""
+    return 0 if keep is None else round(_seconds_of(keep, "keep", 1, MARK_TTL_MS_MAX / 1000, "None, or ") * 1000)
 
 
 def wait_ms_of(wait: Seconds | None) -> int:
@@ -160,4 +175,14 @@ def options_of(
         options.mode, options.permits, options.capacity = int(Mode.PERMITS), permits, capacity
     elif shared:
         options.mode = int(Mode.SHARED)
+    return options
+
+
+def tree_options_of(name: str, options: Options | None) -> Options:
+    """Turn what :func:`options_of` returned into the options of a tree lock."""
+    check_tree_name(name)
+    options = options or Options()
+    if options.reentrant or options.lock_delay_ms:
+        raise InvalidArgument("a tree lock is not reentrant and has no lock delay: leave these arguments out")
+    options.mode = int(Mode.TREE_SHARED if options.mode == Mode.SHARED else Mode.TREE)
     return options

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from contextlib import nullcontext
 from functools import partial
 from types import TracebackType
@@ -14,12 +14,14 @@ import msgspec
 from holdfast.address import Address, service_of, warn_of_unknown_variables
 from holdfast.arguments import (
     Seconds,
+    every_ms_of,
     metadata_of,
     options_of,
     prefix_of,
     reason_of,
     timeout_s_of,
     token_of,
+    tree_options_of,
     ttl_ms_of,
     wait_ms_of,
     whole_of,
@@ -29,7 +31,6 @@ from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import fail
-from holdfast.core.watch import Watch
 from holdfast.errors import HoldfastError, InvalidArgument, LockTimeout, NotHeld, Unavailable, after_a_change
 from holdfast.info import LockInfo, SessionInfo, lock_info, session_info
 from holdfast.link import Link
@@ -39,51 +40,21 @@ from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Reason, 
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
+from holdfast.recipes import claims
+from holdfast.recipes.claims import Claim
+from holdfast.recipes.election import Election
+from holdfast.recipes.gate import GATE_KEPT, pass_gate
+from holdfast.recipes.lock_set import LockSet, sorted_names
+from holdfast.recipes.once import Once
 from holdfast.reporting import add_reporter, check_telemetry
 from holdfast.session import Session
 from holdfast.wait_for_release import until_let_go
+from holdfast.watch import Watching
 
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry
 
 T = TypeVar("T")
-
-
-class Watching:
-    """What :meth:`Client.watch` returns: ``async for info in client.watch(...)``.
-
-    It goes on until the client is closed, :meth:`aclose` is called, or nobody refers to it any more. A ``next`` that is
-    cancelled, say by a timeout, loses nothing: the next one gets what it would have got.
-    """
-
-    def __init__(self, link: Connector, target: str, *, prefix: bool) -> None:
-        self._link = link
-        self._watch = Watch(link.core, target, prefix=prefix)
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> LockInfo:
-        changed = self._watch.changed
-        if not self._link.core.ready and self._watch.lives:
-            await self._link.ready()
-        if not changed:
-            waiter = self._link.waiter()
-            self._watch.wait(waiter)
-            await waiter
-        if not changed:
-            raise StopAsyncIteration
-        return lock_info(changed.pop(next(iter(changed))))
-
-    async def aclose(self) -> None:
-        """Watch no longer; a pending ``next`` ends the iteration."""
-        self._watch.end()
-
-    def __del__(self) -> None:
-        watch = getattr(self, "_watch", None)
-        if watch is not None and watch.lives:
-            # Whoever drops the last reference may be any thread.
-            self._link.soon(watch.end)
 
 
 class Client:
@@ -94,6 +65,7 @@ class Client:
         self._link = link
         self._core = link.core
         self._negative_cache = NegativeCache(link.core)
+        self._skipped: claims.Skipped = {}
 
     # Life.
 
@@ -136,6 +108,7 @@ class Client:
         session: Session | None = None,
         reentrant: bool = False,
         renew: bool = True,
+        tree: bool = False,
     ) -> Lock:
         """A lock by that name; nothing is asked of the service until it is acquired.
 
@@ -143,19 +116,22 @@ class Client:
         as it takes (24 h). ``shared``: together with other shared holders. ``metadata``: up to 1 KiB, shown to whoever
         inspects. ``lock_delay``: seconds, at most 60, for which the name stays closed after this holder's lease ran
         out. ``session``: hold it under that session's lease. ``reentrant``: the session may hold it several times.
-        ``renew=False``: the lease is renewed by :meth:`Lock.renew` only.
+        ``renew=False``: the lease is renewed by :meth:`Lock.renew` only. ``tree``: it also conflicts with the tree
+        locks above and below its name, which has a ``{tag}``.
 
         Raises :class:`InvalidName` or :class:`InvalidArgument`.
         """
         if session is not None:
             return session.lock(
-                name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant
+                name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant, tree=tree
             )
         if reentrant:
             raise InvalidArgument("reentrant needs a session, which is what holds a name several times")
         check_name(name)
         ttl_ms = ttl_ms_of(ttl)
         options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay)
+        if tree:
+            options = tree_options_of(name, options)
         return Lock(self._link, name, ttl_ms, wait_ms_of(wait), options, None, renew)
 
     async def try_lock(
@@ -169,11 +145,12 @@ class Client:
         session: Session | None = None,
         reentrant: bool = False,
         renew: bool = True,
+        tree: bool = False,
     ) -> Lock | None:
         """The lock, held, or None when others hold or await it. Arguments and errors otherwise as with :meth:`lock`."""
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
-            reentrant=reentrant, renew=renew,
+            reentrant=reentrant, renew=renew, tree=tree,
         )  # fmt: skip
         try:
             await lock.acquire()
@@ -331,6 +308,95 @@ class Client:
         if not found:
             raise NotHeld(f"there is no session {session_id}")
 
+    # Recipes (docs/recipes.md). ``ttl``, ``wait``, ``metadata`` and ``lock_delay`` are as for a lock.
+
+    def once(
+        self,
+        name: str,
+        *,
+        every: Seconds,
+        retry: bool = False,
+        ttl: Seconds = 30.0,
+        wait: Seconds | None = 0,
+        metadata: bytes | str = b"",
+    ) -> Once:
+        """A block or decorated function that starts at most once in each window of ``every`` seconds of Unix time.
+
+        For all other callers the block raises :class:`NotDue`, and the function returns None. With ``retry`` only a
+        run that succeeds uses up the window. ``wait``: how long to wait for a run that is still going on.
+        """
+        check_name(name)
+        options = options_of(metadata=metadata)
+        return Once(self._link, name, ttl_ms_of(ttl), wait_ms_of(wait), options, every_ms_of(every), bool(retry))
+
+    def claim_any(
+        self,
+        names: Iterable[str] | None = None,
+        *,
+        prefix: str | None = None,
+        ttl: Seconds = 30.0,
+        wait: Seconds | None = None,
+        metadata: bytes | str = b"",
+        lock_delay: Seconds = 0.0,
+    ) -> Claim:
+        """A lock on any one of ``names``, or of the names offered under ``prefix``. Enter or acquire it like a lock."""
+        choice, options = claims.choice_of(names, prefix), options_of(metadata=metadata, lock_delay=lock_delay)
+        return Claim(self._link, choice, ttl_ms_of(ttl), wait_ms_of(wait), options, self._skipped)
+
+    async def try_any(
+        self,
+        names: Iterable[str] | None = None,
+        *,
+        prefix: str | None = None,
+        ttl: Seconds = 30.0,
+        metadata: bytes | str = b"",
+        lock_delay: Seconds = 0.0,
+    ) -> Claim | None:
+        """As :meth:`claim_any` without waiting: the claim, held, or None when no name is free."""
+        claim = self.claim_any(names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay)
+        if not await claim.acquire(blocking=False):
+            return None
+        claim.handed_out = True
+        return claim
+
+    async def offer(self, *names: str) -> int:
+        """Let claims by prefix get these names until they are done or withdrawn. Returns how many are new.
+
+        After an error some may be offered. It is safe to offer them all again.
+        """
+        return await claims.offer(self._link, names)
+
+    async def withdraw(self, *names: str) -> int:
+        """End the offers of these names; their holders keep them. Returns how many were offered."""
+        return await claims.withdraw(self._link, names)
+
+    def lock_all(
+        self,
+        names: Iterable[str],
+        *,
+        ttl: Seconds = 30.0,
+        wait: Seconds | None = None,
+        shared: bool = False,
+        metadata: bytes | str = b"",
+        lock_delay: Seconds = 0.0,
+    ) -> LockSet:
+        """Locks on all of up to 1,024 names, or on none. Callers of this never deadlock with each other."""
+        options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay)
+        return LockSet(self._link, sorted_names(names), ttl_ms_of(ttl), wait_ms_of(wait), options)
+
+    def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
+        """The election of that name, to campaign in or to observe. ``ttl``: how long a dead leader stays leader."""
+        check_name(name)
+        return Election(self._link, name, ttl_ms_of(ttl))
+
+    async def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
+        """Raise :class:`holdfast.fencing.TokenTooOld` if a higher token has passed the gate of ``resource``.
+
+        The gate remembers for ``keep`` after the last pass; with None, for ever. It cannot stop a caller that is
+        paused after it has passed.
+        """
+        await pass_gate(self._link, resource, token, keep)
+
     # Inspection.
 
     async def get(self, name: str, *, cache: bool = False) -> LockInfo:
@@ -370,7 +436,7 @@ class Client:
         return status == Status.OK
 
     async def list(self, prefix: str = "", *, page: int = LIST_PAGE_MAX) -> AsyncIterator[LockInfo]:
-        """Every name under the prefix that is held, awaited or closed, group by group, fetched ``page`` at a time.
+        """Every name under the prefix that is held, awaited, closed or marked, group by group, ``page`` at a time.
 
         Each page is as of its own moment: what changes in between may be missed or shown twice.
         """
@@ -390,7 +456,7 @@ class Client:
     def watch(self, name: str = "", *, prefix: str | None = None) -> Watching:
         """How the name looks, now and after every change, for as long as the iteration goes on.
 
-        With ``prefix`` instead: every name under it that is held, awaited or closed, and each that changes; one that is
+        With ``prefix`` instead: every name under it that :meth:`list` shows, and each that changes; one that is
         free again is shown once so. What is shown is the latest: whoever is slower than the changes sees fewer of them.
         A renewal is no change, nor is time that passes. Trouble on the way is waited out, and what changed meanwhile is
         shown then.

@@ -45,6 +45,7 @@ __all__ = [
     "LockTimeout",
     "Moved",
     "NoSuchGroup",
+    "NotDue",
     "NotFound",
     "NotHeld",
     "NotLeader",
@@ -95,6 +96,15 @@ class LockTimeout(Rejected, TimeoutError):
         super().__init__(f"lock {name!r} was not acquired{'' if wait_s is None else f' within {wait_s:g} s'}")
         self.name = name
         self.wait_s = wait_s
+
+
+class NotDue(LockTimeout):
+    """This caller is not to run the job of ``once``: its window is used up, or another caller is ``running`` it."""
+
+    def __init__(self, name: str, running: bool = False) -> None:
+        super().__init__(name, 0)
+        self.args = (f"job {name!r} {'is running elsewhere' if running else 'was already started in this window'}",)
+        self.running = running
 
 
 class NotHeld(Rejected):

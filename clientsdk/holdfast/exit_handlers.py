@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import os
+import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
+from functools import partial
+from types import FrameType
 from typing import Final
+
+from holdfast.threads import start_thread
+
+SIGTERM_GRACE_S: Final = 10.0
+"""How long a process may take to unwind after SIGTERM."""
 
 _farewells: Final[list[Callable[[], None]]] = []
 
@@ -51,3 +61,30 @@ def _say_farewell(waits_for_threads: bool) -> None:
         threading.Thread(target=say, name="holdfast farewell").start()
     else:
         say()
+
+
+def exit_on_sigterm() -> None:
+    """Make SIGTERM raise ``SystemExit``, so that blocks end and locks are given back. By default Python dies at once.
+
+    It does nothing if the program handles or ignores the signal, or outside the main thread.
+    """
+    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, partial(_unwind, os.getpid()))
+
+
+def _unwind(pid: int, number: int, frame: FrameType | None) -> None:
+    # The signal still ends the process for certain, even if a thread never ends or SystemExit is swallowed.
+    signal.signal(number, signal.SIG_DFL)
+    if os.getpid() != pid:
+        os.kill(os.getpid(), number)  # a forked child did not ask for this
+    start_thread("holdfast sigterm", _terminate_later)
+    try:
+        # Between two callbacks, not in the middle of one of the client's.
+        asyncio.get_running_loop().call_soon_threadsafe(sys.exit, 128 + number)
+    except RuntimeError:
+        raise SystemExit(128 + number) from None
+
+
+def _terminate_later() -> None:
+    time.sleep(SIGTERM_GRACE_S)
+    os.kill(os.getpid(), signal.SIGTERM)

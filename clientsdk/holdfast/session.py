@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from holdfast.arguments import Seconds, options_of, wait_ms_of, whole_of
+from holdfast.arguments import Seconds, options_of, tree_options_of, wait_ms_of, whole_of
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
 from holdfast.lock import Lock, Semaphore
@@ -75,10 +75,13 @@ class Session:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         reentrant: bool = False,
+        tree: bool = False,
     ) -> Lock:
         """As :meth:`Client.lock`, under the session's lease and TTL."""
         check_name(name)
         options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
+        if tree:
+            options = tree_options_of(name, options)
         return Lock(self._link, name, self._core.ttl_ms, wait_ms_of(wait), options, self._core, True)
 
     def semaphore(

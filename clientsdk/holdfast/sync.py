@@ -11,7 +11,7 @@ import os
 import ssl
 import threading
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from functools import partial, wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from types import TracebackType
@@ -29,6 +29,7 @@ from holdfast.errors import (
     HoldfastError,
     InvalidArgument,
     LockTimeout,
+    NotDue,
     OutcomeUnknown,
     Rejected,
     Unavailable,
@@ -38,12 +39,16 @@ from holdfast.lock_per_task import Shared
 from holdfast.process import ProcessClient, ThreadLink, client_of
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import LIST_PAGE_MAX, WAIT_MS_MAX
+from holdfast.recipes import claims, election, lock_set, once
+from holdfast.recipes.base import names_of
+from holdfast.recipes.election import Leader
+from holdfast.recipes.gate import GATE_KEPT
 from holdfast.reporting import add_reporter, check_telemetry
 
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry
 
-__all__ = ["connect", "Client", "Lock", "Session"]
+__all__ = ["connect", "Client", "Lock", "Session", "Once", "Claim", "LockSet", "Election", "Leadership"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -67,6 +72,7 @@ class _Leased(TypedDict, total=False):
 class _Shareable(TypedDict, total=False):
     shared: bool
     reentrant: bool
+    tree: bool
 
 
 class _PermitsInSession(_Held, _Waiting, total=False):
@@ -109,6 +115,30 @@ class _End(TypedDict, total=False):
 class _NewSession(TypedDict, total=False):
     ttl: Seconds
     metadata: bytes | str
+
+
+class _Once(_Waiting, total=False):
+    retry: bool
+    ttl: Seconds
+    metadata: bytes | str
+
+
+class _TryAny(_Held, total=False):
+    prefix: str | None
+    ttl: Seconds
+
+
+class _ClaimAny(_TryAny, _Waiting, total=False):
+    pass
+
+
+class _LockAll(_Held, _Waiting, total=False):
+    ttl: Seconds
+    shared: bool
+
+
+class _Campaign(_Waiting, total=False):
+    handle_sigterm: bool
 
 
 class Lock(Shared[threading.Thread]):
@@ -394,11 +424,7 @@ class Lock(Shared[threading.Thread]):
 
     def __call__(self, work: Callable[P, T]) -> Callable[P, T]:
         """As a decorator: each call runs under the lock."""
-        if isgeneratorfunction(work) or iscoroutinefunction(work) or isasyncgenfunction(work):
-            raise InvalidArgument(
-                "a call of this function only makes what runs later, without the lock: use 'with lock' within it, or "
-                "for a coroutine function the lock of a client of holdfast.connect()"
-            )
+        _check_runs_when_called(work)
 
         @wraps(work)
         def under_the_lock(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -447,6 +473,126 @@ class Lock(Shared[threading.Thread]):
                 self._tidy()
         if lost is not None and error is None:
             raise lost
+
+
+def _check_runs_when_called(work: Callable[..., object]) -> None:
+    if isgeneratorfunction(work) or iscoroutinefunction(work) or isasyncgenfunction(work):
+        raise InvalidArgument(
+            "a call of this function only makes what runs later, without the lock: use 'with lock' within it, or "
+            "for a coroutine function the lock of a client of holdfast.connect()"
+        )
+
+
+class _Work(Lock):
+    _lock: once.Once | claims.Claim
+
+    def done(self) -> None:
+        """Record that the work is finished, and release the lock."""
+        place = self
+        try:
+            place = self._mine()
+            place._run(place._lock.done())
+        except BaseException:
+            self._take_back(place)
+            raise
+        with self._sharing:
+            self._tidy()
+
+
+class Once(_Work):
+    """See :class:`holdfast.Once`."""
+
+    _lock: once.Once
+
+    @property
+    def window(self) -> float:
+        """The Unix time at which this run's window began."""
+        return self._mine()._lock.window
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            self._mine()._lock.succeeded = kind is None
+        finally:
+            super().__exit__(kind, error, traceback)
+
+    def __call__(self, work: Callable[P, T]) -> Callable[P, T | None]:  # type: ignore[override]  # it may be skipped
+        """As a decorator: a call that is not due does nothing and returns None."""
+        _check_runs_when_called(work)
+
+        @wraps(work)
+        def if_due(*args: P.args, **kwargs: P.kwargs) -> T | None:
+            has_begun = False
+            try:
+                with self:
+                    has_begun = True
+                    return work(*args, **kwargs)
+            except NotDue:
+                if has_begun:
+                    raise  # of another job, within this one
+                return None
+
+        return if_due
+
+
+class Claim(_Work):
+    """See :class:`holdfast.Claim`."""
+
+    @property
+    def name(self) -> str:
+        """The name that was claimed."""
+        return self._mine()._lock.name
+
+
+class LockSet(Lock):
+    """See :class:`holdfast.LockSet`."""
+
+    _lock: lock_set.LockSet
+
+    @property
+    def tokens(self) -> dict[str, int]:
+        """The fencing token of each name."""
+        return self._mine()._lock.tokens
+
+
+class Leadership(Lock):
+    """See :class:`holdfast.Leadership`."""
+
+    _lock: election.Leadership
+
+    def proclaim(self, value: bytes | str) -> None:
+        """Change the leader's value without a new election."""
+        mine = self._mine()
+        mine._run(mine._lock.proclaim(value))
+
+    def resign(self) -> None:
+        """Let the next candidate lead."""
+        self.release()
+
+
+class Election:
+    """See :class:`holdfast.Election`."""
+
+    def __init__(self, process: ProcessClient, make: Callable[[], election.Election]) -> None:
+        self._process = process
+        self._make = make
+        self.name = make().name
+
+    def campaign(self, value: bytes | str = b"", **options: Unpack[_Campaign]) -> Leadership:
+        return Leadership(self._process, lambda: self._make().campaign(value, **options))
+
+    def leader(self) -> Leader | None:
+        return self._process.run(self._make().leader())
+
+    def candidates(self) -> list[bytes]:
+        return self._process.run(self._make().candidates())
+
+    def observe(self) -> Iterator[Leader | None]:
+        async def observing() -> AsyncIterator[Leader | None]:
+            return self._make().observe()
+
+        return _each(self._process, self._process.run(observing()))
 
 
 class Session:
@@ -533,7 +679,8 @@ class Client:
         self._holder.link.listen(callback)
 
     def _holder_of(self, options: _Lock | _Try | _Permits | _Steal) -> ProcessClient:
-        return self._holder if options.get("session") is None else self._process
+        """An agent knows neither sessions nor trees: they pass through it to a router."""
+        return self._holder if options.get("session") is None and not options.get("tree") else self._process
 
     def __enter__(self) -> Self:
         return self
@@ -576,6 +723,36 @@ class Client:
         terms = {option: value for option, value in options.items() if option not in ("reason", "now")}
         return Lock(holder, lambda: holder.client.lock(name, **_unwrapped(cast(_Lock, terms))), held=held)
 
+    def once(self, name: str, *, every: Seconds, **options: Unpack[_Once]) -> Once:
+        return Once(self._process, lambda: self._client.once(name, every=every, **options))
+
+    def claim_any(self, names: Iterable[str] | None = None, **options: Unpack[_ClaimAny]) -> Claim:
+        kept = None if names is None else names_of(names)
+        return Claim(self._process, lambda: self._client.claim_any(kept, **options))
+
+    def try_any(self, names: Iterable[str] | None = None, **options: Unpack[_TryAny]) -> Claim | None:
+        claim = self.claim_any(names, wait=0, **options)
+        if not claim.acquire(blocking=False):
+            return None
+        claim.handed_out = True
+        return claim
+
+    def offer(self, *names: str) -> int:
+        return self._process.run(self._client.offer(*names))
+
+    def withdraw(self, *names: str) -> int:
+        return self._process.run(self._client.withdraw(*names))
+
+    def lock_all(self, names: Iterable[str], **options: Unpack[_LockAll]) -> LockSet:
+        kept = names_of(names)
+        return LockSet(self._process, lambda: self._client.lock_all(kept, **options))
+
+    def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
+        return Election(self._process, lambda: self._client.election(name, ttl=ttl))
+
+    def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
+        self._process.run(self._client.gate(resource, token, keep=keep))
+
     def get(self, name: str, *, cache: bool = False) -> LockInfo:
         return self._holder.get_cached(name) if cache else self._process.run(self._client.get(name))
 
@@ -596,7 +773,7 @@ class Client:
         return self._process.run(self._client.status())
 
     def list(self, prefix: str = "", *, page: int = LIST_PAGE_MAX) -> Iterator[LockInfo]:
-        return self._each(self._client.list(prefix, page=page))
+        return _each(self._process, self._client.list(prefix, page=page))
 
     def watch(self, name: str = "", *, prefix: str | None = None) -> Iterator[LockInfo]:
         """As :meth:`holdfast.Client.watch`; ``next`` blocks until there is a change, or the client is closed."""
@@ -604,24 +781,25 @@ class Client:
         async def watching() -> AsyncIterator[LockInfo]:
             return self._client.watch(name, prefix=prefix)
 
-        return self._each(self._process.run(watching()))
+        return _each(self._process, self._process.run(watching()))
 
     def sessions(self, *, page: int = LIST_PAGE_MAX) -> Iterator[SessionInfo]:
-        return self._each(self._client.sessions(page=page))
+        return _each(self._process, self._client.sessions(page=page))
 
-    def _each(self, items: AsyncIterator[T]) -> Iterator[T]:
-        link = self._process.link
 
-        async def following() -> T:
-            if link is not self._process.link:
-                link.core.check_open()  # it belongs to a forked child's parent
-            return await anext(items)
+def _each(process: ProcessClient, items: AsyncIterator[T]) -> Iterator[T]:
+    link = process.link
 
-        while True:
-            try:
-                yield self._process.run(following())
-            except StopAsyncIteration:
-                return
+    async def following() -> T:
+        if link is not process.link:
+            link.core.check_open()  # it belongs to a forked child's parent
+        return await anext(items)
+
+    while True:
+        try:
+            yield process.run(following())
+        except StopAsyncIteration:
+            return
 
 
 def _max_hold_ms(options: _Lock | _Try | _Permits) -> int:

@@ -27,11 +27,12 @@ REST = {
     "Client", "HolderInfo", "Lock", "LockInfo", "Reason", "Semaphore", "Session", "SessionInfo", "SessionLoss",
     "Signal", "__version__", "connect",
 }  # fmt: skip
+RECIPES = {"Claim", "Election", "Leadership", "LockSet", "Once"}
 
 
 def test_the_names_are_these() -> None:
     assert set(holdfast.__all__) == ERRORS | REST
-    assert set(holdfast.sync.__all__) == {"Client", "Lock", "Session", "connect"}
+    assert set(holdfast.sync.__all__) == {"Client", "Lock", "Session", "connect"} | RECIPES
     for name in ERRORS:
         assert issubclass(getattr(holdfast, name), holdfast.HoldfastError)
 

@@ -1,0 +1,267 @@
+"""Any one of many names, and work that is offered under a prefix.
+
+A claim tries one group after the other, in random order so that none is starved. It waits in all of them only when none
+has anything, because each may then grant a name and all but one have to go back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Iterable
+from functools import partial
+from math import inf
+from os.path import commonprefix
+from typing import Final, NamedTuple, Self
+
+from msgspec.structs import replace
+
+from holdfast.arguments import prefix_of
+from holdfast.connector import Connector
+from holdfast.core.call import Call
+from holdfast.core.claim import ClaimHold
+from holdfast.core.client import ClientCore
+from holdfast.core.lease import GroupClient
+from holdfast.core.lock import WAITING, Hold
+from holdfast.errors import (
+    InvalidArgument,
+    InvalidName,
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+    QuotaExceeded,
+    Rejected,
+    Throttled,
+    Unavailable,
+)
+from holdfast.protocol.frames import Kind, MarkKind, Options, Reason, Status
+from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, DEPTH_MAX
+from holdfast.protocol.names import SEPARATORS, check_name, prefixes_of, tag_of
+
+from .base import RecipeLock, WaitLimit, names_of
+from .parallel import Attempt, Parallel, Pending, accepted, ask_each
+
+EMPTY_MS: Final = 100.0
+"""For so long a client's waiting claims do not try a group again that had no offers."""
+SLOW_MS: Final = 1000.0
+"""A group that has not answered a try after this time does not hold up the next one."""
+SLOW_SKIPPED_MS: Final = 5000.0
+SKIPPED_MAX: Final = 4096
+
+Skipped = dict[tuple[str, int], float]
+"""By prefix and group: until when a try is not worth its round trip. A client's claims share it."""
+
+
+class Choice(NamedTuple):
+    """What a claim chooses from: names, or else the offers under a prefix."""
+
+    names: list[str]
+    prefix: str
+
+
+def choice_of(names: Iterable[str] | None, prefix: str | None) -> Choice:
+    if names is not None and prefix is None:
+        return Choice(names_of(names), "")
+    if names is not None or prefix is None:
+        raise InvalidArgument("pass either a list of names or prefix=")
+    if not prefix_of(prefix).endswith(SEPARATORS):
+        raise InvalidArgument(f"a prefix of offers ends with '/' or ':', as in 'orders/'; not {prefix!r}")
+    check_name(prefix)
+    return Choice([], prefix)
+
+
+class _Request(NamedTuple):
+    group: GroupClient
+    names: list[str]
+
+
+def _requests_for(core: ClientCore, choice: Choice) -> list[_Request]:
+    """One for each group concerned, and more where its names exceed the limits of a claim."""
+    if choice.prefix:
+        has_tag = tag_of(choice.prefix) != choice.prefix
+        return [_Request(group, []) for group in ([core.group_of(choice.prefix)] if has_tag else core.all_groups())]
+    requests: list[_Request] = []
+    filling: dict[GroupClient, tuple[list[str], int]] = {}
+    for name in choice.names:
+        group, size = core.group_of(name), len(name.encode()) + 1
+        names, room = filling.get(group, ([], 0))
+        if size > room or len(names) == CLAIM_NAMES_MAX:
+            names, room = [], CLAIM_BYTES_MAX
+            requests.append(_Request(group, names))
+        names.append(name)
+        filling[group] = (names, room - size)
+    return requests
+
+
+class Claim(RecipeLock):
+    """Made by :meth:`Client.claim_any`. Once it is acquired, it is the lock on ``name``."""
+
+    def __init__(
+        self, link: Connector, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, skipped: Skipped
+    ) -> None:
+        title = f"{choice.prefix}*" if choice.prefix else f"any of {len(choice.names)} names"
+        super().__init__(link, title, ttl_ms, wait_ms, options)
+        self._choice = choice
+        self._skipped = skipped
+
+    def _copy(self) -> Self:
+        return type(self)(self._link, self._choice, self._ttl_ms, self._wait_ms, self._options, self._skipped)
+
+    @property
+    def name(self) -> str:
+        """The name that was claimed."""
+        return self._mine()._hold.name
+
+    async def _obtain(self, limit: WaitLimit) -> None:
+        core, (names, prefix) = self._link.core, self._choice
+        if not (names or prefix or limit.only_tries):
+            raise InvalidArgument("there are no names to wait for: pass at least one")
+        if not core.ready:
+            await self._ready(limit.left_ms)
+        core.check_open()
+        # All names begin with the key's prefix if the lowest and the highest do.
+        for name in filter(None, (prefix, min(names, default=""), max(names, default=""))):
+            core.check_permission(Kind.CLAIM, name, None)
+        parallel = Parallel(self._link)
+        await parallel.traced("claim", self._name, partial(self._claim, parallel, limit))
+
+    async def _claim(self, parallel: Parallel, limit: WaitLimit) -> None:
+        core = self._link.core
+        requests = _requests_for(core, self._choice)
+        core.rng.shuffle(requests)
+        promising = [request for request in requests if not self._is_skipped(request.group)]
+        try:
+            if limit.only_tries:
+                await self._try_each(parallel, promising + [each for each in requests if each not in promising], limit)
+                return
+            if len(requests) > 1:
+                with contextlib.suppress(LockTimeout, Unavailable, Throttled, QuotaExceeded):
+                    await self._try_each(parallel, promising, limit)
+                    return
+            await self._wait_in_all(parallel, requests, limit)
+        except Unavailable as error:
+            raise Unavailable(f"could not claim {self._name!r}; nothing is held: {core.trouble}") from error
+
+    async def _try_each(self, parallel: Parallel, requests: list[_Request], limit: WaitLimit) -> None:
+        """Raises :class:`LockTimeout` if every name is taken, and a group's error if that is not known."""
+        clock = self._link.core.clock
+        untried: deque[_Request | str] = deque(requests)
+        attempts: list[Attempt] = []
+        failure: BaseException | None = None
+        slow_at_ms = 0.0
+        try:
+            while not self._keep_one(attempts):
+                for attempt in [attempt for attempt in attempts if attempt.done()]:
+                    attempts.remove(attempt)
+                    attempt.hold.give_up()
+                    if not isinstance(attempt.error, LockTimeout):
+                        failure = failure or _failure_of(attempt)
+                    elif isinstance(attempt.hold, ClaimHold):
+                        self._skip(attempt.hold.group, EMPTY_MS)
+                        untried += attempt.hold.unsure
+                if attempts and clock() < slow_at_ms:
+                    await parallel.change(slow_at_ms - clock())
+                    continue
+                for attempt in attempts:
+                    self._skip(attempt.hold.group, SLOW_SKIPPED_MS)
+                if untried and (limit.only_tries or not limit.is_over):
+                    attempts.append(Attempt(parallel, self._hold_for(untried.popleft(), 0)))
+                    slow_at_ms = clock() + min(SLOW_MS, limit.left_ms or SLOW_MS)
+                elif attempts and limit.only_tries:
+                    slow_at_ms = inf
+                else:
+                    raise failure or LockTimeout(self._name, 0)
+        finally:
+            self._give_back_others(attempts)
+
+    async def _wait_in_all(self, parallel: Parallel, requests: list[_Request], limit: WaitLimit) -> None:
+        attempts = [Attempt(parallel, self._hold_for(request, limit.left_ms)) for request in requests]
+        try:
+            while not self._keep_one(attempts):
+                at = next((at for at, attempt in enumerate(attempts) if attempt.done()), None)
+                if at is None:
+                    await parallel.change()
+                    continue
+                error = _failure_of(attempts[at])
+                if isinstance(error, LockTimeout):
+                    if limit.seconds is not None:
+                        raise LockTimeout(self._name, limit.seconds)
+                elif limit.is_over or not _can_go_on(error, attempts):
+                    raise error
+                attempts[at].hold.give_up()
+                attempts[at] = Attempt(parallel, self._hold_for(requests[at], limit.left_ms))
+        finally:
+            self._give_back_others(attempts)
+
+    def _hold_for(self, request: _Request | str, wait_ms: int) -> Hold:
+        if isinstance(request, str):
+            return self._new_hold(request, wait_ms)
+        options = replace(self._options or Options(), cursor="\n".join(request.names))
+        prefix = self._choice.prefix or commonprefix(request.names)  # noqa: RUF071 - names are no paths
+        return ClaimHold(self._link.core, request.group, prefix, self._ttl_ms, wait_ms, options)
+
+    def _keep_one(self, attempts: list[Attempt]) -> bool:
+        held = [attempt.hold for attempt in attempts if attempt.is_held]
+        for hold in held:
+            self._skipped.pop((self._choice.prefix, hold.group.number), None)
+        if held:
+            self._adopt(held[0])
+        return bool(held)
+
+    def _give_back_others(self, attempts: list[Attempt]) -> None:
+        for attempt in attempts:
+            if attempt.hold is not self._hold:
+                attempt.hold.give_up()
+
+    def _is_skipped(self, group: GroupClient) -> bool:
+        return self._skipped.get((self._choice.prefix, group.number), -inf) > self._link.core.clock()
+
+    def _skip(self, group: GroupClient, for_ms: float) -> None:
+        if len(self._skipped) >= SKIPPED_MAX:
+            self._skipped.clear()
+        if self._choice.prefix:
+            self._skipped[self._choice.prefix, group.number] = self._link.core.clock() + for_ms
+
+    async def done(self) -> None:
+        """The work is finished: withdraw its offer and release the name, in one round trip.
+
+        An offer that was repeated after this claim stays. Raises :class:`LockLost` if the name was lost before; then
+        the work comes back. After ``OutcomeUnknown`` or ``Unavailable`` it may come back.
+        """
+        mine = self._mine()
+        if not mine._is_valid:
+            await self.release()  # which raises why
+            return
+        name, token = mine._hold.name, mine._hold.token
+        withdrawal = Pending(Parallel(self._link))
+        Call(self._link.core, withdrawal, int(Kind.WITHDRAW), name, token)
+        with contextlib.suppress(OutcomeUnknown, Rejected):
+            await self.release()
+        if accepted(await withdrawal.outcome(), name)[0] == Status.NOT_HELD:
+            raise LockLost(name, token, Reason.EXPIRED, "its offer stays")
+
+
+def _failure_of(attempt: Attempt) -> BaseException:
+    hold = attempt.hold
+    return attempt.error or LockLost(hold.name, hold.token, hold.reason, hold.text)
+
+
+def _can_go_on(error: BaseException, attempts: list[Attempt]) -> bool:
+    """A group that is down does not end the wait for the work of the others."""
+    if isinstance(error, Unavailable):
+        return any(attempt.hold.state is WAITING for attempt in attempts)
+    return isinstance(error, LockLost)
+
+
+async def offer(link: Connector, names: Iterable[str]) -> int:
+    """Returns how many were not offered before."""
+    checked = names_of(names)
+    for name in checked:
+        if not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
+            raise InvalidName(f"an offered name has 1 to {DEPTH_MAX} of '/' and ':', as in 'orders/17'; not {name!r}")
+    return sum(is_new for _, is_new, _ in await ask_each(link, Kind.MARK, checked, lease=int(MarkKind.OFFER)))
+
+
+async def withdraw(link: Connector, names: Iterable[str]) -> int:
+    """Returns how many were offered."""
+    return sum(status == Status.OK for status, _, _ in await ask_each(link, Kind.WITHDRAW, names_of(names)))

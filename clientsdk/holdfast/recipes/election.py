@@ -1,0 +1,134 @@
+"""Leader election. The leader holds the lock, its value is the lock's metadata, and the candidates are the queue."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import Final, Self
+
+import msgspec
+
+from holdfast.arguments import Seconds, metadata_of, wait_ms_of
+from holdfast.connector import Connector
+from holdfast.errors import LockLost, LockTimeout, Unavailable
+from holdfast.exit_handlers import exit_on_sigterm
+from holdfast.info import LockInfo, lock_info
+from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status, WaiterView
+from holdfast.watch import Watching
+
+from .base import RecipeLock, WaitLimit
+from .parallel import accepted, ask_each
+
+CAMPAIGN_PAUSE_S: Final = 0.5
+"""Longest pause before a campaign that an outage has interrupted goes on."""
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    value: bytes
+    token: int
+    """The fencing token of its term. Every later leader has a higher one."""
+
+
+def _leader_in(info: LockInfo) -> Leader | None:
+    return Leader(info.holders[0].metadata, info.holders[0].token) if info.holders else None
+
+
+class Leadership(RecipeLock):
+    """Made by :meth:`Election.campaign`. Whoever holds it leads."""
+
+    def _copy(self) -> Self:
+        return type(self)(self._link, self._name, self._ttl_ms, self._wait_ms, self._options)
+
+    async def _ready(self, wait_ms: int | None = None) -> None:
+        """Does not wait: a campaign may begin during an outage."""
+        self._link.start()
+
+    async def _obtain(self, limit: WaitLimit) -> None:
+        while True:
+            try:
+                await super()._ready(limit.left_ms)
+                await self._take_by_name(limit)
+                return
+            except LockTimeout:
+                if limit.seconds is not None:
+                    raise LockTimeout(self._name, limit.seconds) from None
+            except (Unavailable, LockLost) as error:
+                if limit.is_over:
+                    raise
+                self._link.core.check_open()
+                self._link.log(logging.WARNING, "the campaign for %r goes on after an error: %s", self._name, error)
+                await self._link.pause(min(CAMPAIGN_PAUSE_S * self._link.rng.random(), limit.left_ms / 1000))
+
+    async def proclaim(self, value: bytes | str) -> None:
+        """Change the leader's value without a new election. Raises :class:`LockLost` if it leads no longer."""
+        options, token = Options(metadata=metadata_of(value)), self.token
+        hold = self._mine()._hold
+        [(status, _, _)] = await ask_each(self._link, Kind.PROCLAIM, [self._name], token=token, options=options)
+        if status != Status.OK:
+            hold.lose(Reason.EXPIRED, "the service knows another leader, or none")
+            raise LockLost(self._name, token, hold.reason or Reason.RELEASED, hold.text)
+
+    async def resign(self) -> None:
+        """Let the next candidate lead. The end of a block does the same. Raises as :meth:`release`."""
+        await self.release()
+
+
+class Observing:
+    """What :meth:`Election.observe` returns. It ends, and survives a cancelled ``next``, as a watch does."""
+
+    def __init__(self, watching: Watching) -> None:
+        self._watching = watching
+        self._has_begun = False
+        self._leader: Leader | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Leader | None:
+        while True:
+            leader = _leader_in(await anext(self._watching))
+            if leader != self._leader or not self._has_begun:
+                self._has_begun, self._leader = True, leader
+                return leader
+
+    async def aclose(self) -> None:
+        await self._watching.aclose()
+
+
+class Election:
+    """Made by :meth:`Client.election`."""
+
+    def __init__(self, link: Connector, name: str, ttl_ms: int) -> None:
+        self._link = link
+        self._ttl_ms = ttl_ms
+        self.name = name
+
+    def campaign(
+        self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True
+    ) -> Leadership:
+        """``async with election.campaign(value):`` waits until this candidate leads, and resigns at the end.
+
+        ``value``: up to 1 KiB, such as the candidate's address. ``wait``: None waits for ever, also through outages.
+        ``handle_sigterm``: in a program without a handler of its own, SIGTERM raises ``SystemExit``, so the leader
+        resigns. That takes a call from the main thread.
+        """
+        options, wait_ms = Options(metadata=metadata_of(value)), wait_ms_of(wait)
+        if handle_sigterm:
+            exit_on_sigterm()
+        return Leadership(self._link, self.name, self._ttl_ms, wait_ms, options)
+
+    async def leader(self) -> Leader | None:
+        """Who leads now."""
+        _, _, view = accepted(await self._link.ask(Kind.GET, self.name), self.name)
+        return _leader_in(lock_info(msgspec.convert(view, LockView)))
+
+    async def candidates(self) -> list[bytes]:
+        """The values of the first 256 who wait, in the order in which they will lead."""
+        [(_, _, views)] = await ask_each(self._link, Kind.WAITERS, [self.name])
+        return [view.metadata for view in msgspec.convert(views, list[WaiterView])]
+
+    def observe(self) -> Observing:
+        """The leader, or None, now and after every change of leader or value. A slow reader gets only the latest."""
+        self._link.core.check_open()
+        return Observing(Watching(self._link, self.name, prefix=False))

@@ -1,0 +1,26 @@
+"""A gate remembers the highest fencing token for a resource that cannot store one."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Final
+
+from holdfast.arguments import Seconds, keep_ms_of, token_of
+from holdfast.connector import Connector
+from holdfast.fencing import TokenTooOld, check_token
+from holdfast.protocol.frames import Kind, MarkKind, Status
+from holdfast.protocol.names import check_name
+
+from .parallel import ask_each
+
+GATE_KEPT: Final = timedelta(days=7)
+
+
+async def pass_gate(link: Connector, resource: str, token: int, keep: Seconds | None) -> None:
+    check_name(resource)
+    check_token(token_of(token))
+    [(status, newest, _)] = await ask_each(
+        link, Kind.MARK, [resource], token=token, lease=int(MarkKind.GATE), ttl_ms=keep_ms_of(keep)
+    )
+    if status != Status.OK:
+        raise TokenTooOld(resource, token, newest)

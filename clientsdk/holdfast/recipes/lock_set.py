@@ -1,0 +1,211 @@
+"""All of several locks, without deadlock.
+
+A caller waits for a name only while all that it holds sorts lower, so no circle of waiting callers can form. It waits
+in the name's queue and keeps the lower names meanwhile, so nobody starves. Tries never wait and may go in parallel.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from functools import partial
+from typing import Final, NoReturn, Self
+
+import msgspec
+
+from holdfast.arguments import Seconds, ttl_ms_of
+from holdfast.connector import Connector
+from holdfast.core.lock import HELD, LOST, Hold
+from holdfast.errors import InvalidArgument, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Rejected, Throttled
+from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status
+
+from .base import RecipeLock, WaitLimit, names_of
+from .parallel import Attempt, Parallel, Pending, accepted
+
+LOCK_SET_NAMES_MAX: Final = 1024
+ONE_BY_ONE: Final = 4
+"""After a failed try so many names are acquired one by one: under contention most tries would be given back."""
+
+
+def sorted_names(names: Iterable[str]) -> list[str]:
+    found = sorted(names_of(names))
+    if not 1 <= len(found) <= LOCK_SET_NAMES_MAX:
+        raise InvalidArgument(f"lock_all takes 1 to {LOCK_SET_NAMES_MAX} names, not {len(found)}")
+    return found
+
+
+class LockSet(RecipeLock):
+    """Made by :meth:`Client.lock_all`. It is held while all of its locks are, and lost with the first of them.
+
+    The base class sees one hold: the one that was lost, or else any.
+    """
+
+    def __init__(self, link: Connector, names: list[str], ttl_ms: int, wait_ms: int, options: Options | None) -> None:
+        self._holds: list[Hold] = []
+        self._names = names
+        super().__init__(link, names[0], ttl_ms, wait_ms, options)
+
+    def _copy(self) -> Self:
+        return type(self)(self._link, self._names, self._ttl_ms, self._wait_ms, self._options)
+
+    def __del__(self) -> None:
+        for hold in self._holds:
+            hold.listen(self)
+        super().__del__()
+
+    # Acquiring.
+
+    async def _obtain(self, limit: WaitLimit) -> None:
+        if not self._link.core.ready:
+            await self._ready(limit.left_ms)
+        for name in self._names:
+            self._link.core.check_acquire(name, self._options)
+        parallel = Parallel(self._link)
+        attempts: list[Attempt] = []
+        try:
+            await parallel.traced("lock_all", self._name, partial(self._acquire_all, parallel, attempts, limit))
+        except BaseException:
+            _give_back(attempts, 0)
+            raise
+        self._holds = [attempt.hold for attempt in attempts]
+        for hold in reversed(self._holds):
+            self._adopt(hold)
+
+    async def _acquire_all(self, parallel: Parallel, attempts: list[Attempt], limit: WaitLimit) -> None:
+        """``attempts`` are always for the first names, in their order."""
+        names = self._names
+        contended: int | None = None
+        while (held := next((at for at, each in enumerate(attempts) if not each.is_held), len(attempts))) < len(names):
+            if held == len(attempts):
+                step = names[held : held + _width(held, contended)]
+                wait_ms = limit.left_ms if len(step) == 1 else 0
+                attempts += [Attempt(parallel, self._new_hold(name, wait_ms)) for name in step]
+            elif attempts[held].done():
+                _check_may_wait(attempts[held], limit)
+                _give_back(attempts, held)
+                contended = held
+            else:
+                await parallel.change()
+
+    # Holding.
+
+    @property
+    def tokens(self) -> dict[str, int]:
+        """The fencing token of each name. Raises :class:`LockLost` or :class:`NotHeld` unless all are held."""
+        mine, now_ms = self._mine(), self._link.core.clock()
+        holds = mine._holds
+        if not holds or not mine._is_valid:
+            raise mine._not_held()
+        for hold in holds:
+            if hold.until_ms <= now_ms:
+                raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
+        return {hold.name: hold.token for hold in holds}
+
+    @property
+    def token(self) -> NoReturn:
+        raise AttributeError("each name of lock_all has its own token: use .tokens[name]")
+
+    def remaining(self) -> float:
+        holds, left_s = self._mine()._holds, super().remaining()
+        if not holds or not left_s or any(hold.in_doubt for hold in holds):
+            return 0.0
+        return max((min(hold.until_ms for hold in holds) - self._link.core.clock()) / 1000, 0.0)
+
+    async def renew(self) -> None:
+        mine, parallel = self._mine(), Parallel(self._link)
+        renewals = {hold.lease: Pending(parallel) for hold in mine._holds if hold.lease is not None}
+        for lease, renewal in renewals.items():
+            lease.renew(renewal)
+        for renewal in renewals.values():
+            await renewal.outcome()
+        mine._check_clock()
+        if not mine._is_valid:
+            raise mine._not_held()
+
+    async def extend(self, seconds: Seconds) -> None:
+        ttl_ms = ttl_ms_of(seconds)
+        for hold in self._mine()._holds:
+            if hold.lease is not None:
+                hold.lease.ttl_ms = ttl_ms
+        await self.renew()
+
+    async def locked(self) -> bool:
+        """Whether anybody holds any of the names."""
+        for name in self._names:
+            if msgspec.convert(accepted(await self._link.ask(Kind.GET, name), name)[2], LockView).holders:
+                return True
+        return False
+
+    async def owned(self) -> bool:
+        for hold in self._mine()._holds:
+            if (await self._link.ask(Kind.CHECK, hold.name, hold.token))[0] != Status.OK:
+                return False
+        return self.held
+
+    def _check_clock(self) -> None:
+        for hold in self._holds:
+            hold.check_clock()
+
+    def hold_lost(self, reason: Reason, text: str) -> None:
+        """Only the first loss is told. The other names stay closed until the holder, who may still work, lets go."""
+        lost = [hold for hold in self._holds if hold.state is not HELD]
+        if len(lost) == 1:
+            self._hold = lost[0]
+            super().hold_lost(reason, text)
+
+    # Releasing.
+
+    def _release_others(self) -> list[Pending]:
+        """All but the one that the base class sees."""
+        self._check_clock()
+        holds, self._holds = self._holds, []
+        parallel = Parallel(self._link)
+        releases = {hold: Pending(parallel) for hold in holds if hold is not self._hold and hold.state in (HELD, LOST)}
+        for hold, release in releases.items():
+            hold.release(release)
+        return list(releases.values())
+
+    async def give_up(self) -> None:
+        releases = self._release_others()
+        await super().give_up()
+        for release in releases:
+            await release.outcome()
+
+    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+        releases = self._release_others()
+        lost = await super().leave(lost_for_certain=lost_for_certain)
+        for release in releases if lost is None else ():
+            with contextlib.suppress(OutcomeUnknown, Rejected):
+                await release.outcome()
+        return lost
+
+    def let_go(self) -> None:
+        if self._hold.state is LOST:
+            self.abandon()
+
+    def abandon(self) -> None:
+        self._release_others()
+        super().abandon()
+
+
+def _width(held: int, contended: int | None) -> int:
+    """How many names to ask for next. It doubles with the distance from the last name that was taken."""
+    if contended is None:
+        return LOCK_SET_NAMES_MAX
+    return 1 if held - contended < ONE_BY_ONE else held - contended
+
+
+def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
+    """Raises unless the name, which was refused or has been lost since, is to be waited for."""
+    error, hold = attempt.error, attempt.hold
+    has_time = not limit.is_over
+    if error is None or isinstance(error, LockLost):
+        if not has_time:
+            raise error or LockLost(hold.name, hold.token, hold.reason, hold.text)
+    elif hold.wait_ms or not has_time or not isinstance(error, LockTimeout | Throttled):
+        raise LockTimeout(hold.name, limit.seconds) if isinstance(error, LockTimeout) else error
+
+
+def _give_back(attempts: list[Attempt], kept: int) -> None:
+    while len(attempts) > kept:
+        attempts.pop().hold.give_up()

@@ -1,0 +1,142 @@
+"""Several requests under way for one caller. Threads run this too, so it cannot use asyncio's tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from math import inf
+from typing import Any, TypeVar
+
+from holdfast.connector import Connector
+from holdfast.core.call import Answer, CoordinatingCall
+from holdfast.core.lock import HELD, Hold
+from holdfast.core.refusals import refusal
+from holdfast.core.runtime import Waiter, settle
+from holdfast.core.trace import TraceContext
+from holdfast.errors import HoldfastError, after_a_change
+from holdfast.protocol.frames import Kind, Options, Reason, Status
+from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
+
+T = TypeVar("T")
+
+
+class Parallel:
+    """Wakes the caller whenever one of its requests has ended."""
+
+    def __init__(self, link: Connector) -> None:
+        self._link = link
+        self._waiter: Waiter | None = None
+        self.trace: TraceContext | None = None
+
+    async def traced(self, operation: str, name: str, work: Callable[[], Awaitable[T]]) -> T:
+        """Run ``work`` as one span, if the program has telemetry."""
+        reporter, running = self._link.reporter, work()
+        if reporter is not None:
+            running = reporter.call(operation, name, running, partial(setattr, self, "trace"))
+        return await running
+
+    def wake(self) -> None:
+        settle(self._waiter)
+
+    async def change(self, limit_ms: float = inf) -> None:
+        """Wait until a request ends or a lock is lost, for ``limit_ms`` at most."""
+        waiter = self._waiter = self._link.waiter()
+        if limit_ms != inf:
+            self._link.core.after(limit_ms, partial(settle, waiter))
+        await waiter
+
+
+class Pending:
+    """A waiter that keeps its outcome. Unlike a future it need not be awaited."""
+
+    def __init__(self, parallel: Parallel) -> None:
+        self._parallel = parallel
+        self._is_done = False
+        self.result: Any = None
+        self.error: BaseException | None = None
+
+    def done(self) -> bool:
+        return self._is_done
+
+    def set_result(self, result: Any, /) -> None:
+        self._is_done, self.result = True, result
+        self._parallel.wake()
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self.error = exception
+        self.set_result(None)
+
+    async def outcome(self) -> Any:
+        while not self._is_done:
+            await self._parallel.change()
+        if self.error is not None:
+            raise self.error
+        return self.result
+
+
+class Attempt(Pending):
+    """Acquires a hold that no lock object has yet. The caller passes it on to one, or gives it up."""
+
+    def __init__(self, parallel: Parallel, hold: Hold) -> None:
+        super().__init__(parallel)
+        self.hold = hold
+        hold.trace = parallel.trace
+        hold.acquire(self, self)
+
+    @property
+    def is_held(self) -> bool:
+        self.hold.check_clock()
+        return self.hold.state is HELD
+
+    def hold_lost(self, reason: Reason, text: str) -> None:
+        self._parallel.wake()
+
+
+async def ask_each(
+    link: Connector,
+    kind: Kind,
+    names: Sequence[str],
+    *,
+    token: int = 0,
+    lease: int = 0,
+    ttl_ms: int = 0,
+    options: Options | None = None,
+) -> list[Answer]:
+    """The same operation of level 4 for each name, a batch at a time. Raises the first refusal."""
+    core, parallel = link.core, Parallel(link)
+    if not core.ready:
+        await link.ready()
+    core.check_open()
+    for name in names:
+        core.check_permission(kind, name, options)
+
+    async def ask_batch(batch: Sequence[str]) -> list[Answer]:
+        calls = [(name, Pending(parallel)) for name in batch]
+        try:
+            for name, call in calls:
+                CoordinatingCall(core, call, int(kind), name, token, options, None, ttl_ms, lease, parallel.trace)
+                parallel.trace = None  # one operation stands for all
+            return [accepted(await call.outcome(), name) for name, call in calls]
+        finally:
+            for _, call in calls:
+                settle(call)  # so that it is not tried again
+
+    answers: list[Answer] = []
+    try:
+        for at in range(0, len(names), OPERATIONS_PER_BATCH_MAX):
+            batch = names[at : at + OPERATIONS_PER_BATCH_MAX]
+            answers += await parallel.traced(kind.name.lower(), batch[0], partial(ask_batch, batch))
+    except HoldfastError:
+        if len(names) == 1:
+            raise
+        with after_a_change():
+            raise
+    return answers
+
+
+def accepted(answer: Answer, name: str) -> Answer:
+    """Raises the error for an answer that is a refusal."""
+    status, _, detail = answer
+    if status >= Status.UNREGISTERED:
+        raise refusal(status, detail, name, None)
+    return answer
