@@ -8,6 +8,7 @@ import getpass
 import os
 import signal
 import socket
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
 
@@ -15,7 +16,8 @@ import typer
 
 import holdfast
 from holdfast.cluster import Guardian
-from holdfast.errors import HoldfastError, LockLost, LockTimeout
+from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotDue
+from holdfast.recipes.once import Once
 
 from . import credentials
 from .durations import seconds
@@ -34,8 +36,16 @@ def lock(
     name: Annotated[str, typer.Argument(metavar="NAME")],
     command: Annotated[list[str], typer.Argument(metavar="-- CMD ...")],
     ttl: Annotated[str, typer.Option(help="How long the lock outlives a holder that died.")] = "10s",
-    wait: Annotated[str, typer.Option(help="How long to wait for the lock; 0 tries once.")] = "30s",
+    wait: Annotated[
+        str | None,
+        typer.Option(help="How long to wait for the lock; 0 tries once.", show_default="30s, or 0 with --once-per"),
+    ] = None,
     shared: Annotated[bool, typer.Option("--shared", help="Hold it together with other shared holders.")] = False,
+    tree: Annotated[bool, typer.Option("--tree", help="Also exclude the tree locks above and below NAME.")] = False,
+    once_per: Annotated[
+        str | None, typer.Option(help="Start CMD at most once in each window of this length, such as 1h, on all hosts.")
+    ] = None,
+    retry: Annotated[bool, typer.Option("--retry", help="With --once-per: a failed CMD frees the window.")] = False,
 ) -> int:
     """Run CMD while holding the lock NAME.
 
@@ -43,19 +53,23 @@ def lock(
     can no longer be renewed, CMD and all it started are stopped (TERM, then KILL) before the lease can end.
 
     Exit code: CMD's; 75 when the lock was not acquired in time; 70 when it was lost and CMD stopped; 69 when the
-    service cannot be reached.
+    service cannot be reached. With --once-per, 0 when it is not this caller's turn.
     """
+    if once_per is None and retry:
+        raise InvalidArgument("--retry needs --once-per")
+    if once_per is not None and (shared or tree):
+        raise InvalidArgument("--once-per takes an ordinary exclusive lock: leave out --shared and --tree")
+    if wait is None:
+        wait = "30s" if once_per is None else "0"
     ttl_s, wait_s = seconds(ttl), seconds(wait)
-    return asyncio.run(
-        hold(
-            name,
-            lambda client, metadata: client.lock(
-                name, ttl=ttl_s, wait=wait_s, shared=shared, metadata=metadata
-            ).acquire(),
-            command,
-            ttl_s,
-        )
-    )
+    every_s = None if once_per is None else seconds(once_per)
+
+    def acquire(client: holdfast.Client, metadata: str) -> Awaitable[holdfast.Lock]:
+        if every_s is not None:
+            return client.once(name, every=every_s, retry=retry, ttl=ttl_s, wait=wait_s, metadata=metadata).acquire()
+        return client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata).acquire()
+
+    return asyncio.run(hold(name, acquire, command, ttl_s))
 
 
 async def hold(
@@ -71,6 +85,10 @@ async def hold(
         explaining = asyncio.create_task(_explain_wait(client, name))
         try:
             held = await _unless_signalled(acquire(client, _whoami()), told)
+        except NotDue as error:
+            if sys.stderr.isatty():  # cron would mail this line from every other host
+                note(f"skipped: {error}")
+            return 0
         except LockTimeout as error:
             raise Stop(Exit.NOT_HAD, str(error)) from None
         finally:
@@ -79,7 +97,10 @@ async def hold(
             if told:
                 raise _stopped(told)
             held.in_block = True
-            return await _run(held, command, ttl_s)
+            code = await _run(held, command, ttl_s)
+            if code == 0 and isinstance(held, Once):
+                await held.record_success()
+            return code
         except LockLost as error:
             raise Stop(Exit.LOST, str(error)) from None
         finally:
