@@ -31,6 +31,7 @@ from holdfast.errors import (
     InvalidName,
     LockLost,
     LockTimeout,
+    NotDue,
     NotFound,
     NotHeld,
     OutcomeUnknown,
@@ -47,6 +48,10 @@ from holdfast.errors import (
 from holdfast.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast.lock import Lock, Semaphore
 from holdfast.protocol.frames import Reason
+from holdfast.recipes.claims import Claim
+from holdfast.recipes.election import Election, Leader, Leadership
+from holdfast.recipes.lock_set import LockSet
+from holdfast.recipes.once import Once
 from holdfast.session import Session, SessionLoss
 from holdfast.signals import Signal
 
@@ -57,6 +62,12 @@ __all__ = [
     "Semaphore",
     "Session",
     "SessionLoss",
+    "Once",
+    "Claim",
+    "LockSet",
+    "Election",
+    "Leadership",
+    "Leader",
     "LockInfo",
     "HolderInfo",
     "MarkInfo",
@@ -73,6 +84,7 @@ __all__ = [
     "Forbidden",
     "LockLost",
     "LockTimeout",
+    "NotDue",
     "NotHeld",
     "AlreadyHeld",
     "SessionLost",

@@ -21,17 +21,17 @@ ERRORS = {
     "AlreadyHeld", "BadMessage", "CapacityMismatch", "ClientClosed", "Conflict", "Forbidden", "HoldfastError",
     "InvalidArgument", "InvalidLockID", "InvalidName", "LockLost", "LockTimeout", "NotFound", "NotHeld",
     "OutcomeUnknown", "Overloaded", "QuotaExceeded", "Rejected", "SessionLost", "Throttled", "TooLarge",
-    "Unauthenticated", "Unavailable", "VersionMismatch",
+    "Unauthenticated", "Unavailable", "VersionMismatch", "NotDue",
 }  # fmt: skip
 REST = {
     "Client", "HolderInfo", "Lock", "LockInfo", "Reason", "Semaphore", "Session", "SessionInfo", "SessionLoss",
-    "Signal", "__version__", "connect",
+    "Signal", "__version__", "connect", "Leader", "MarkInfo",
 }  # fmt: skip
 RECIPES = {"Claim", "Election", "Leadership", "LockSet", "Once"}
 
 
 def test_the_names_are_these() -> None:
-    assert set(holdfast.__all__) == ERRORS | REST
+    assert set(holdfast.__all__) == ERRORS | REST | RECIPES
     assert set(holdfast.sync.__all__) == {"Client", "Lock", "Session", "connect"} | RECIPES
     for name in ERRORS:
         assert issubclass(getattr(holdfast, name), holdfast.HoldfastError)
@@ -80,6 +80,11 @@ _WITHIN = {
         (holdfast.Client, holdfast.sync.Client, {"closed", "farewell"}),
         (holdfast.Session, holdfast.sync.Session, {"core", "session_lost", "lost"}),
         (holdfast.Lock, holdfast.sync.Lock, _WITHIN),
+        (holdfast.Once, holdfast.sync.Once, {*_WITHIN, "record_success"}),
+        (holdfast.Claim, holdfast.sync.Claim, _WITHIN),
+        (holdfast.LockSet, holdfast.sync.LockSet, _WITHIN),
+        (holdfast.Leadership, holdfast.sync.Leadership, _WITHIN),
+        (holdfast.Election, holdfast.sync.Election, set()),
     ],
 )
 def test_threads_have_what_coroutines_have(kind: type, threads: type, missing: set[str]) -> None:
