@@ -55,7 +55,7 @@ from holdfast.protocol.names import check_name
 from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
 from .reads import get
 from .saved import SavedProcess
-from .tracing import Tracer, context_in
+from .tracing import Tracer, context_in, with_hop
 
 REQUESTS_MAX: Final = 10_000
 """Locks that one process awaits at a time."""
@@ -238,11 +238,12 @@ class Process(Holder):
             reply.set_exception(error)
 
     def _trace(self, operation: str, name: str, traced: msgspec.Raw, reply: Reply) -> None:
-        reply.trace = context_in(traced, reply.arrived_ms)
-        if reply.trace is not None and self._agent.tracer is not None:
-            reply.span = self._agent.tracer.start(operation, name, self.upstream.core.tenant, reply.trace)
-            if reply.span is not None:
-                reply.trace = reply.span.context
+        parent = context_in(traced, reply.arrived_ms)
+        if parent is None:
+            return
+        if self._agent.tracer is not None:
+            reply.span = self._agent.tracer.start(operation, name, self.upstream.core.tenant, parent)
+        reply.trace = reply.span.context if reply.span is not None else with_hop(parent, operation)
 
     def _acquire(self, reply: Reply, body: bytes) -> None:
         asked = decode_acquire(body)

@@ -1,7 +1,8 @@
-"""The trace contexts that processes send. An agent that exports no spans passes them on as they are."""
+"""The trace contexts that processes send. The agent passes them on even if it exports no spans."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final, Protocol
 
 import msgspec
@@ -12,6 +13,7 @@ from holdfast.protocol.tracing import (
     HOP_CHARS_MAX,
     HOPS_MAX,
     TRACESTATE_CHARS_MAX,
+    Hop,
     Traced,
     format_traceparent,
     parse_traceparent,
@@ -52,3 +54,9 @@ def context_in(raw: msgspec.Raw, now_ms: float) -> TraceContext | None:
     )
     state = traced.tracestate if len(traced.tracestate) <= TRACESTATE_CHARS_MAX else ""
     return TraceContext(format_traceparent(trace_id, span_id), state, hops, now_ms)
+
+
+def with_hop(context: TraceContext, operation: str) -> TraceContext:
+    """Shows the agent in the router's console when it exports no span. The hop bears the id of the caller's span."""
+    _, span_id, _ = parse_traceparent(context.traceparent) or (0, 0, False)
+    return replace(context, hops=(*context.hops, Hop("agent", f"agent {operation}", span_id, 0)))
