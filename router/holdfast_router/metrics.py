@@ -57,7 +57,6 @@ class Metrics:
         self._nodes = nodes
         self._usage = usage
         self.instruments = Instruments("holdfast.router", POINTS_MAX, certificates)
-        self._instruments = self.instruments
         self._create()
 
     def _create(self) -> None:

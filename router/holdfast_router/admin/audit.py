@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from holdfast.protocol.administration import LOOKS, ClusterLevel, decode_call
@@ -36,13 +36,9 @@ Ended = Callable[[str], object]
 BUSY = Refusal(Code.OVERLOADED, f"this router serves {TASKS_MAX} administrators' requests already: try again", 1000)
 
 
-async def _no_handovers(tenants: Sequence[int]) -> dict[int, list[list[int]]]:
-    return {tenant: [] for tenant in tenants}
-
-
 class Auditor:
     """``submit`` gives a batch to its group, ``deliver`` gives an outcome to the caller, ``draw`` makes random
-    bytes."""
+    bytes. ``roles`` and ``handovers`` are for :class:`UsageAdmin`."""
 
     def __init__(
         self,
@@ -52,8 +48,8 @@ class Auditor:
         deliver: Callable[[int, Outcome], None],
         draw: Callable[[int], bytes],
         upgrade: Callable[[], Awaitable[ClusterLevel]],
-        roles: Callable[[], list[GroupRole]] = list,
-        handovers: Handovers = _no_handovers,
+        roles: Callable[[], list[GroupRole]],
+        handovers: Handovers,
     ) -> None:
         self._directory = directory
         self._deliver = deliver
