@@ -10,18 +10,26 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+import msgspec
 import pytest
 from selenium.common.exceptions import TimeoutException, WebDriverException
 from selenium.webdriver import Chrome, ChromeOptions, ChromeService
-from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
 
 AXE: Final = Path(sys.prefix) / "node_modules/axe-core/axe.min.js"
 WAIT_S: Final = 30.0
+POLL_S: Final = 0.1
 LOADED_S: Final = 15.0
 _KEY: Final = "input[type=password]"
 _SHOWN: Final = "return [location.href, document.visibilityState, document.body.innerText]"
+# Asking for the text of each element would take longer than all else that tests do.
+_FIND: Final = "return [...document.querySelectorAll(arguments[0])].find((e) => e.textContent.includes(arguments[1]))"
+_SIGN_OUT: Final = """
+    history.replaceState(null, "", "/console");
+    document.querySelector("dialog")?.close();
+    document.querySelector("header button")?.click();
+    return document.querySelector("header button, .sign-in") !== null"""
 DESKTOP: Final = (1280, 800)
 PHONE: Final = (360, 740)
 
@@ -43,14 +51,16 @@ class Browser(Chrome):
         options.binary_location = str(shutil.which("chromium"))
         for name in (
             *("headless=new", "disable-gpu", "disable-quic", "no-first-run", "disable-background-networking"),
-            *("disable-component-update", "disable-sync", "disable-dev-shm-usage"),
+            *("disable-component-update", "disable-sync", "disable-dev-shm-usage", "disable-lcd-text"),
+            # Even without a screen it would draw its tabs and its address bar at every step.
+            *("kiosk", "disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI"),
         ):
             options.add_argument(f"--{name}")
         if os.geteuid() == 0:
             options.add_argument("--no-sandbox")  # without which it does not start as root
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
         super().__init__(options, ChromeService(str(shutil.which("chromedriver"))))
-        self._origin = origin
+        self.origin = origin
 
     def look(self, size: tuple[int, int] = DESKTOP, theme: str = "light") -> None:
         """From now on by a screen of this size, on a system with this theme."""
@@ -64,32 +74,29 @@ class Browser(Chrome):
         self.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
 
     def sign_in(self, key: str) -> None:
-        self.delete_all_cookies()
-        if self.current_url.startswith(self._origin):
-            self.execute_script("history.replaceState(null, '', '/console')")
-            self.refresh()  # A process of its own for each page would take a second.
-        else:
-            self.get(f"{self._origin}/console")
+        """Without loading the page again if possible: that, and compiling axe anew, costs more than most tests."""
+        if not self.current_url.startswith(f"{self.origin}/") or not self.execute_script(_SIGN_OUT):
+            self.execute_cdp_cmd("Network.clearBrowserCookies", {})
+            self.get(f"{self.origin}/console")
         try:
-            form = WebDriverWait(self, LOADED_S).until(lambda _: self.find_elements(By.CSS_SELECTOR, _KEY))[0]
+            form = WebDriverWait(self, LOADED_S, POLL_S).until(lambda _: self.execute_script(_FIND, _KEY, ""))
         except TimeoutException:
             # A page some of whose scripts did not arrive stays as it is until somebody loads it again.
             print("loaded again:", self.execute_script(_SHOWN), self.errors())
-            self.get(f"{self._origin}/console")
+            self.get(f"{self.origin}/console")
             form = self.one(_KEY)
-        self.execute_script("arguments[0].value = arguments[1]", form, key)  # pasted
-        self.press("Sign in")
+        self.execute_script("arguments[0].value = arguments[1]; arguments[0].form.requestSubmit()", form, key)
         self.one("nav")
 
     def open(self, page: str) -> None:
         """``page``: as it stands behind the # of its address. Returns when it is shown."""
         self.execute_script("location.hash = arguments[0]", f"#/{page}")
-        self.until(lambda: self.find_elements(By.CSS_SELECTOR, f'[data-key="page-#/{page}"]'))
+        self.one(f'[data-key="page-#/{page}"]')
 
     def until(self, condition: Callable[[], T]) -> T:
         """What ``condition`` comes to, once it is true. Elements may be replaced while it looks. Fails with the page
         that is there instead."""
-        waiting = WebDriverWait(self, WAIT_S, 0.05, ignored_exceptions=[WebDriverException])
+        waiting = WebDriverWait(self, WAIT_S, POLL_S, ignored_exceptions=[WebDriverException])
         try:
             return waiting.until(lambda _: condition())
         except TimeoutException:
@@ -98,12 +105,7 @@ class Browser(Chrome):
 
     def one(self, selector: str, text: str = "") -> WebElement:
         """The first that contains ``text``, once there is one."""
-
-        # Asking for the text of each element would take longer than all else that tests do.
-        find = (
-            "return [...document.querySelectorAll(arguments[0])].find((one) => one.textContent.includes(arguments[1]))"
-        )
-        element: WebElement = self.until(lambda: self.execute_script(find, selector, text))
+        element: WebElement = self.until(lambda: self.execute_script(_FIND, selector, text))
         return element
 
     def press(self, text: str, within: str = "") -> None:
@@ -114,6 +116,35 @@ class Browser(Chrome):
         read = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
         found: list[str] = self.execute_script(read, selector)
         return found
+
+    def rows(self, table: str) -> list[dict[str, str]]:
+        """Of the table with this name, by the titles of its columns."""
+        read = """
+            const [head, ...rows] = document.querySelector(`table[aria-label="${arguments[0]}"]`)?.rows ?? [];
+            const named = (cell, at) => [head.cells[at].textContent, cell.textContent];
+            return rows.map((row) => Object.fromEntries([...row.cells].map(named)))"""
+        found: list[dict[str, str]] = self.execute_script(read, table)
+        return found
+
+    def facts(self) -> dict[str, str]:
+        return dict(zip(self.texts("main dt"), self.texts("main dd"), strict=True))
+
+    def hurry(self) -> None:
+        """The page reads again what is due, without waiting for its timer."""
+        self.execute_script("document.dispatchEvent(new Event('visibilitychange'))")
+
+    @contextmanager
+    def answering(self, path: str, body: object) -> Iterator[None]:
+        """Meanwhile the page gets this in the place of the router's answer."""
+        replace = """
+            const [path, body] = arguments;
+            window.realFetch = fetch;
+            window.fetch = async (url, how) => (url.startsWith(path) ? new Response(body) : realFetch(url, how))"""
+        self.execute_script(replace, path, msgspec.json.encode(body).decode())
+        try:
+            yield
+        finally:
+            self.execute_script("window.fetch = realFetch")
 
     def violations(self) -> list[str]:
         """What axe-core finds wrong with the page as it is now."""

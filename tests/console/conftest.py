@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import secrets
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -20,6 +21,7 @@ ODD_NAMES = ["<b>bold</b>", "a/b?c#d&e=f", "x" * 256, "שלום/עולם", "🔒
 @dataclass
 class Served:
     cluster: LocalCluster
+    http: httpx.Client
     shop: str
     """Admin key of the tenant ``shop``."""
 
@@ -28,10 +30,17 @@ class Served:
         return self.cluster.http_url
 
     def post(self, path: str, key: str, /, **asked: Any) -> dict[str, Any]:
-        answer = httpx.post(self.origin + path, json=asked, headers={"Authorization": f"Bearer {key}"})
+        answer = self.http.post(self.origin + path, json=asked, headers={"Authorization": f"Bearer {key}"})
         assert answer.is_success, answer.text
         told: dict[str, Any] = answer.json()
         return told
+
+    def traced(self, path: str, key: str, headers: dict[str, str] | None = None, /, **asked: Any) -> str:
+        """Send a sampled request, and return its trace id."""
+        trace_id = secrets.token_hex(16)
+        sampled = {"Authorization": f"Bearer {key}", "traceparent": f"00-{trace_id}-{'1' * 16}-01"}
+        self.http.post(self.origin + path, json=asked, headers=sampled | (headers or {}))
+        return trace_id
 
     def admin(self, kind: str, /, **asked: Any) -> dict[str, Any]:
         """As the operator."""
@@ -56,8 +65,8 @@ class Served:
 
 @pytest.fixture(scope="package")
 def served() -> Iterator[Served]:
-    with LocalCluster(shape=Shape(2, 2, 1)) as cluster:
-        served = Served(cluster, "")
+    with LocalCluster(shape=Shape(2, 2, 1)) as cluster, httpx.Client(timeout=20) as http:
+        served = Served(cluster, http, "")
         served.shop = served.admin("tenant.create", id="shop")["api_key"]
         yield served
 

@@ -7,6 +7,7 @@ from functools import partial
 from hashlib import blake2b
 from heapq import nlargest
 from importlib import resources
+from time import monotonic
 from typing import Annotated, Final
 
 import msgspec
@@ -32,6 +33,7 @@ from ..operations.requests import Asked, Prefix
 from ..status import Amounts, ClusterStatus
 from ..traces.tracer import Tracer
 from .activity import EVERY_S, KEPT, Activity, Sample
+from .health import Health
 from .sign_in import PATH, SignIn
 from .traces import TraceList, TraceQuery, select
 
@@ -122,13 +124,14 @@ class Console:
         directory: Directory,
         limiter: RateLimiter,
         status: ClusterStatus,
-        tracer: Tracer | None = None,
+        tracer: Tracer,
     ) -> None:
         self._sign_in = SignIn(secret, directory.authenticate, directory.principal)
         self._operations = operations
         self._directory = directory
         self._status = status
-        self._tracer = tracer or Tracer()
+        self._tracer = tracer
+        self._health = Health()
         self.activity = Activity(limiter.counts, self._usage)
 
     def caller(self, request: Request) -> Caller:
@@ -194,7 +197,7 @@ class Console:
         return json_of(found)
 
     async def _awaited(self, request: Request) -> ASGIApp:
-        """The most awaited locks among the first that a list has."""
+        """The most awaited locks among the first that a list has, for clusters that keep no sample of contention."""
         caller, asked = self.caller(request), read_query(request, _Awaited)
         found: list[admin.LockDetail] = []
         cursor, looked_at = "", 0
@@ -235,7 +238,8 @@ class Console:
         self._operator(request)
         record = self._directory.record
         formed = {str(group.group): group.members for group in record.groups} if record is not None else {}
-        return json_of({"formed": formed, **await self._status.whole()})
+        status = await self._status.whole()
+        return json_of({"formed": formed, **status, **self._health.judge(status, monotonic())})
 
     def _operator(self, request: Request) -> Caller:
         caller = self.caller(request)

@@ -41,7 +41,7 @@ export function askFor({ title, text, fields = [], action, danger = false }) {
 }
 
 export const reason = (who) =>
-  field(`Reason, told to ${who} and kept in the audit log`, h("input", { name: "reason", maxlength: 200, required: true }));
+  field(`Reason, ${who ? `told to ${who} and ` : ""}kept in the audit log`, h("input", { name: "reason", maxlength: 200, required: true }));
 
 /** Carry out `work`, then show the page anew. Resolves to its result, or to null when it failed. */
 export async function act(scope, done, work) {

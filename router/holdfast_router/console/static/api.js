@@ -38,3 +38,14 @@ export function query(path, fields) {
 export async function admin(type, fields) {
   return (await ask("POST", "admin", { type, ...fields })).result;
 }
+
+/** The result of a read, or {note} when the cluster is below level 4, a group does not answer or the tenant is throttled.
+ * The rest of a page can be shown then. */
+export async function orNote(reading) {
+  try {
+    return await reading;
+  } catch (error) {
+    if (![409, 429, 503].includes(error.status)) throw error;
+    return { note: error.message, needsUpgrade: error.status === 409 };
+  }
+}

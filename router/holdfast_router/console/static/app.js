@@ -4,13 +4,17 @@ import { askFor } from "./actions.js";
 import { Problem, ask, query } from "./api.js";
 import { audit } from "./audit.js";
 import { cluster } from "./cluster.js";
-import { contention, lock, locks } from "./locks.js";
+import { contention } from "./contention.js";
 import { about, announce, bar, field, h, number, options, show } from "./dom.js";
 import { keys } from "./keys.js";
+import { lock } from "./lock.js";
+import { locks } from "./locks.js";
 import { overview, recent } from "./overview.js";
 import { quotas } from "./quotas.js";
 import { sessions } from "./sessions.js";
 import { tenants } from "./tenants.js";
+import { trace, traces } from "./traces.js";
+import { usage } from "./usage.js";
 
 /** Pages in the order of the navigation. Each has
  *   id, title  as in its address and its heading
@@ -20,7 +24,7 @@ import { tenants } from "./tenants.js";
  *   allowed    (me) => whether the key that signed in may use it
  *   about      "tenant" (the default), "cluster", which only the operator sees, or "both"
  *   hidden     whether the navigation leaves it out */
-const PAGES = [cluster, tenants, overview, locks, lock, contention, sessions, quotas, keys, audit];
+const PAGES = [cluster, tenants, overview, locks, lock, contention, sessions, traces, trace, quotas, usage, keys, audit];
 
 const TICK_MS = 2000;
 
@@ -90,7 +94,7 @@ async function open() {
       if (error.status === 401) return signIn(error.message);
       problem = error;
       // Who is throttled asks no more often than else.
-      if (error.status !== 429) due = 0;
+      if (error.status !== 429 || due === Infinity) due = 0;
     }
     if (mine !== visit) return;
     const isFirst = app.dataset.page !== location.hash;
@@ -154,8 +158,7 @@ function header(page, scope) {
       "nav",
       { "aria-label": "Pages" },
       list(cluster, (id) => link(id), !isAboutTenant),
-      isAboutTenant && h("span", { class: "tenant" }, scope.tenant),
-      list(tenant, (id) => scope.to(id), isAboutTenant),
+      isAboutTenant && h("div", {}, h("span", { class: "tenant" }, scope.tenant), list(tenant, (id) => scope.to(id), true)),
     ),
     h("div", { class: "tools" }, themes(), h("button", { type: "button", onclick: signOut }, "Sign out")),
   );

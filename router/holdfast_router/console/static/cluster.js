@@ -1,18 +1,20 @@
 // The cluster: which node has a replica of which group, and how each one is. For the operator.
 
 import { ask } from "./api.js";
-import { h, number, table } from "./dom.js";
+import { elapsed, h, hint, number, panel, table } from "./dom.js";
 
-/** Entries behind the leader from which on a replica is said to lag. Some are always on the way. */
-const LAG = 1000;
 const META = 0;
+/** In the place of a node's number. */
+const ROUTER = 0;
+const REPLICA_TROUBLES = { differs: "differs", lost: "lost entries", stuck: "stuck", lags: "lags" };
 
 const nameOf = (group) => (group === META ? "Meta group" : `Group ${group}`);
+const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+const times = (both) => (both ? both.map(elapsed).join(" / ") : "–");
 
-/** Each group with its replicas by node, and what is wrong. */
-function examine(formed, nodes) {
-  const troubles = nodes.filter((node) => !node.up).map((node) => `Node ${node.node} at ${node.address} does not answer.`);
-  const groups = Object.entries(formed).map(([name, members]) => {
+/** Each group with its replicas by node. That of a node that does not answer is null. */
+function groupsOf(formed, nodes) {
+  return Object.entries(formed).map(([name, members]) => {
     const group = Number(name);
     const replicas = new Map(members.map((node) => [node, null]));
     for (const node of nodes) {
@@ -23,31 +25,78 @@ function examine(formed, nodes) {
     const leaders = all.filter((one) => one.role === "leader" && one.ready);
     const leader = leaders.sort((one, other) => other.term - one.term)[0];
     const latest = all.sort((one, other) => other.applied - one.applied)[0];
-    if (!leader) troubles.push(`${nameOf(group)} has no leader: ${group === META ? "no tenant or key can be changed" : "its locks cannot be taken"}.`);
-    const digests = new Map();
-    for (const [node, one] of replicas) {
-      if (!one) continue;
-      one.lag = leader ? Math.max(leader.commit - one.applied, 0) : 0;
-      if (one.lag >= LAG) troubles.push(`${nameOf(group)} on node ${node} lags by ${number(one.lag)} entries.`);
-      one.differs = (digests.get(one.digest_index) ?? one.digest) !== one.digest;
-      if (one.differs) troubles.push(`${nameOf(group)} on node ${node} differs from other replicas: stop it and report this.`);
-      digests.set(one.digest_index, one.digest);
-    }
-    return { group, replicas, leader, latest };
+    return { group, replicas, all, leader, latest };
   });
-  return { groups, troubles };
 }
 
-function replicaCell(replica, leader) {
+function replicaCell(replica, leader, troubles) {
   if (replica === undefined) return "";
   if (replica === null) return h("span", { class: "bad" }, "gone");
   const isLeader = replica === leader;
-  const kind = replica.differs ? "bad" : replica.lag >= LAG ? "warn" : isLeader ? "good" : null;
+  const lag = leader ? leader.commit - replica.applied : 0;
   const role = isLeader ? "● leader" : replica.role === "leader" ? "leader, not ready" : replica.role;
+  const words = [role, ...new Set(troubles.map(({ kind }) => REPLICA_TROUBLES[kind]))];
   return [
-    h("span", { class: kind }, role, replica.lag > 0 && ` −${number(replica.lag)}`),
+    h("span", { class: troubles.length ? "bad" : isLeader ? "good" : null }, words.join(", "), lag > 0 && ` −${number(lag)}`),
     h("small", { class: "digest" }, `${replica.digest.slice(0, 8)} @ ${replica.digest_index}`),
   ];
+}
+
+function map(groups, nodes, troubles, warnings) {
+  const heads = nodes.map(({ node, up }) => {
+    const isSlow = warnings.some(({ kind, nodes }) => nodes.includes(node) && (kind === "disk" || kind === "loop"));
+    const [kind, state] = !up ? ["bad", "gone"] : isSlow ? ["warn", "slow"] : ["good", "up"];
+    return [h("span", {}, `Node ${node} `, h("span", { class: kind }, state))];
+  });
+  const rows = groups.map(({ group, replicas, all, leader, latest }) => {
+    const at = (node) => troubles.filter((one) => one.group === group && one.nodes.includes(node));
+    const sound = [...replicas].filter(([node, replica]) => replica && !at(node).length).length;
+    const redundancy = sound === replicas.size ? null : sound > replicas.size / 2 ? "warn" : "bad";
+    // Each node counts from its own start.
+    const changes = all.flatMap((one) => one.leader_changes ?? []);
+    return {
+      key: String(group),
+      cells: [
+        [nameOf(group), h("small", { class: "digest" }, h("span", { class: redundancy }, `${sound} of ${replicas.size} healthy`))],
+        ...nodes.map(({ node }) => replicaCell(replicas.get(node), leader, at(node))),
+        [changes.length ? number(Math.max(...changes)) : "–", latest && h("small", { class: "digest" }, `term ${latest.term}`)],
+        times(leader?.commit_ms),
+        times(leader?.apply_ms),
+        ...["held", "waiters", "sessions"].map((name) => (group === META || !latest ? "" : number(latest[name]))),
+      ],
+    };
+  });
+  const figures = ["Leader changes", "Commit", "Apply", "Held", "Waiting", "Sessions"].map((title) => [title, "figure"]);
+  const empty = "This router does not know the groups yet.";
+  return table("Groups and their replicas", [["Group"], ...heads, ...figures], rows, empty, { matrix: true });
+}
+
+function servers(nodes, router, warnings) {
+  const row = (name, node, server, state) => {
+    const marked = (kind, text) =>
+      h("span", { class: warnings.some((one) => one.kind === kind && one.nodes.includes(node)) ? "warn" : null }, text);
+    const ends = Object.values(server.certificates ?? {});
+    const ahead = server.clock_ahead_s ?? null;
+    return {
+      key: name,
+      cells: [
+        name,
+        server.address,
+        server.pid ? String(server.pid) : "–",
+        marked("disk", times(server.sync_ms)),
+        marked("loop", times(server.loop_late_ms)),
+        marked("clock", ahead === null ? "–" : `${ahead < 0 ? "−" : "+"}${elapsed(Math.abs(ahead) * 1000)}`),
+        marked("certificate", ends.length ? new Date(Math.min(...ends) * 1000).toISOString().slice(0, 10) : "–"),
+        state,
+      ],
+    };
+  };
+  const rows = [
+    ...nodes.map((one) => row(`Node ${one.node}`, one.node, one, one.up ? "answers" : h("span", { class: "bad" }, "does not answer"))),
+    row("This router", ROUTER, router, `${number(router.clients)} connections of SDKs`),
+  ];
+  const figures = ["Process", "Disk sync", "Event loop late", "Clock", "Certificate ends"].map((title) => [title, "figure"]);
+  return table("Servers", [["Server"], ["Address"], ...figures, ["State"]], rows, "");
 }
 
 export const cluster = {
@@ -56,44 +105,18 @@ export const cluster = {
   about: "cluster",
   every: 2000,
   load: () => ask("GET", "cluster"),
-  view(scope, { formed, nodes, router }) {
-    const all = [...nodes].sort((one, other) => one.node - other.node);
-    const { groups, troubles } = examine(formed, all);
-    const heads = all.map((node) => [
-      h("span", {}, `Node ${node.node} `, node.up ? h("span", { class: "good" }, "up") : h("span", { class: "bad" }, "gone")),
-    ]);
-    const rows = groups.map(({ group, replicas, leader, latest }) => ({
-      key: String(group),
-      cells: [
-        nameOf(group),
-        ...all.map((node) => replicaCell(replicas.get(node.node), leader)),
-        latest ? String(latest.term) : "",
-        ...["held", "waiters", "sessions"].map((name) => (group === META || !latest ? "" : number(latest[name]))),
-      ],
-    }));
-    const columns = [
-      ["Group"], ...heads, ["Term", "figure"], ["Locks held", "figure"], ["Waiting", "figure"], ["Sessions", "figure"],
-    ];
-    const servers = [
-      ...all.map((node) => ({
-        key: `node ${node.node}`,
-        cells: [`Node ${node.node}`, node.address, node.up ? String(node.pid) : "–", node.up ? "answers" : h("span", { class: "bad" }, "does not answer")],
-      })),
-      { key: "router", cells: ["This router", router.address, String(router.pid), `${number(router.clients)} connections of SDKs`] },
-    ];
+  view(scope, { formed, nodes, router, troubles, warnings }) {
+    const all = nodes.toSorted((one, other) => one.node - other.node);
+    const list = (kind, findings) =>
+      findings.length > 0 && h("ul", { class: kind }, findings.map(({ text }) => h("li", {}, sentence(text))));
+    const well = [!warnings.length && h("span", { class: "good" }, "All is well. "), "Every node answers, and every group has a leader."];
     return [
-      h(
-        "div",
-        { role: "status" },
-        troubles.length
-          ? h("ul", { class: "problem" }, troubles.map((one) => h("li", {}, one)))
-          : h("p", { class: "lead" }, h("span", { class: "good" }, "All is well."), " Every node answers, and every group has a leader."),
-      ),
-      table("Groups and their replicas", columns, rows, "This router does not know the groups yet.", { matrix: true }),
-      h("h2", {}, "Servers"),
-      table("Servers", [["Server"], ["Address"], ["Process"], ["State", "wide"]], servers, ""),
-      h("p", { class: "hint" }, "−N: entries behind the leader. Under each role stands the digest of the replica's state, at an " +
-        "index of the log. At the same index all replicas have the same."),
+      h("div", { role: "status" }, list("problem", troubles) || h("p", { class: "lead" }, well)),
+      list("note warn", warnings),
+      map(groupsOf(formed, all), all, troubles, warnings),
+      panel("Servers", servers(all, router, warnings)),
+      hint("Times are p50 / p99 of the latest measurements. −N: entries behind the leader. Under each role stands the digest " +
+        "of the replica's state, at an index of the log. At the same index all replicas have the same."),
     ];
   },
 };

@@ -106,10 +106,16 @@ export function duration(ms) {
   return `${Math.floor(ms / unit)} ${name}`;
 }
 
+/** A measured time. */
+export function elapsed(ms) {
+  const [unit, name] = UNITS.find(([unit]) => ms >= unit) ?? [1, "ms"];
+  return `${ms < 1 ? Number(ms.toFixed(2)) : number(ms / unit)} ${name}`;
+}
+
 /** How long ago, with the time of day at hand. */
-export function since(ms, { suffix = " ago" } = {}) {
+export function since(ms) {
   const then = new Date(ms);
-  const text = duration(Math.max(Date.now() - ms, 0)) + suffix;
+  const text = `${duration(Math.max(Date.now() - ms, 0))} ago`;
   return h("time", { datetime: then.toISOString(), title: clock.format(then) }, text);
 }
 
@@ -149,10 +155,10 @@ export function table(caption, columns, rows, empty, { matrix = false } = {}) {
 /** The column of buttons. */
 export const ACTIONS = [h("span", { class: "unseen" }, "Actions"), "figure"];
 
-/** How much of a limit is used. */
-export function bar(used, limit) {
+/** How much of a limit is used. Without `kind`, the colour warns when little is left. */
+export function bar(used, limit, kind) {
   const part = limit > 0 ? Math.min(used / limit, 1) : Number(used > 0);
-  const kind = part >= 0.95 ? "bad" : part >= 0.75 ? "warn" : "";
+  kind ??= part >= 0.95 ? "bad" : part >= 0.75 ? "warn" : "";
   return h(
     "svg",
     { class: `bar ${kind}`, "aria-hidden": "true" },
@@ -160,6 +166,17 @@ export function bar(used, limit) {
     h("rect", { width: `${(part * 100).toFixed(1)}%`, height: "100%" }),
   );
 }
+
+export const hint = (...text) => h("p", { class: "hint" }, text);
+
+/** Why a result of `orNote` is missing, if it is. */
+export const note = (found) => found?.note && h("p", { class: found.needsUpgrade ? "note" : "note warn" }, found.note);
+
+export const panel = (title, ...content) => h("section", { class: "stack", "data-key": title }, h("h2", {}, title), content);
+
+/** `pairs`: [name, value]. Those without a value are left out. */
+export const facts = (pairs, kind = "") =>
+  h("dl", { class: `facts ${kind}` }, pairs.map(([name, value]) => value && h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 
 export const field = (label, input) => h("label", {}, h("span", {}, label), input);
 

@@ -1,8 +1,9 @@
 // API keys of a tenant.
 
 import { act, askFor } from "./actions.js";
-import { admin } from "./api.js";
-import { ACTIONS, absolute, field, h, options, own, since, table } from "./dom.js";
+import { admin, orNote } from "./api.js";
+import { audit } from "./audit.js";
+import { ACTIONS, absolute, field, h, hint, note, number, options, own, panel, since, table } from "./dom.js";
 
 const ROLES = [
   ["read", "read: look at locks and sessions"],
@@ -10,22 +11,42 @@ const ROLES = [
   ["admin", "admin: also break locks, manage keys"],
 ];
 
+const USE = [["Last used", "short"], ["From"], ...["Reads", "Writes", "Admin", "Refused"].map((title) => [title, "figure"])];
+
+/** The cells of `USE`. Only administrators see the use of others' keys. */
+function useOf(used) {
+  if (!used) return USE.map(() => "");
+  const [last, ...others] = used.addresses;
+  const earlier = others.map((one) => h("li", {}, one.address, " ", h("small", {}, since(one.last_used_ms))));
+  return [
+    used.last_used_ms ? since(used.last_used_ms) : "never",
+    others.length ? h("details", {}, h("summary", {}, `${last.address} and ${others.length} more`), h("ul", {}, earlier)) : last?.address,
+    ...[used.reads, used.writes, used.administration].map(number),
+    h("span", { class: used.refused ? "bad" : null }, number(used.refused)),
+  ];
+}
+
+const idOf = (scope, key) =>
+  audit.allowed(scope.me) ? h("a", { href: scope.to("audit", { key }), title: "What it did, in the audit log" }, key) : key;
+
 export const keys = {
   id: "keys",
   title: "API keys",
   about: "both",
   every: 10_000,
-  load: (scope) => admin("tenant.show", { tenant: scope.asked }),
-  view(scope, tenant) {
+  load: ({ asked: tenant }) => Promise.all([admin("tenant.show", { tenant }), orNote(admin("key.usage", { tenant }))]),
+  view(scope, [tenant, usage]) {
+    const used = new Map(usage.keys?.map((one) => [one.key, one]));
     const isAdmin = scope.me.role === "admin";
     const rows = tenant.keys.map((key) => ({
       key: key.id,
       cells: [
         [key.name ? own(key.name) : "–", key.id === scope.me.key && h("small", {}, " (you are signed in with it)")],
-        key.id,
+        idOf(scope, key.id),
         key.role,
         key.prefix ? own(key.prefix) : "all names",
         since(key.created_ms),
+        ...(usage.keys ? useOf(used.get(key.id)) : []),
         isAdmin &&
           h(
             "button",
@@ -34,10 +55,15 @@ export const keys = {
           ),
       ],
     }));
-    const columns = [["Name"], ["Id"], ["Role"], ["May use"], ["Created"], ACTIONS];
+    const columns = [["Name"], ["Id"], ["Role"], ["May use"], ["Created", "short"], ...(usage.keys ? USE : []), ACTIONS];
+    const revoked = [...used.values()]
+      .filter((one) => one.revoked)
+      .map((one) => ({ key: one.key, cells: [idOf(scope, one.key), ...useOf(one)] }));
     return [
       isAdmin && h("button", { type: "button", class: "primary", onclick: () => create(scope) }, "Create key …"),
       table("API keys", columns, rows, "This tenant has no key. Without one it cannot use the service."),
+      note(usage) || (!isAdmin && hint("Only administrators see the use of other keys.")),
+      revoked.length > 0 && panel("Revoked keys", table("Revoked keys", [["Id"], ...USE], revoked, "")),
     ];
   },
 };

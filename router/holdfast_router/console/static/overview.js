@@ -1,11 +1,12 @@
 // A tenant at a glance.
 
 import { chart } from "./chart.js";
-import { h } from "./dom.js";
-import { awaitedTable, listAwaited } from "./locks.js";
+import { contendedTable, loadContended } from "./contention.js";
+import { h, panel } from "./dom.js";
+import { loadUsage, timesPanel } from "./usage.js";
 
 const RECENT = 3;
-const AWAITED_SHOWN = 5;
+const CONTENDED_SHOWN = 5;
 const REFUSED = [
   { at: 1, name: "rate used up", kind: "bad" },
   { at: 2, name: "too many in flight", kind: "warn" },
@@ -47,8 +48,8 @@ export const overview = {
   id: "overview",
   title: "Overview",
   every: 10_000,
-  load: (scope) => (scope.activity.used?.[1] ? listAwaited(scope) : null),
-  view(scope, awaited) {
+  load: (scope) => Promise.all([loadContended(scope, CONTENDED_SHOWN), loadUsage(scope)]),
+  view(scope, [contended, usage]) {
     const { activity } = scope;
     const all = rows(activity);
     const minutes = Math.round((activity.kept * activity.every_ms) / 60_000);
@@ -67,7 +68,7 @@ export const overview = {
       activity.routers > 1 &&
         h("p", { class: "hint" }, `Operations are those of this router, one of ${activity.routers}.`),
     );
-    if (!awaited?.locks.length) return charts;
-    return [charts, h("h2", {}, "Most awaited locks"), awaitedTable(scope, awaited.locks.slice(0, AWAITED_SHOWN))];
+    const top = panel("Most contended locks", contendedTable(scope, contended, { brief: true }));
+    return [charts, h("div", { class: "panels" }, top, usage && timesPanel(usage))];
   },
 };

@@ -2,6 +2,7 @@
 
 import { ask, query } from "./api.js";
 import { bar, field, h, number, table } from "./dom.js";
+import { refusals } from "./overview.js";
 
 export const tenants = {
   id: "tenants",
@@ -41,7 +42,10 @@ export const tenants = {
             [h("a", { href: scope.about(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
             tenant.plan,
             amount(rate(([admitted]) => admitted), tenant.quotas.rate),
-            h("span", { class: refused ? "bad" : null }, number(refused)),
+            [
+              h("span", { class: refused ? "bad" : null }, number(refused)),
+              refusals(latest).map(({ name }) => h("small", { class: "below" }, name)),
+            ],
             amount(held, tenant.quotas.held),
             amount(waiting, tenant.quotas.waiters),
             amount(sessions, tenant.quotas.sessions),

@@ -1,0 +1,27 @@
+"""Judges the cluster for its page, by the rules of ``holdfast status``."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+import msgspec
+
+from holdfast.cluster.health import CATCH_UP_S, Finding, find_behind, find_troubles, find_warnings
+from holdfast.cluster.status import ClusterStatus
+
+
+class Health:
+    """Compares each status with one that is at least ``CATCH_UP_S`` older, so that no page has to wait."""
+
+    def __init__(self) -> None:
+        self._earlier: ClusterStatus | None = None
+        self._next: ClusterStatus | None = None
+        self._next_at_s = -inf
+
+    def judge(self, status: dict[str, Any], now_s: float) -> dict[str, list[Finding]]:
+        cluster = msgspec.convert(status, ClusterStatus)
+        if now_s - self._next_at_s >= CATCH_UP_S:
+            self._earlier, self._next, self._next_at_s = self._next, cluster, now_s
+        behind = find_behind(self._earlier, cluster) if self._earlier is not None else ()
+        return {"troubles": [*find_troubles(cluster), *behind], "warnings": list(find_warnings(cluster))}

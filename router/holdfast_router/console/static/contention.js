@@ -1,0 +1,51 @@
+// The names that callers wait for, and who holds them.
+
+import { admin, ask, orNote, query } from "./api.js";
+import { bar, elapsed, h, hint, note, number, table } from "./dom.js";
+import { heldFor, holder, nameOf, prefixOf, search } from "./locks.js";
+
+const SHOWN = 50;
+
+/** A cluster below level 4 keeps no sample. There the router searches the list of locks for queues. */
+export async function loadContended(scope, limit) {
+  const asked = { tenant: scope.asked, prefix: prefixOf(scope) };
+  const sampled = await orNote(admin("lock.contended", { ...asked, limit }));
+  if (!sampled.needsUpgrade) return sampled;
+  const queued = await orNote(ask("GET", query("awaited", asked)));
+  return { ...sampled, ...queued, locks: queued.locks?.slice(0, limit).map((lock) => ({ lock })) };
+}
+
+/** `brief`: only the columns that fit beside another table. */
+export function contendedTable(scope, found, { brief = false } = {}) {
+  if (!found.locks) return note(found);
+  const isSampled = !found.needsUpgrade;
+  const longest = Math.max(...found.locks.map((one) => one.waited_ms));
+  const columns = [
+    ["Name", "named", ({ lock }) => nameOf(scope, lock)],
+    ["Waiting", "figure", ({ lock }) => h("span", { class: lock.waiters ? "warn" : null }, number(lock.waiters))],
+    isSampled && ["Time waited", "figure", (one) => [elapsed(one.waited_ms), !brief && bar(one.waited_ms, longest, "warn")]],
+    isSampled && !brief && ["Waits", "figure", (one) => number(one.waits)],
+    isSampled && !brief && ["Failed tries", "figure", (one) => number(one.busy)],
+    ["Holder", null, ({ lock }) => holder(lock, { brief })],
+    ["Held for", "figure", ({ lock }) => heldFor(lock)],
+  ].filter(Boolean);
+  const rows = found.locks.map((one) => ({ key: one.lock.name, cells: columns.map(([, , cell]) => cell(one)) }));
+  return [
+    found.missing_groups?.length > 0 &&
+      h("p", { class: "problem" }, `Names are missing from groups that do not answer: ${found.missing_groups.join(", ")}.`),
+    table("Contended locks", columns, rows, isSampled ? "Nobody waited for a lock in the last minute." : "Nobody waits for a lock."),
+  ];
+}
+
+export const contention = {
+  id: "contention",
+  title: "Contention",
+  every: 10_000,
+  load: (scope) => loadContended(scope, SHOWN),
+  view: (scope, found) => [
+    search(scope, "contention"),
+    contendedTable(scope, found),
+    found.locks && (note(found) || hint("Times, waits and failed tries come from a sample of the last minute.")),
+    found.whole === false && hint(`Only the first ${number(found.looked_at)} locks were looked at. Search for a part of them.`),
+  ],
+};

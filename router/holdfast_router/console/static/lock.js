@@ -1,0 +1,194 @@
+// One lock: its holders, queue, marks and history, and what administrators can do to it.
+
+import { act, askFor, reason } from "./actions.js";
+import { admin, orNote } from "./api.js";
+import { audit, auditTable } from "./audit.js";
+import { absolute, duration, elapsed, h, hint, note, number, own, panel, since, table } from "./dom.js";
+import { caller, locks, nameOfHolder } from "./locks.js";
+
+const PAST_SHOWN = 10;
+const PAST_SHOWN_MAX = 512;
+const AUDITED_SHOWN = 10;
+const WHY = { free: "it was free", queued: "waited for it", stolen: "stole it" };
+const ENDINGS = { expired: "lease expired", forced: "broken", session_ended: "session ended" };
+const MARKS = {
+  gate: "the highest fencing token that has passed",
+  window: "the start of the last window in which a job ran",
+  offer: "claims by prefix may get this name",
+};
+
+/** Why a hold ended. */
+export const ending = (why) => h("span", { class: why === "released" ? null : "warn" }, ENDINGS[why] ?? why);
+
+const modeOf = (one, lock) => [
+  one.mode === "permits" ? `${one.permits} of ${lock.capacity} permits` : one.mode,
+  one.tree && ", tree",
+];
+
+const sessionOf = (scope, { session }) =>
+  session && (scope.me.prefix ? session.slice(0, 8) : h("a", { href: scope.to("sessions", { id: session }) }, session.slice(0, 8)));
+
+const ORIGIN = [["Key and address", "aligned"], ["Client"]];
+const origin = (one) => [caller(one) || "–", one.client ? String(one.client) : "–"];
+
+function holders(scope, lock) {
+  const rows = lock.holders.map((one) => ({
+    key: String(one.token),
+    cells: [
+      nameOfHolder(one) || "–",
+      ...origin(one),
+      String(one.token),
+      [elapsed(one.held_ms), h("small", {}, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
+      duration(one.remaining_ms),
+      modeOf(one, lock),
+      [WHY[one.why] ?? one.why, one.leaving && `, now taken away (${one.leaving})`],
+      sessionOf(scope, one),
+    ],
+  }));
+  const columns = [
+    ["Holder", "aligned"], ...ORIGIN, ["Token", "figure"], ["Held for"], ["Lease ends in", "figure"], ["Mode"], ["How"], ["Session"],
+  ];
+  const state = lock.closed_ms ? `Closed for ${duration(lock.closed_ms)} after a lease ran out.` : "Nobody holds it.";
+  return [
+    table("Holders", columns, rows, state),
+    lock.holder_count > rows.length && hint(`The first ${rows.length} of ${number(lock.holder_count)} holders.`),
+    lock.holders.some((one) => one.tree) && hint("A tree lock also conflicts with the tree locks above and below its name."),
+  ];
+}
+
+function queue(scope, lock, waiters) {
+  const rows = waiters.map((one, at) => ({
+    key: String(at),
+    cells: [
+      own(`${at + 1}. ${one.metadata}`), ...origin(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
+    ],
+  }));
+  const columns = [["Waiter", "aligned"], ...ORIGIN, ["Has waited", "figure"], ["Mode"], ["Session"]];
+  return panel(
+    "Queue",
+    table("Queue", columns, rows, ""),
+    lock.waiters > rows.length && hint(`The first ${rows.length} of ${number(lock.waiters)} waiters.`),
+  );
+}
+
+function marks(lock) {
+  const rows = lock.marks.map((one) => ({
+    key: one.kind,
+    cells: [one.kind, String(one.value), one.remaining_ms ? duration(one.remaining_ms) : "ever", MARKS[one.kind]],
+  }));
+  return panel("Marks", table("Marks", [["Mark", "aligned"], ["Value", "figure"], ["Kept for", "figure"], ["Meaning"]], rows, ""));
+}
+
+function history(scope, past) {
+  const more = () => {
+    scope.kept.limit = PAST_SHOWN_MAX;
+    scope.reload();
+  };
+  const rows = past.map((one) => ({
+    key: String(one.token),
+    cells: [
+      since(scope.kept.readAt - one.ago_ms),
+      ...origin(one),
+      String(one.token),
+      elapsed(one.waited_ms),
+      elapsed(one.held_ms),
+      [one.mode, one.delegated && ", by an agent"],
+      [ending(one.reason), one.text && [": ", own(one.text, { class: "own all" })]],
+    ],
+  }));
+  const columns = [["Ended", "aligned"], ...ORIGIN, ["Token", "figure"], ["Waited", "figure"], ["Held", "figure"], ["Mode"], ["Reason"]];
+  return panel(
+    "History",
+    table("History", columns, rows, "The cluster remembers no earlier holder."),
+    past.length === PAST_SHOWN && !scope.kept.limit && h("button", { type: "button", onclick: more }, "Show more"),
+  );
+}
+
+export const lock = {
+  id: "lock",
+  title: "Lock",
+  hidden: true,
+  within: locks,
+  heading: (scope) => own(scope.params.name ?? ""),
+  every: locks.every,
+  async load(scope) {
+    const { name = "" } = scope.params;
+    const tenant = scope.asked;
+    const found = await orNote(admin("lock.history", { tenant, name, limit: scope.kept.limit ?? PAST_SHOWN }));
+    if (found.needsUpgrade) found.lock = await admin("lock.show", { tenant, name });
+    scope.kept.readAt = Date.now();
+    if (found.lock && audit.allowed(scope.me)) {
+      const asked = { tenant, action: "lock", target: name, limit: AUDITED_SHOWN };
+      scope.kept.audited ??= (await orNote(admin("audit.list", asked))).records;
+    }
+    return found;
+  },
+  view(scope, found) {
+    const { lock, waiters = [], past } = found;
+    if (!lock) return note(found);
+    const { audited = [] } = scope.kept;
+    const action = (text, work) =>
+      scope.me.role === "admin" &&
+      h("button", { type: "button", class: "danger", "data-key": text, onclick: () => work(scope, lock) }, text);
+    return [
+      h(
+        "div",
+        { class: "toolbar" },
+        h("p", { class: "lead" }, lock.waiters ? `${number(lock.waiters)} waiting` : "Nobody waits"),
+        h("a", { href: scope.to("traces", { lock: lock.name }) }, "Traces of this lock"),
+        lock.holder_count > 0 && action("Break lock …", breakLock),
+        lock.marks.length > 0 && action("Remove marks …", unmark),
+      ),
+      holders(scope, lock),
+      waiters.length > 0 && queue(scope, lock, waiters),
+      lock.marks.length > 0 && marks(lock),
+      note(found) || history(scope, past),
+      audited.length > 0 && panel("What administrators did", auditTable(audited)),
+    ];
+  },
+};
+
+async function unmark(scope, lock) {
+  const given = await askFor({
+    title: "Remove the marks of this name?",
+    text: [
+      h("p", {}, own(lock.name)),
+      h("p", {}, "Without its gate, old fencing tokens pass again. Without its window, a job may run twice. Without its " +
+        "offer, no claim by prefix gets the name."),
+    ],
+    fields: [reason()],
+    action: "Remove marks",
+    danger: true,
+  });
+  if (!given) return;
+  await act(scope, "The marks were removed", async () => {
+    await admin("lock.unmark", { tenant: scope.asked, name: lock.name, reason: given.reason });
+    scope.kept.audited = undefined;
+  });
+}
+
+async function breakLock(scope, lock) {
+  const given = await askFor({
+    title: "Break this lock?",
+    text: [
+      h("p", {}, own(lock.name)),
+      h("p", {}, "Its holder is told to stop. The next in the queue gets the lock when the holder has stopped, or when its " +
+        "lease is over."),
+    ],
+    fields: [
+      reason("the holder"),
+      h("label", { class: "check" }, h("input", { type: "checkbox", name: "now" }), "Do not wait for the holder. Then two " +
+        "may work at once, and only fencing tokens protect."),
+    ],
+    action: "Break lock",
+    danger: true,
+  });
+  if (!given) return;
+  // One holder is named by its token, so that the next one does not lose the lock instead.
+  const token = lock.holder_count === 1 ? lock.holders[0].token : 0;
+  const asked = { tenant: scope.asked, name: lock.name, token, reason: given.reason, now: "now" in given };
+  await act(scope, "The lock was broken", async () => {
+    await admin("lock.break", asked);
+    scope.kept.audited = undefined;
+  });
+}

@@ -1,0 +1,191 @@
+// Recent traces: the list, and requests drawn hop by hop.
+
+import { ask, query } from "./api.js";
+import { absolute, bar, elapsed, facts, field, h, hint, options, own, table } from "./dom.js";
+
+const FRONTS = { sdk: "SDK", http: "HTTP", grpc: "gRPC" };
+const SERVICES = { sdk: "SDK", agent: "agent", router: "router", node: "node" };
+const ONLY = [["", "all requests"], ["waited", "waited for a lock"], ["failed", "failed"]];
+/** The largest part of the time axis that the wait for a lock takes. Beside seconds, a commit would be invisible. */
+const WAIT_PART = 0.35;
+
+/** The list that each sign-in saw last. A busy router forgets a trace within seconds, and behind a load balancer another
+ * router may answer. The links of the list must still work. */
+const listed = new WeakMap();
+
+const outcome = (trace) => h("span", { class: trace.failed ? "bad" : trace.outcome === "waiting" ? "warn" : null }, trace.outcome);
+
+function lockOf(scope, trace) {
+  const tenant = scope.me.operator ? trace.tenant : "";
+  return trace.lock && h("a", { href: scope.to("lock", { tenant, name: trace.lock }) }, own(trace.lock));
+}
+
+function sampling({ ratio, routers }) {
+  const others = ratio ? `${Number((ratio * 100).toPrecision(3))} % of the others` : "no others (--trace-ratio is 0)";
+  return hint(
+    `This router traces requests that callers have sampled, and ${others}. It keeps the latest in memory.`,
+    routers > 1 && ` Each of the ${routers} routers knows only its own.`,
+  );
+}
+
+function search(scope) {
+  const submit = (event) => {
+    event.preventDefault();
+    const { id, ...filters } = Object.fromEntries(new FormData(event.target));
+    location.hash = id.trim() ? scope.to("trace", { id: id.trim() }) : scope.to("traces", filters);
+  };
+  const { id = "", lock = "", only = "" } = scope.params;
+  return h(
+    "form",
+    { class: "filters", role: "search", onsubmit: submit },
+    field("Trace id or X-Request-Id", h("input", { type: "search", name: "id", value: id, "aria-keyshortcuts": "/" })),
+    field("Or the name of a lock", h("input", { name: "lock", value: lock })),
+    field("Show", h("select", { name: "only" }, options(only, ONLY))),
+    h("button", {}, "Search"),
+    h("button", { type: "button", onclick: scope.reload }, "Refresh"),
+  );
+}
+
+export const traces = {
+  id: "traces",
+  title: "Traces",
+  about: "both",
+  // Under load all rows would change while somebody reads them.
+  every: Infinity,
+  async load(scope) {
+    const { lock, only } = scope.params;
+    const found = await ask("GET", query("traces", { tenant: scope.asked, lock, only }));
+    listed.set(scope.me, found.traces);
+    return found;
+  },
+  view(scope, found) {
+    const longest = Math.max(...found.traces.map((one) => one.took_ms));
+    const rows = found.traces.map((one) => ({
+      key: one.span_id,
+      cells: [
+        h("a", { href: scope.to("trace", { id: one.trace_id, span: one.span_id }) }, one.name),
+        ...(scope.tenant ? [] : [one.tenant]),
+        lockOf(scope, one),
+        FRONTS[one.front],
+        outcome(one),
+        absolute(one.at_ms),
+        elapsed(one.took_ms),
+        bar(one.took_ms, longest, one.contended ? "warn" : ""),
+      ],
+    }));
+    const columns = [
+      ["Request", "short"], ...(scope.tenant ? [] : [["Tenant"]]), ["Lock", "named"], ["By"], ["Outcome"], ["Began", "short"],
+      ["Took", "figure"], [h("span", { class: "unseen" }, "Part of the longest"), "part"],
+    ];
+    return [
+      search(scope),
+      table("Recent traces", columns, rows, "No recent trace matches."),
+      found.more && hint(`These are the latest ${rows.length}. Search to find others.`),
+      sampling(found),
+    ];
+  },
+};
+
+export const trace = {
+  id: "trace",
+  title: "Trace",
+  about: "both",
+  hidden: true,
+  within: traces,
+  async load(scope) {
+    const { id, span } = scope.params;
+    const found = await ask("GET", query("traces", { tenant: scope.asked, id, span }));
+    const seen = () => (listed.get(scope.me) ?? []).filter((one) => one.span_id === span);
+    scope.kept.traces = found.traces.length ? found.traces.toReversed() : (scope.kept.traces ?? seen());
+    return { ...found, traces: scope.kept.traces, isCopy: !found.traces.length };
+  },
+  view(scope, found) {
+    if (!found.traces.length) {
+      return [search(scope), h("p", { class: "empty" }, "This router has no trace with this id."), sampling(found)];
+    }
+    return [
+      found.more && hint(`These are the latest ${found.traces.length} requests with this id.`),
+      found.traces.map((one, at) => request(scope, one, at + 1)),
+      found.isCopy && hint("The router no longer has this trace. This is the last state that the page saw."),
+    ];
+  },
+};
+
+function request(scope, trace, ordinal) {
+  const { place, shortened } = timeAxis(trace);
+  const rows = nested(trace.spans).map(({ span, at, depth }) => ({
+    key: String(at),
+    cells: [
+      spanName(span, trace.spans[span.parent], depth),
+      `${SERVICES[span.service]} ${span.instance}`.trim(),
+      elapsed(span.start_ms),
+      [elapsed(span.took_ms), span.open && " so far"],
+      spanBar(span, place, shortened),
+    ],
+  }));
+  const columns = [["Step", "step"], ["In", "short"], ["Began at", "figure"], ["Took", "figure"], ["Timeline", "timeline"]];
+  return h(
+    "article",
+    { class: "stack", "data-key": trace.span_id },
+    h("h2", {}, trace.name, " ", lockOf(scope, trace)),
+    facts([
+      ["Outcome", outcome(trace)],
+      ["Took", elapsed(trace.took_ms)],
+      ["Began", absolute(trace.at_ms)],
+      ["Tenant", !scope.tenant && trace.tenant],
+      ["Trace id", h("a", { href: scope.to("trace", { id: trace.trace_id }) }, trace.trace_id)],
+      ["X-Request-Id", trace.request_id && own(trace.request_id)],
+      ["tracestate", trace.tracestate && own(trace.tracestate)],
+    ]),
+    table(`Steps of request ${ordinal}`, columns, rows, ""),
+    shortened && hint(`The timeline is cut at the gap: the wait of ${elapsed(shortened.took_ms)} is not drawn to scale.`),
+  );
+}
+
+/** Each span with its children behind it. */
+function nested(spans, parent = null, depth = 0) {
+  return spans.flatMap((span, at) => (span.parent === parent ? [{ span, at, depth }, ...nested(spans, at, depth + 1)] : []));
+}
+
+const isWait = (span) => span.service === "node" && span.name === "lock queue";
+
+/** `place` turns a time into a percentage of the width. `shortened` is the wait that is not drawn to scale, if any. */
+function timeAxis({ spans, took_ms }) {
+  const wait = spans.find((span) => isWait(span) && span.took_ms > took_ms / 2 && span.took_ms < took_ms);
+  if (!wait) return { place: (ms) => (100 * ms) / (took_ms || 1) };
+  const place = (ms) => {
+    const waited = Math.min(Math.max(ms - wait.start_ms, 0), wait.took_ms);
+    return 100 * ((WAIT_PART * waited) / wait.took_ms + ((1 - WAIT_PART) * (ms - waited)) / (took_ms - wait.took_ms));
+  };
+  return { place, shortened: wait };
+}
+
+/** The cells before it say the same in words. */
+function spanBar(span, place, shortened) {
+  const percent = (value) => `${value.toFixed(2)}%`;
+  const from = place(span.start_ms);
+  const width = Math.max(place(span.start_ms + span.took_ms) - from, 0.3);
+  const gap = shortened && place(shortened.start_ms + shortened.took_ms / 2);
+  const kind = span.error ? "bad" : isWait(span) ? "warn" : `in-${span.service}`;
+  return h(
+    "svg",
+    { class: `span ${kind}`, "aria-hidden": "true" },
+    h("rect", { x: percent(from), width: percent(width), height: "100%", rx: 2 }),
+    gap > from && gap < from + width && h("line", { x1: percent(gap + 0.8), x2: percent(gap - 0.8), y1: "-20%", y2: "120%" }),
+  );
+}
+
+function spanName(span, parent, depth) {
+  const attributes = [["span id", span.id], ...Object.entries(span.attributes)];
+  let name = [
+    h(
+      "details",
+      {},
+      h("summary", {}, own(span.name || "–"), parent && h("span", { class: "unseen" }, `, within ${parent.name}`)),
+      facts(attributes.map(([key, value]) => [key, own(String(value))])),
+    ),
+    span.error && h("p", { class: "bad" }, "Failed: ", own(span.error)),
+  ];
+  for (let level = 0; level < depth; level += 1) name = h("div", { class: "within" }, name);
+  return name;
+}

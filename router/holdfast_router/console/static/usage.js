@@ -1,0 +1,87 @@
+// What tenants have used, for bills, and how long their callers wait and hold.
+
+import { admin, orNote } from "./api.js";
+import { elapsed, facts, h, hint, note, number, panel, table } from "./dom.js";
+import { ending } from "./lock.js";
+
+const EVERY_MS = 10_000;
+const TIMES = [["wait", "Wait"], ["hold", "Hold"], ["handover", "Hand-over"]];
+const hours = new Intl.NumberFormat("en", { minimumFractionDigits: 3, maximumFractionDigits: 3 });
+
+const lockHours = (usage) => hours.format(usage.lock_ms / 3_600_000);
+const percentile = (times, which) => (times.count ? elapsed(times[which]) : "–");
+const counted = (counts) => Object.entries(counts).filter(([, count]) => count).sort(([, one], [, other]) => other - one);
+
+/** Of the page's tenant, or a note. Null for a key that may not see it. */
+export async function loadUsage(scope) {
+  if (!usage.allowed(scope.me)) return null;
+  return orNote(admin("usage.list", { tenant: scope.asked }).then(({ tenants }) => tenants[0]));
+}
+
+export function timesPanel(usage) {
+  const row = ([key, name]) => ({
+    key,
+    cells: [name, percentile(usage[key], "p50_ms"), percentile(usage[key], "p99_ms"), number(usage[key].count)],
+  });
+  const columns = [["Time"], ["p50 up to", "figure"], ["p99 up to", "figure"], ["Count", "figure"]];
+  return panel("Times since the start", note(usage) || table("Times", columns, TIMES.map(row), "", { matrix: true }));
+}
+
+async function loadAll(scope) {
+  const found = { tenants: [], cursor: "" };
+  scope.kept.pages ??= 1;
+  for (let at = 0; at === 0 || (found.cursor && at < scope.kept.pages); at += 1) {
+    const page = await admin("usage.list", { cursor: found.cursor });
+    found.tenants.push(...page.tenants);
+    found.cursor = page.cursor;
+  }
+  return found;
+}
+
+function ofAll(scope, { tenants, cursor }) {
+  const more = () => {
+    scope.kept.pages += 1;
+    scope.reload();
+  };
+  const rows = tenants.map((one) => ({
+    key: one.tenant,
+    cells: [
+      h("a", { href: scope.to("usage", { tenant: one.tenant }) }, one.tenant),
+      lockHours(one),
+      ...[one.grants, one.writes, one.reads].map(number),
+      ...TIMES.map(([key]) => percentile(one[key], "p99_ms")),
+      counted(one.refusals).map(([quota, count], at) => h("span", { class: "bad" }, at > 0 && ", ", `${quota} ${number(count)}`)),
+    ],
+  }));
+  const figures = ["Lock-hours", "Grants", "Writes", "Reads", "Wait p99", "Hold p99", "Hand-over p99"];
+  const columns = [["Tenant"], ...figures.map((title) => [title, "figure"]), ["Refused by"]];
+  return [
+    table("Usage of all tenants", columns, rows, "There is no tenant."),
+    cursor && h("button", { type: "button", onclick: more }, "Show more"),
+  ];
+}
+
+function ofOne(usage) {
+  const totals = [
+    ["Lock-hours", lockHours(usage)], ["Grants", number(usage.grants)], ["Writes", number(usage.writes)], ["Reads", number(usage.reads)],
+  ];
+  const ends = counted(usage.ended).map(([reason, count]) => ({ key: reason, cells: [ending(reason), number(count)] }));
+  const ended = table("Ended holds", [["Reason"], ["Holds", "figure"]], ends, "No hold has ended.", { matrix: true });
+  return [facts(totals, "large"), h("div", { class: "panels" }, timesPanel(usage), panel("How holds ended", ended))];
+}
+
+export const usage = {
+  id: "usage",
+  title: "Usage",
+  about: "both",
+  every: EVERY_MS,
+  // The totals cover names of any prefix.
+  allowed: (me) => !me.prefix,
+  load: (scope) => (scope.tenant ? loadUsage(scope) : orNote(loadAll(scope))),
+  view: (scope, found) =>
+    note(found) || [
+      scope.tenant ? ofOne(found) : ofAll(scope, found),
+      hint("Totals survive restarts and never fall. For a bill, take the difference of two readings of ",
+        h("code", {}, "holdfast usage --json"), ". Hand-overs count from the start of each node."),
+    ],
+};

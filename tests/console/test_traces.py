@@ -1,0 +1,71 @@
+"""Who gets which traces."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from holdfast.servers.spans import Span
+from holdfast_router.console.traces import ID_CHARS_MAX, TRACES_SHOWN_MAX, TraceQuery, select
+from holdfast_router.traces.recent import Trace
+
+from .conftest import Served, Visitor
+
+
+def test_a_tenant_gets_its_own_and_a_key_with_a_prefix_its_names(served: Served, visitor: Visitor) -> None:
+    def found(**query: str) -> list[str]:
+        answer = visitor.get("/console/traces", params=query)
+        return [trace["trace_id"] for trace in answer.json()["traces"]]
+
+    key, same = served.admin("tenant.create", id="traced")["api_key"], {"X-Request-Id": "same"}
+    mine = served.traced("/v1/acquire", key, same, name="mine/a")
+    secret = served.traced("/v1/acquire", key, same, name="secret")
+    mixed = served.traced("/v1/batch", key, operations=[{"op": "get", "name": name} for name in ("mine/a", "secret")])
+    nameless = served.traced("/v1/sessions", key)
+    waited = served.traced("/v1/acquire", key, name="secret", wait_ms=50)
+    others = served.traced("/v1/acquire", served.shop, same, name="mine/a")
+    assert visitor.get("/console/traces").status_code == 401
+
+    visitor.sign_in(key)
+    assert found() == [waited, nameless, mixed, secret, mine]
+    assert (found(id="same"), found(id=mine), found(id=others)) == ([secret, mine], [mine], [])
+    assert (found(lock="secret"), found(only="waited")) == ([waited, mixed, secret], [waited])
+    assert visitor.get("/console/traces?tenant=shop").status_code == 404
+    assert found(id="x" * ID_CHARS_MAX) == []
+    for query in ({"id": "x" * (ID_CHARS_MAX + 1)}, {"only": "slow"}):
+        assert visitor.get("/console/traces", params=query).status_code == 400
+
+    visitor.sign_in(served.admin("key.create", tenant="traced", role="read", prefix="mine/")["api_key"])
+    assert found() == found(id="same") == [mine]
+    assert found(id=secret) == found(id=mixed) == found(lock="secret") == []
+
+    visitor.sign_in(served.cluster.operator_key)
+    assert (found(id="same"), found(id="same", tenant="shop")) == ([others, secret, mine], [others])
+
+
+def trace_of(error: str = "") -> Trace:
+    root = Span(1, 2, 3, "router acquire", 10, 20, {"holdfast.tenant": "shop", "holdfast.lock.name": "mine/a"})
+    if error:
+        root.error, root.attributes["error.type"] = error, "forbidden"
+    return Trace(1, "sdk", root, [root])
+
+
+def test_the_refusal_of_a_batch_shows_no_other_name() -> None:
+    traces, failed = [trace_of(), trace_of("not for 'secret'")], TraceQuery(only="failed")
+    (whole,), _ = select(traces, failed, "")
+    (limited,), _ = select(traces, failed, "mine/")
+    assert (whole.spans[0].error, limited.spans[0].error) == ("not for 'secret'", "forbidden")
+    assert b"secret" not in msgspec.json.encode(limited)
+
+
+def test_span_ids_of_callers_make_no_circle() -> None:
+    trace = trace_of()
+    trace.spans[:0] = [Span(1, 3, 2, "first", 0, 20), Span(1, 3, 3, "second", 5, 20)]
+    (view,), _ = select([trace], TraceQuery(), "")
+    assert [span.parent for span in view.spans] == [None, 0, 1]
+
+
+@pytest.mark.parametrize("more", [False, True])
+def test_the_list_is_bounded(more: bool) -> None:
+    views, said = select([trace_of()] * (TRACES_SHOWN_MAX + more), TraceQuery(), "")
+    assert (len(views), said) == (TRACES_SHOWN_MAX, more)
