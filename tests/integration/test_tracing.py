@@ -18,6 +18,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 import holdfast
+import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.otel import Telemetry
 from holdfast.v1.locks_pb2 import AcquireRequest
@@ -110,20 +111,19 @@ async def test_a_contended_acquire_through_sdk_agent_router_and_leader(cluster, 
     provider = TracerProvider(resource=Resource({"service.name": "shop"}), shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter(f"{receiver.url}/v1/traces")))
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", receiver.url)
-    with local_agent(cluster) as (_, url):
-        async with holdfast.connect(url, cluster.api_key, telemetry=Telemetry(tracer_provider=provider)) as client:
-            lock = client.lock("by-sdk")
-            with provider.get_tracer("shop").start_as_current_span("checkout") as root:
-                trace_id = f"{root.get_span_context().trace_id:032x}"
-                await contend(cluster, receiver, "by-sdk", trace_id, lock.acquire)
-            above = {
-                "checkout": ("shop", None),
-                "holdfast acquire": ("shop", "checkout"),
-                "agent acquire": ("holdfast-agent", "holdfast acquire"),
-                "router acquire": ("holdfast-router", "agent acquire"),
-            }
-            await check_tree(receiver, trace_id, above)
-            await lock.release()
+    telemetry = Telemetry(tracer_provider=provider)
+    with local_agent(cluster) as (_, url), holdfast.sync.connect(url, cluster.api_key, telemetry=telemetry) as client:
+        lock = client.lock("by-sdk")
+        with provider.get_tracer("shop").start_as_current_span("checkout") as root:
+            trace_id = f"{root.get_span_context().trace_id:032x}"
+            await contend(cluster, receiver, "by-sdk", trace_id, lambda: asyncio.to_thread(lock.acquire))
+        above = {
+            "checkout": ("shop", None),
+            "holdfast acquire": ("shop", "checkout"),
+            "agent acquire": ("holdfast-agent", "holdfast acquire"),
+            "router acquire": ("holdfast-router", "agent acquire"),
+        }
+        await check_tree(receiver, trace_id, above)
     provider.shutdown()
 
 
