@@ -56,6 +56,11 @@ def test_the_files_and_modules_that_pages_name_exist() -> None:
     """Files as paths from the root, or from any folder: ``http/server.py``."""
     there = [f"/{name(path)}" for path in chain(ROOT.iterdir(), *((ROOT / folder).rglob("*") for folder in FOLDERS))]
     there += (ROOT / ".gitignore").read_text().replace("/\n", "\n").split()  # what is made, such as load-reports
+    # Attributes of spans look like modules. They exist if a package has them as text.
+    sources = "".join(
+        file.read_text() for file in files(".py") if name(file).startswith(("clientsdk", "router", "shard"))
+    )
+    attributes = set(re.findall(r'"(holdfast\.[\w.]+)"[]:,]', sources))
     roots = "|".join(FOLDERS)
     missing = []
     for page in PAGES:
@@ -65,6 +70,8 @@ def test_the_files_and_modules_that_pages_name_exist() -> None:
             if ROOT / "clientsdk" / "languages" in page.parents or matching(there, f"*/{code}"):
                 continue  # Other languages have a 'holdfast' of their own, in files such as holdfast.go.
             for module in re.findall(r"\bholdfast(?:_router|_shard)?(?:\.[a-z_]\w*)+", code):
+                if module in attributes:
+                    continue
                 try:
                     pkgutil.resolve_name(module)
                 except (ImportError, AttributeError):
