@@ -85,7 +85,9 @@ class Call:
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if status in (_MOVED, _UNREGISTERED) and self._core.clock() < self._deadline_ms:
-            self._core.repeat_after(ELSEWHERE_MS, self._issue)
+            # A write waits in its channel for the new registration.
+            at_once = status == _UNREGISTERED and kind < FIRST_READ
+            self._core.repeat_after(0.0 if at_once else ELSEWHERE_MS, self._issue)
         elif status == _MOVED:
             timeout_s = self._core.timeout_ms / 1000
             fail(
