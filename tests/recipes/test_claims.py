@@ -1,0 +1,155 @@
+"""Any one of many."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from holdfast import Client
+from holdfast.protocol.frames import Kind
+from holdfast.protocol.limits import CLAIM_NAMES_MAX, DEPTH_MAX, OPERATIONS_PER_BATCH_MAX
+from holdfast.testing import Simulation
+
+from .wire import Wire, in_use
+
+
+async def finish_one(client: Client, prefix: str = "orders/") -> str:
+    async with client.claim_any(prefix=prefix) as order:
+        await order.done()
+        return order.name
+
+
+async def test_an_order_costs_one_claim_and_one_batch_to_finish(client: Client, other: Client, wire: Wire) -> None:
+    names = [f"orders/{number}" for number in range(60)]
+    assert await other.offer(*names) == 60
+    assert sorted([await finish_one(client) for _ in names]) == sorted(names)
+    assert wire.count(Kind.CLAIM) <= 62  # two groups are found empty
+    assert [batch for batch in wire.batches if batch != [Kind.CLAIM]] == [[Kind.WITHDRAW, Kind.RELEASE]] * 60
+    assert [info async for info in other.list()] == []
+
+
+@pytest.mark.parametrize(("prefix", "claims"), [("orders/", 6), ("{orders}/", 1)])
+async def test_an_idle_worker_does_not_poll_and_keeps_one_name(
+    sim: Simulation, client: Client, other: Client, wire: Wire, prefix: str, claims: int
+) -> None:
+    claim = client.claim_any(prefix=prefix)
+    waiting = asyncio.create_task(claim.acquire())
+    await sim.advance(100)
+    await sim.pause(client)
+    await other.offer(*(f"{prefix}{number}" for number in range(20)))
+    await sim.resume(client)
+    await waiting
+    assert wire.count(Kind.CLAIM) == claims
+    assert await in_use(other) == [claim.name]
+
+
+async def test_a_grant_whose_event_was_lost_has_its_name(sim: Simulation, client: Client, other: Client) -> None:
+    waiting = asyncio.create_task(finish_one(client))
+    await sim.cut_off(client)
+    await other.offer("orders/1")
+    await sim.heal(client)
+    assert await waiting == "orders/1"
+
+
+async def test_a_busy_group_starves_no_other(sim: Simulation, client: Client, wire: Wire) -> None:
+    await client.offer(*wire.names_in(1, 50))
+    for _ in range(10):
+        await finish_one(client)
+    late = wire.names_in(2, 1) + wire.names_in(3, 1)
+    await client.offer(*late)
+    await sim.advance(0.1)
+    assert set(late) < {await finish_one(client) for _ in range(15)}
+
+
+async def test_workers_go_on_while_a_group_is_down(sim: Simulation, client: Client, other: Client, wire: Wire) -> None:
+    wire.loses = lambda group, _: group == 1
+    waiting = asyncio.create_task(finish_one(client))
+    await sim.advance(20)
+    names = wire.names_in(2, 10)
+    await other.offer(*names)
+    async with sim.skipping():
+        assert {await waiting, *[await finish_one(client) for _ in range(9)]} == set(names)
+        with pytest.raises(holdfast.Unavailable, match="orders/"):
+            await client.try_any(prefix="orders/")
+
+
+async def test_work_comes_back_until_it_is_done(sim: Simulation, client: Client) -> None:
+    await client.offer("orders/1")
+    async with client.claim_any(prefix="orders/", wait=0):
+        assert await client.try_any(prefix="orders/") is None
+    lost = await client.claim_any(prefix="orders/", wait=0).acquire()
+    await sim.expire("orders/1")
+    with pytest.raises(holdfast.LockLost):
+        await lost.done()
+    async with client.claim_any(prefix="orders/", wait=0) as order:
+        assert await client.offer("orders/1") == 0
+        await order.done()
+    assert await finish_one(client) == "orders/1"
+    assert await client.try_any(prefix="orders/") is None
+
+
+@pytest.mark.parametrize(("count", "width"), [(CLAIM_NAMES_MAX, 4), (CLAIM_NAMES_MAX + 1, 4), (70, 500)])
+async def test_a_list_may_exceed_one_claim(
+    sim: Simulation, client: Client, other: Client, count: int, width: int
+) -> None:
+    names = [f"{{t}}{number:0{width}}" for number in range(count)]
+    async with other.lock_all(names[:-1]):
+        last = await other.try_any(names)
+        assert last is not None
+        assert await client.try_any(names) is None
+        waiting = asyncio.create_task(client.claim_any(names).acquire())
+        await sim.advance()
+        await last.release()
+        async with await waiting as claim:
+            assert claim.name == names[-1]
+
+
+async def test_a_try_gets_a_name_that_only_a_cache_has(client: Client, other: Client) -> None:
+    await other.get("a", cache=True)
+    claim = await client.try_any(["a"])
+    assert claim is not None
+    assert claim.name == "a"
+
+
+async def test_tasks_that_share_a_claim_get_a_name_each(client: Client) -> None:
+    claim, all_hold = client.claim_any(["a", "b", "c"]), asyncio.Barrier(3)
+
+    async def work() -> str:
+        await claim.acquire()
+        await all_hold.wait()
+        name = claim.name
+        await claim.release()
+        return name
+
+    for _ in range(2):
+        assert sorted(await asyncio.gather(work(), work(), work())) == ["a", "b", "c"]
+
+
+async def test_offers_may_exceed_one_batch(client: Client) -> None:
+    names = [f"orders/{number}" for number in range(OPERATIONS_PER_BATCH_MAX + 1)]
+    assert await client.offer(*names, names[0]) == len(names)
+    assert await client.withdraw(names[-1], "orders/never") == 1
+
+
+async def test_a_watch_shows_offers_come_and_go(client: Client) -> None:
+    watch = client.watch(prefix="orders/")
+    await client.offer("orders/1")
+    info = await anext(watch)
+    assert (info.held, [mark.kind for mark in info.marks]) == (False, ["offer"])
+    await client.withdraw("orders/1")
+    assert (await anext(watch)).marks == ()
+
+
+async def test_bad_arguments_send_nothing(client: Client, wire: Wire) -> None:
+    for names, prefix in ((None, None), (["a"], "a/"), ("abc", None), (None, "orders"), ([], None)):
+        with pytest.raises(holdfast.InvalidArgument):
+            await client.claim_any(names, prefix=prefix).acquire()
+    for name in ("plain", "a/\nb", "a/" * (DEPTH_MAX + 1)):
+        with pytest.raises(holdfast.InvalidName):
+            await client.offer("orders/1", name)
+    assert await client.try_any([]) is None
+    assert wire.batches == []

@@ -1,0 +1,91 @@
+"""Leader election."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import signal
+
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from holdfast import Client
+from holdfast.protocol.frames import Kind
+from holdfast.testing import Simulation
+
+from .wire import Wire
+
+
+async def test_candidates_lead_in_order_and_observers_see_only_leaders(
+    sim: Simulation, client: Client, other: Client
+) -> None:
+    election, seen = client.election("e"), []
+
+    async def observe() -> None:
+        async for leader in other.election("e").observe():
+            seen.append(leader and leader.value)
+
+    observer = asyncio.create_task(observe())
+    await sim.advance()
+    first = await election.campaign("a").acquire()
+    waiting = [asyncio.create_task(election.campaign(value).acquire()) for value in "bc"]
+    await sim.advance()
+    assert await election.candidates() == [b"b", b"c"]
+    await first.proclaim("A")
+    assert await election.leader() == holdfast.Leader(b"A", first.token)
+    await first.resign()
+    for task in waiting:
+        async with await task:
+            await sim.advance()
+    await sim.advance()
+    assert seen == [None, b"a", b"A", b"b", b"c", None]
+    observer.cancel()
+
+
+async def test_a_deposed_leader_proclaims_nothing(sim: Simulation, client: Client, other: Client) -> None:
+    leadership = await client.election("e").campaign("a").acquire()
+    await sim.cut_off(client)
+    await sim.steal("e")
+    proclaiming = asyncio.create_task(leadership.proclaim("late"))
+    await sim.heal(client)
+    with pytest.raises(holdfast.LockLost):
+        await proclaiming
+    assert not leadership.held
+    assert (await other.get("e")).holders[0].metadata == b""
+
+
+async def test_a_campaign_outlasts_outages(sim: Simulation, other: Client) -> None:
+    async with other.lock("e", ttl=600):
+        await sim.cut_off()
+        client = await holdfast.connect(lazy=True)
+        campaign = asyncio.create_task(client.election("e").campaign("a").acquire())
+        for _ in range(2):
+            await sim.cut_off()
+            await sim.advance(30)
+            await sim.heal()
+            await sim.advance(1)
+            assert await other.election("e").candidates() == [b"a"]
+    await (await campaign).resign()
+
+
+async def test_campaigns_and_claims_outlast_the_longest_wait(
+    sim: Simulation, client: Client, other: Client, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("holdfast.core.client.LOOK_MS", 3_600_000.0)  # or the day has 86,400 steps
+    monkeypatch.setattr("holdfast.core.client.DEAD_MS", math.inf)
+    async with other.lock_all(["e", "f"], ttl=86400):
+        locks = [client.election("e", ttl=86400).campaign(), client.claim_any(["f"], ttl=86400)]
+        waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
+        await sim.advance(86401)
+    for task in waiting:
+        await (await task).release()
+    assert (wire.count(Kind.ACQUIRE), wire.count(Kind.CLAIM)) == (2, 2)
+
+
+async def test_a_program_keeps_its_own_handling_of_sigterm(client: Client) -> None:
+    for handler, wanted in ((signal.SIG_DFL, False), (signal.default_int_handler, True)):
+        signal.signal(signal.SIGTERM, handler)
+        client.election("e").campaign(handle_sigterm=wanted)
+        assert signal.getsignal(signal.SIGTERM) == handler

@@ -1,0 +1,106 @@
+"""All of several."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from holdfast import Client
+from holdfast.protocol.frames import Kind
+from holdfast.recipes.lock_set import LOCK_SET_NAMES_MAX
+from holdfast.testing import Simulation
+
+from .wire import Wire, in_use
+
+NAMES = list("abcde")
+
+
+async def test_free_names_take_one_batch_for_each_group(client: Client, other: Client, wire: Wire) -> None:
+    names = [name for group in (1, 2, 3) for name in wire.names_in(group, 2)]
+    async with client.lock_all(names + names) as held:
+        assert wire.batches == [[Kind.ACQUIRE] * 2] * 3
+        assert all([await other.check(name, held.tokens[name]) for name in names])
+        await held.extend(100)
+        assert held.remaining() > 90
+        assert (await held.owned(), await held.locked()) == (True, True)
+    assert (await held.owned(), await held.locked()) == (False, False)
+
+
+async def test_it_waits_with_lower_names_only_and_replaces_a_lost_one(
+    sim: Simulation, client: Client, other: Client
+) -> None:
+    async with other.lock("c"):
+        waiting = asyncio.create_task(client.lock_all(reversed(NAMES)).acquire())
+        await sim.advance()
+        assert await in_use(other) == ["a", "b", "c"]
+        stolen = await sim.steal("a")
+        assert await in_use(other) == ["a", "c"]
+    await stolen.release()
+    async with await waiting as held:
+        assert await held.owned()
+
+
+async def test_overlapping_sets_neither_deadlock_nor_overlap(sim: Simulation) -> None:
+    owned: set[str] = set()
+
+    async def transfer(rng: Random) -> None:
+        client = await holdfast.connect()
+        for _ in range(8):
+            names = rng.sample("abcdefghijkl", rng.randint(2, 9))
+            async with client.lock_all(names):
+                assert owned.isdisjoint(names)
+                owned.update(names)
+                await client.get("a")
+                owned.difference_update(names)
+
+    await asyncio.gather(*(transfer(Random(seed)) for seed in range(8)))
+
+
+async def test_all_waits_share_one_deadline(sim: Simulation, client: Client, other: Client) -> None:
+    async with other.lock("d"):
+        async with other.lock("b"):
+            waiting = asyncio.create_task(client.lock_all(NAMES, wait=10).acquire())
+            await sim.advance(6)
+        await sim.advance(4.1)
+        with pytest.raises(holdfast.LockTimeout, match="'d' was not acquired within 10 s"):
+            waiting.result()
+        assert not await client.lock_all(NAMES).acquire(blocking=False)
+    assert await in_use(other) == []
+
+
+async def test_the_loss_of_one_is_the_loss_of_all(sim: Simulation, client: Client) -> None:
+    held = await client.lock_all(NAMES).acquire()
+    reasons: list[holdfast.Reason] = []
+    held.on_lost(reasons.append)
+    await sim.expire("d")
+    await sim.expire("b")
+    assert (held.held, reasons) == (False, [holdfast.Reason.EXPIRED])
+    with pytest.raises(holdfast.LockLost, match="'d'"):
+        _ = held.tokens
+    with pytest.raises(holdfast.LockLost, match="'d'"):
+        await held.release()
+    await sim.advance()
+    assert await in_use(client) == []
+
+
+async def test_a_set_that_its_task_left_behind_is_released(sim: Simulation, client: Client) -> None:
+    async def forget() -> None:
+        await client.lock_all(NAMES).acquire()
+
+    with pytest.warns(ResourceWarning, match="not released"):
+        await asyncio.gather(forget(), sim.advance())
+    assert await in_use(client) == []
+
+
+async def test_the_limits_of_a_set(client: Client) -> None:
+    names = [str(number) for number in range(LOCK_SET_NAMES_MAX)]
+    async with client.lock_all(names) as held:
+        assert len(held.tokens) == LOCK_SET_NAMES_MAX
+    for wrong in ([], [*names, "more"], "abc"):
+        with pytest.raises(holdfast.InvalidArgument):
+            client.lock_all(wrong)

@@ -1,0 +1,64 @@
+"""The recipes for threads, on a turned clock."""
+
+from __future__ import annotations
+
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from holdfast.testing import SyncSimulation
+
+
+def test_a_job_is_retried_until_it_succeeds(holdfast_sync_sim: SyncSimulation) -> None:
+    @holdfast.sync.connect().once("job", every=60, retry=True)
+    def job(divisor: int) -> float:
+        return 1 / divisor
+
+    for _ in range(2):
+        with pytest.raises(ZeroDivisionError):
+            job(0)
+        assert [job(1), job(1)] == [1, None]
+        holdfast_sync_sim.advance(60)
+
+
+def test_threads_that_share_a_claim_get_an_order_each(holdfast_sync_sim: SyncSimulation) -> None:
+    client = holdfast.sync.connect()
+    claim, names = client.claim_any(prefix="orders/"), [f"orders/{number}" for number in range(3)]
+
+    def work() -> str:
+        with claim:
+            name = claim.name
+            claim.done()
+            return name
+
+    workers = [holdfast_sync_sim.spawn(work) for _ in names]
+    client.offer(*names)
+    assert sorted(worker.result(10) for worker in workers) == names
+    assert client.withdraw(*names) == 0
+
+
+def test_a_set_keeps_its_other_names_until_the_thread_leaves(holdfast_sync_sim: SyncSimulation) -> None:
+    client = holdfast.sync.connect()
+
+    def work() -> None:
+        with client.lock_all(name for name in "abc") as held:
+            holdfast_sync_sim.expire("b")
+            assert held.lost.is_set()
+            assert sorted(info.name for info in client.list()) == ["a", "c"]
+
+    with pytest.raises(holdfast.LockLost, match="'b'"):
+        work()
+    assert list(client.list()) == []
+
+
+@pytest.mark.usefixtures("holdfast_sync_sim")
+def test_a_thread_leads_and_observes() -> None:
+    election = holdfast.sync.connect().election("e")
+    leaders = election.observe()
+    assert next(leaders) is None
+    with election.campaign("a") as leadership:
+        leadership.proclaim("b")
+        assert next(leaders) == election.leader() == holdfast.Leader(b"b", leadership.token)
+        leadership.resign()
+        assert next(leaders) is None
