@@ -118,8 +118,8 @@ class Lock(Shared[_Task]):
         """Ends with the release by LockID through this client; set until the object's own release comes."""
         self._is_named = False
         """Whether somebody knows its LockID, who may release it."""
-        self._granted_ms = 0.0
-        """Kept only with telemetry."""
+        self._granted_ms: float | None = None
+        """Set if telemetry times this hold."""
 
     def __del__(self) -> None:
         hold = getattr(self, "_hold", None)
@@ -352,10 +352,13 @@ class Lock(Shared[_Task]):
                 hold.acquire(waiter, listener)
                 await waiter
             else:
-                self._granted_ms = 0.0
+                self._granted_ms = None
                 self._granted_ms = await self._link.reporter.acquire(hold, waiter, listener)
-        except BaseException:
+                self._link.reporter.acquires["ok"] += 1.0
+        except BaseException as error:
             hold.give_up()
+            if self._link.reporter is not None:
+                self._link.reporter.not_acquired(error)
             raise
         if hold.until_ms <= core.clock():
             # Granted, and lost again before this task had its turn.

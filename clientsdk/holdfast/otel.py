@@ -1,19 +1,19 @@
 """Spans and metrics of the SDK, through the application's OpenTelemetry providers (``docs/sdk.md``, Telemetry).
 
 A span or a histogram record costs about as much as the SDK's share of an operation. So calls under an unsampled span
-start none, totals are plain numbers that the provider reads, and histograms get a sample.
+start none, totals are plain numbers that the provider reads, and only a sample of the locks is timed.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from random import Random
 from threading import get_ident
-from time import time_ns
+from time import monotonic, time_ns
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -21,7 +21,7 @@ try:
     from opentelemetry import metrics, trace
     from opentelemetry.context import Context, get_current
     from opentelemetry.metrics import Histogram, MeterProvider, Observation
-    from opentelemetry.trace import Span, SpanKind, StatusCode, TraceFlags, TracerProvider
+    from opentelemetry.trace import INVALID_SPAN_CONTEXT, Span, SpanKind, StatusCode, TraceFlags, TracerProvider
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError("holdfast.otel needs OpenTelemetry: pip install 'holdfast-locks[otel]'") from missing
 
@@ -52,7 +52,7 @@ class Telemetry:
     whenever that is set.
 
     ``roots_per_second``: about how many calls outside any span are offered to the sampler as new traces.
-    ``records_per_second``: about how many durations each histogram gets. Both may be 0 or ``math.inf``.
+    ``records_per_second``: about how many acquires and their holds are timed. Both may be 0 or ``math.inf``.
     """
 
     tracer_provider: TracerProvider | None = None
@@ -111,19 +111,19 @@ def end_span(span: Span, end_ns: int, error: BaseException | None, token: int = 
 class _Sample:
     """Picks about ``rate`` events a second, at random: the first ones after a stall would all be slow ones."""
 
-    __slots__ = ("_before", "_began_ms", "_rate", "_seen")
+    __slots__ = ("_before", "_began_s", "_rate", "_seen")
 
     def __init__(self, rate: float) -> None:
-        self._rate = rate
-        self._began_ms = 0.0
+        self._rate = float(rate)
+        self._began_s = 0.0
         self._seen = 0.0
         self._before = 0.0
-        """Events a second before ``_began_ms``."""
+        """Events a second before ``_began_s``."""
 
-    def picks(self, now_ms: float) -> bool:
-        passed_ms = now_ms - self._began_ms
-        if passed_ms > 1000.0:
-            self._before, self._seen, self._began_ms = self._seen * 1000.0 / passed_ms, 0.0, now_ms
+    def picks(self) -> bool:
+        passed_s = monotonic() - self._began_s
+        if passed_s > 1.0:
+            self._before, self._seen, self._began_s = self._seen / passed_s, 0.0, monotonic()
         seen = self._seen = self._seen + 1.0
         return _random() * (seen if seen > self._before else self._before) < self._rate
 
@@ -147,9 +147,7 @@ class _Instruments:
             )
 
         self.acquires = counter("acquires", "{acquire}", "outcome", "Acquires that have ended")
-        self.waited_s = counter("wait.time", "s", "outcome", "The time of all acquires together")
         self.holds = counter("holds", "{hold}", "outcome", "Holds that have ended")
-        self.held_s = counter("hold.time", "s", "outcome", "The time of all ended holds together")
         self.losses = counter("losses", "{hold}", "reason", "Locks that were lost while they were held")
         self.retries = counter("retries", "{operation}", "reason", "Operations that were sent again")
         self.wait = histogram("wait.duration", "How long acquires took; a sample")
@@ -185,60 +183,54 @@ class Reporter:
         self._tracer = (telemetry.tracer_provider or trace.get_tracer_provider()).get_tracer(SCOPE)
         self._instruments = _instruments_of(telemetry.meter_provider)
         self._roots = _Sample(telemetry.roots_per_second)
-        self._waits = _Sample(telemetry.records_per_second)
-        self._holds = _Sample(telemetry.records_per_second)
+        self._timed = _Sample(telemetry.records_per_second)
+        self.acquires = self._instruments.acquires
+        """By outcome. Locks count their grants here themselves, which saves a call."""
         self._clock = clock
         self._log = log
         self._defers = defers
         self._has_failed = False
         self.pending: deque[Callable[[], None]] = deque(maxlen=PENDING_MAX)
 
-    async def acquire(self, hold: Hold, waiter: Any, listener: Listener) -> float:
-        """Returns when it was granted."""
-        began_ms = self._clock()
-        span, hold.trace = self._start("acquire", hold.name, began_ms)
-        outcome = "ok"
-        try:
-            hold.acquire(waiter, listener)
-            await waiter
-        except BaseException as error:
-            outcome = outcome_of(error)
-            self._end(span, error)
-            raise
-        finally:
-            hold.trace = None
-            now_ms, instruments = self._clock(), self._instruments
-            seconds = (now_ms - began_ms) / 1000
-            instruments.acquires[outcome] += 1
-            instruments.waited_s[outcome] += seconds
-            if self._waits.picks(now_ms):
-                self._record(instruments.wait, seconds, outcome, span)
-        if span is not None:
-            self._end(span, None, hold.token)
-        return now_ms
+    def acquire(self, hold: Hold, waiter: Any, listener: Listener) -> Any:
+        """Returns what to await in the place of ``waiter``, like the next two. Its result is the time of the grant if
+        the lock is timed, else None."""
+        is_traced, is_timed = self._traces(), self._timed.picks()
+        if is_traced or is_timed:
+            return self._acquire(hold, waiter, listener, is_traced=is_traced, is_timed=is_timed)
+        hold.acquire(waiter, listener)
+        return waiter
 
-    def release(self, hold: Hold, waiter: Any, granted_ms: float) -> Awaitable[None]:
-        now_ms = self._clock()
-        span, hold.trace = self._start("release", hold.name, now_ms)
+    def release(self, hold: Hold, waiter: Any, granted_ms: float | None) -> Any:
+        span, ended_ms = None, self._clock() if granted_ms else 0.0
+        if self._traces():
+            span, hold.trace = self._start("release", hold.name)
         try:
             hold.release(waiter)
         finally:
             hold.trace = None
-        self._hold_ended("released", granted_ms, now_ms, span)
-        return waiter if span is None else self._until(waiter, span, hold.token)  # type: ignore[no-any-return]
+        self._instruments.holds["released"] += 1.0
+        if granted_ms:
+            self._record(self._instruments.hold, ended_ms - granted_ms, "released", span)
+        return waiter if span is None else self._until(waiter, span, hold.token)
 
     def call(self, operation: str, name: str, waiter: Any, send: Callable[[TraceContext | None], object]) -> Any:
-        """Any other call. ``send`` issues it. Returns what to await in the place of ``waiter``."""
-        span, context = self._start(operation, name, self._clock())
+        """Any other call. ``send`` issues it."""
+        span, context = self._start(operation, name) if self._traces() else (None, None)
         send(context)
         return waiter if span is None else self._until(waiter, span, 0)
 
-    def lost(self, reason: Reason, granted_ms: float) -> None:
+    def not_acquired(self, error: BaseException) -> None:
+        self.acquires[outcome_of(error)] += 1
+
+    def lost(self, reason: Reason, granted_ms: float | None) -> None:
         """A hold has ended other than through its lock object."""
+        outcome = "released" if reason == Reason.RELEASED else "lost"
+        self._instruments.holds[outcome] += 1
         if reason != Reason.RELEASED:
             self._instruments.losses[reason.name.lower()] += 1
-        now_ms = self._clock()
-        self._hold_ended("released" if reason == Reason.RELEASED else "lost", granted_ms or now_ms, now_ms, None)
+        if granted_ms:
+            self._record(self._instruments.hold, self._clock() - granted_ms, outcome, None)
 
     def retried(self, reason: str, operations: int) -> None:
         self._instruments.retries[reason] += operations
@@ -260,22 +252,46 @@ class Reporter:
         finally:
             _reporting.discard(me)
 
-    def _start(self, operation: str, name: str, now_ms: float) -> tuple[Span | None, TraceContext | None]:
+    def _traces(self) -> bool:
+        """Whether the tracer is asked for a span of this call."""
         try:
-            current = get_current()
-            outer: Any = current.get(_SPAN)
-            parent = outer.get_span_context() if outer is not None else None
-            if parent is not None and parent.is_valid:
-                if not parent.trace_flags & TraceFlags.SAMPLED:
-                    return None, None
-            elif not self._roots.picks(now_ms):
-                return None, None
+            outer: Any = get_current().get(_SPAN)
+            if outer is not None:
+                parent = outer.get_span_context()
+                if parent is not INVALID_SPAN_CONTEXT:
+                    return bool(parent.trace_flags & TraceFlags.SAMPLED)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._failed(error)
+        return self._roots.picks()
+
+    async def _acquire(
+        self, hold: Hold, waiter: Any, listener: Listener, *, is_traced: bool, is_timed: bool
+    ) -> float | None:
+        began_ms, span, outcome = self._clock(), None, "ok"
+        if is_traced:
+            span, hold.trace = self._start("acquire", hold.name)
+        try:
+            hold.acquire(waiter, listener)
+            await waiter
+        except BaseException as error:
+            outcome = outcome_of(error)
+            self._end(span, error)
+            raise
+        finally:
+            hold.trace, ended_ms = None, self._clock()
+            if is_timed:
+                self._record(self._instruments.wait, ended_ms - began_ms, outcome, span)
+        self._end(span, None, hold.token)
+        return ended_ms if is_timed else None
+
+    def _start(self, operation: str, name: str) -> tuple[Span | None, TraceContext | None]:
+        try:
             attributes = {"rpc.system.name": "holdfast", "rpc.method": operation}
             if name:
                 attributes["holdfast.lock.name"] = name
             title = f"holdfast {operation}"
-            span = self._tracer.start_span(title, current, SpanKind.CLIENT, attributes)
-            return span if span.is_recording() else None, context_of(span, "sdk", title, now_ms)
+            span = self._tracer.start_span(title, kind=SpanKind.CLIENT, attributes=attributes)
+            return span if span.is_recording() else None, context_of(span, "sdk", title, self._clock())
         except Exception as error:  # noqa: BLE001 - as above
             self._failed(error)
             return None, None
@@ -293,17 +309,10 @@ class Reporter:
         if span is not None:
             self._report(partial(end_span, span, time_ns(), error, token))
 
-    def _hold_ended(self, outcome: str, granted_ms: float, now_ms: float, span: Span | None) -> None:
-        instruments, seconds = self._instruments, (now_ms - granted_ms) / 1000
-        instruments.holds[outcome] += 1
-        instruments.held_s[outcome] += seconds
-        if self._holds.picks(now_ms):
-            self._record(instruments.hold, seconds, outcome, span)
-
-    def _record(self, histogram: Histogram, seconds: float, outcome: str, span: Span | None) -> None:
+    def _record(self, histogram: Histogram, duration_ms: float, outcome: str, span: Span | None) -> None:
         # The exemplar is this call's span, not that of the thread that happens to record it.
         context = trace.set_span_in_context(span or trace.INVALID_SPAN)
-        self._report(partial(histogram.record, seconds, {"outcome": outcome}, context))
+        self._report(partial(histogram.record, duration_ms / 1000, {"outcome": outcome}, context))
 
     def _report(self, report: Callable[[], None]) -> None:
         self.pending.append(report)

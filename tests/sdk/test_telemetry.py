@@ -82,7 +82,7 @@ async def test_outcomes_and_losses(service: Tracing, other: holdfast.Client) -> 
     assert seen.totals("acquires") == {"ok": 2, "timeout": 1, "error": 1, "cancelled": 1}
     assert seen.totals("losses") == {"forced": 1}
     assert seen.totals("holds") == {"lost": 1, "released": 1}
-    assert seen.totals("hold.time")["lost"] == seen.points("hold.duration")["lost"].sum > 0
+    assert seen.points("hold.duration")["lost"].sum > 0
     assert [span.attributes["error.type"] for span in seen.spans() if not span.status.is_ok] == ["CapacityMismatch"]
 
 

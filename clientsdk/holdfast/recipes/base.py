@@ -103,7 +103,6 @@ class RecipeLock(Lock):
         hold.trace = None
         hold.listen(weakref.proxy(self))
         self._hold = hold
-        self._granted_ms = hold.core.clock()
 
 
 def names_of(names: Iterable[str]) -> list[str]:
