@@ -182,3 +182,17 @@ def test_offers_fill_a_quota_and_can_still_be_worked_off(holdfast_cluster: Local
             order.done()
             done += 1
         assert 4 < done <= 8  # more than the share that the group had at first
+
+
+async def test_a_claim_that_is_given_up_before_it_leaves_harms_nothing_in_its_batch() -> None:
+    async with holdfast.connect() as client:
+        held = await client.lock_all(f"held/{number}" for number in range(20)).acquire()
+        # Each goes to some group: about half of them to one that does not own the prefix as a name.
+        claims = [client.try_any(prefix="o/") for _ in range(40)]
+        for claim in claims:
+            claim.send(None)
+    for claim in claims:
+        claim.close()
+    assert not held.held
+    async with holdfast.connect() as client:
+        assert [info.name async for info in client.list()] == []

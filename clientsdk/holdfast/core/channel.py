@@ -204,6 +204,9 @@ class Batch:
         self.callers[at] = NOBODY
         self.traces.pop(at, None)
         if not self.sent_ms:
+            if self.kinds[at] == Kind.CLAIM:
+                # As the name of a release, its prefix may belong to another group: the whole batch would be refused.
+                self.names[at] = ""
             self.kinds[at] = RELEASE
             self.leases[at] = self.tokens[at] = 0
             self.options.pop(at, None)
