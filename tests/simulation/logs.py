@@ -19,7 +19,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
     decode_answer_list,
-    decode_group_request,
+    decode_attributed,
     decode_raw_list,
 )
 from holdfast.protocol.messages import Refusal
@@ -222,7 +222,7 @@ class Logs:
                 why = self._refused.get(bytes(raw))
                 if why is not None:
                     self._violate("what is rejected never happens", f"group {group}, entry {index}, refused as: {why}")
-            for stamped in decode_group_request(frame):
+            for stamped in decode_attributed(frame):
                 section = stamped.batch
                 names.update(section.names)
                 if stamped.tenant == TENANT:
@@ -280,7 +280,7 @@ class Logs:
     def _once(self, group: int, log: _Log, index: int, frames: list[bytes], result: EntryResult) -> None:
         """Whoever sends an operation again gets the answer that it got first, unless it has taken it back meanwhile."""
         for frame, encoded in zip(frames, result.answers, strict=True):
-            for stamped, answers in zip(decode_group_request(frame), decode_answer_list(encoded), strict=True):
+            for stamped, answers in zip(decode_attributed(frame), decode_answer_list(encoded), strict=True):
                 section = stamped.batch
                 for at, seq in enumerate(section.seqs):
                     answer = (answers.statuses[at], answers.tokens[at])
