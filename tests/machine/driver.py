@@ -5,11 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from holdfast.protocol.frames import (
     Answers,
+    Attributed,
     Event,
     EventKind,
     Kind,
+    LockView,
     Mode,
     OperationBatch,
     Options,
@@ -61,8 +65,9 @@ def stamped(tenant: int, sec: OperationBatch) -> Stamped:
     return Stamped(tenant, b"".join(slot.to_bytes(2, "little") for slot in slots), sec)
 
 
-def frame(tenant: int, *sections: OperationBatch) -> bytes:
-    return encode([stamped(tenant, sec) for sec in sections])
+def frame(tenant: int, *sections: OperationBatch, caller: str = "") -> bytes:
+    batches = [stamped(tenant, sec) for sec in sections]
+    return encode([Attributed(tenant, each.slots, each.batch, caller) if caller else each for each in batches])
 
 
 @dataclass(slots=True)
@@ -112,6 +117,20 @@ class Cluster:
         result = self.entry(frame(tenant, section(0, 0, [Op(Kind.REGISTER)])))
         return Client(self, tenant, decode_answer_list(result.answers[0])[0].tokens[0])
 
+    def restart(self) -> None:
+        """Go on from a snapshot, under a new leader."""
+        self.machine.restore(list(self.machine.export()))
+        self.elect()
+
+    def allow(self, held: int, version: int = 2) -> None:
+        """Set the first tenant's share of held locks."""
+        options = Options(quota_share=QuotaShare(1, version, held, PLENTY, PLENTY))
+        self.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=options)])))
+
+    def granted(self) -> list[str]:
+        """The names that waiters got since events were last taken."""
+        return [event.name for event in self.take_events(EventKind.GRANTED)]
+
     def take_events(self, kind: EventKind | None = None) -> list[Event]:
         taken, self.events = self.events, []
         return [event for event in taken if kind is None or event.kind == kind]
@@ -124,21 +143,27 @@ class Client:
         self.number = number
         self.seq = 0
         self.watermark = 1
+        self.caller = ""
 
     def run(self, ops: list[Op], *, read: bool = False, watermark: int | None = None) -> list[Answer]:
-        body = frame(self.tenant, section(self.number, self.watermark if watermark is None else watermark, ops))
+        batch = section(self.number, self.watermark if watermark is None else watermark, ops)
+        body = frame(self.tenant, batch, caller=self.caller)
         if read:
             answers = decode_answer_list(self.cluster.machine.read(body))[0]
         else:
             answers = decode_answer_list(self.cluster.entry(body).answers[0])[0]
         return unpack(answers)
 
-    def op(self, kind: Kind, name: str = "", **fields: Any) -> Answer:
-        """One operation under a new seq; the watermark follows, as with an SDK that has got every answer."""
-        self.seq += 1
-        answer = self.run([Op(kind, self.seq, name, **fields)])[0]
+    def batch(self, ops: list[Op]) -> list[Answer]:
+        """Operations under new seqs; the watermark follows, as with an SDK that has got every answer."""
+        for op in ops:
+            op.seq = self.seq = self.seq + 1
+        answers = self.run(ops)
         self.watermark = self.seq + 1
-        return answer
+        return answers
+
+    def op(self, kind: Kind, name: str = "", **fields: Any) -> Answer:
+        return self.batch([Op(kind, 0, name, **fields)])[0]
 
     def look(self, kind: Kind, name: str = "", **fields: Any) -> Answer:
         return self.run([Op(kind, 0, name, **fields)], read=True)[0]
@@ -169,6 +194,12 @@ class Client:
         answer = self.op(Kind.OPEN, ttl=ttl, options=Options(session=session, **options))
         assert answer.status == Status.OK, answer
         return self.seq
+
+    def mark(self, name: str, kind: int, value: int = 0, ttl: int = 0) -> Answer:
+        return self.op(Kind.MARK, name, lease=kind, token=value, ttl=ttl)
+
+    def view(self, name: str) -> LockView:
+        return msgspec.convert(self.look(Kind.GET, name).detail, LockView)
 
     def holds(self, lease: int) -> Any:
         return self.look(Kind.HOLDS, lease=lease).detail
