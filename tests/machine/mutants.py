@@ -9,10 +9,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.machine import mutants_of_delegated, mutants_of_locks, mutants_of_time
+from tests.machine import mutants_of_coordination, mutants_of_delegated, mutants_of_locks, mutants_of_time
 
 MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     **mutants_of_time.MUTANTS,
     **mutants_of_locks.MUTANTS,
     **mutants_of_delegated.MUTANTS,
+    **mutants_of_coordination.MUTANTS,
 }

@@ -44,7 +44,13 @@ run = settings(max_examples=TRACES, deadline=None, phases=[Phase.explicit, Phase
 @run
 @given(st.randoms(use_true_random=True))
 def test_the_machine_and_the_reference_agree_on_everything(rng: Random) -> None:
-    agree(*drawn(rng, rng.choice([trace, coordinating_trace])))
+    agree(*drawn(rng))
+
+
+@settings(run, max_examples=100)
+@given(st.randoms(use_true_random=True))
+def test_they_agree_on_marks_claims_and_tree_locks(rng: Random) -> None:
+    agree(*drawn(rng, coordinating_trace))
 
 
 @pytest.mark.long

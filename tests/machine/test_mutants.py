@@ -7,32 +7,50 @@ from random import Random
 import pytest
 
 from holdfast.protocol import limits
+from tests.machine import mutants_of_coordination
 from tests.machine.lockstep import World
 from tests.machine.mutants import MUTANTS
 from tests.machine.test_model import TRACES, agree, drawn
+from tests.machine.traces import coordinating_trace, trace
 
 LIKELY = {
-    "deleted_tenant_leaves_its_row": 137,
     "snapshot_without_what_is_over": 573,
+    "mark_written_after_its_change": 171,
+    "deleted_tenant_leaves_its_row": 137,
     "snapshot_without_answers": 84,
     "heavy_waiter_overtaken": 82,
-    "awaited_hold_extended": 82,
+    "awaited_hold_extended": 52,
+    "stolen_hold_is_extended": 51,
+    "epoch_check_off": 50,
+    "cache_extended": 41,
     "used_up_share_stays_delegated": 35,
-    "lowered_ttl_ends_leases": 34,
+    "lock_time_from_before_the_level": 35,
+    "cancel_before_acquire_forgotten": 29,
+    "another_capacity_taken": 28,
     "generous_to_strangers": 28,
+    "lowered_ttl_ends_leases": 28,
+    "life_of_a_mark_shortened": 24,
     "cancelled_ticket_stays": 23,
-    "cache_extended": 22,
+    "gate_falls": 17,
+    "keepalive_shortens_a_lease": 14,
+    "older_share_counts": 13,
+    "writer_starved": 10,
+    "one_release_undoes_every_reentry": 9,
+    "dead_claim_served": 9,
+    "history_lost_in_a_snapshot": 9,
+    "restored_waiters_never_time_out": 8,
 }
 """The first traces that found those which few find, when this was written: they are tried first."""
-LIKELY_TO_CONTRADICT = {"ended_session_frees_at_once": 47}
+LIKELY_TO_CONTRADICT = {"ended_session_frees_at_once": 8, "steal_leaves_the_change_number": 51}
 
 
 def is_found(name: str) -> bool:
+    make = coordinating_trace if name in mutants_of_coordination.MUTANTS else trace
     with pytest.MonkeyPatch.context() as patch:
         MUTANTS[name](patch)
         for seed in (LIKELY.get(name, 0), *range(TRACES)):
             try:
-                agree(*drawn(Random(seed)), short=False)
+                agree(*drawn(Random(seed), make), short=False)
             except AssertionError as error:
                 if not isinstance(error.__cause__, AssertionError):
                     raise  # the mutant is mistaken itself

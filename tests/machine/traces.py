@@ -85,7 +85,10 @@ def coordinating_trace(rng: Random, length: int) -> list[Step]:
     steps: list[Step] = [_allot(rng)] if leaning.narrow else []
     if rng.random() < 0.2:
         steps = _filled(rng, leaning, [*steps, Rise(rng.choice([1, 2, DELEGATING, DELEGATING]))], length // 3, makers)
-    steps = _filled(rng, leaning, [*steps, Rise()], length, makers)
+    steps.append(Rise())
+    while len(steps) < length:
+        steps += rng.choice([_rival_claims, _marked_twice])(rng, leaning) if rng.random() < 0.6 else []
+        steps = _filled(rng, leaning, steps, min(len(steps) + 20, length), makers)
     if rng.random() < 0.3:
         # Long entries: operations meet names that have become free and are not yet served.
         steps = [replace(step, closes=False) if isinstance(step, Do) else step for step in steps]
@@ -345,6 +348,21 @@ def _kept_by_another(rng: Random, leaning: Leaning) -> list[Step]:
     freeing = Do(Kind.ACQUIRE, who, name, options=Options(steal=True, now=True))
     between = [Pass(700), renewal, Do(Kind.RENEW, who + 2, name, ttl=1000), Do(Kind.KEEPALIVE, who), Swap()]
     return [freeing, renewal, *rng.choices(between, k=rng.randrange(4)), Pass(700), Do(Kind.RELEASE, who + 1, name)]
+
+
+def _rival_claims(rng: Random, leaning: Leaning) -> list[Step]:
+    """Holders, agents and negative caches have two names, and several claims wait for them."""
+    few = replace(leaning, names=rng.sample(leaning.names, 2), waits=[200, 60_000, 60_000])
+    ways = [None, None, Options(mode=Mode.CACHE.value), Options(lock_delay_ms=150)]
+    taken = [Do(Kind.ACQUIRE, 0, name, back=rng.choice([0, 2]), options=rng.choice(ways)) for name in few.names]
+    others = [_mark(rng, few, [MarkKind.OFFER]), *(_claim(rng, few) for _ in range(4))]
+    freeing = rng.choice([Do(Kind.RELEASE, 0, few.names[0]), Pass(1000)])
+    return [*taken, *rng.sample(others, len(others)), freeing]
+
+
+def _marked_twice(rng: Random, leaning: Leaning) -> list[Step]:
+    name, kind = rng.choice(leaning.names), rng.choice(list(MarkKind)).value
+    return [Do(Kind.MARK, who, name, kind, rng.randrange(3), rng.choice([0, 300, 1000])) for who in range(2)]
 
 
 FRAGMENTS = (
