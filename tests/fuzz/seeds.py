@@ -10,7 +10,7 @@ import msgspec
 from google.protobuf.duration_pb2 import Duration
 
 from holdfast.protocol import administration, agent, changes, messages
-from holdfast.protocol.frames import Answers, Event, Kind, LockView, OperationBatch, Options, encode
+from holdfast.protocol.frames import Answers, Event, Kind, LockView, MarkKind, Mode, OperationBatch, Options, encode
 from holdfast.protocol.lockid import LockID
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
@@ -34,6 +34,21 @@ def vectors() -> list[bytes]:
     return [bytes.fromhex(found) for found in re.findall(r"`((?:[0-9a-f]{2}){8,})`", PAGE.read_text())]
 
 
+def _coordination() -> list[Op]:
+    """Every operation of level 4, for a tenant without tokens. It leaves a mark, a claim and tree locks."""
+    return [
+        Op(Kind.MARK, 1, "{t}/a", MarkKind.OFFER),
+        Op(Kind.CLAIM, 2, "{t}/"),
+        Op(Kind.CLAIM, 3, wait=5000, options=Options(cursor="{t}/a")),
+        Op(Kind.PROCLAIM, 4, "{t}/a", token=1),
+        Op(Kind.WITHDRAW, 5, "{t}/a", token=1),
+        Op(Kind.ACQUIRE, 6, "{t}", options=Options(mode=Mode.TREE)),
+        Op(Kind.ACQUIRE, 7, "{t}/b", wait=5000, options=Options(mode=Mode.TREE_SHARED)),
+        Op(Kind.MARK, 8, "{t}/c", MarkKind.OFFER),
+        *(Op(kind, 9, "{t}/b") for kind in (Kind.UNMARK, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED)),
+    ]
+
+
 def _machine() -> LockMachine:
     """One with a row of every kind."""
     cluster = Cluster()
@@ -44,6 +59,7 @@ def _machine() -> LockMachine:
     two.acquire("a", wait=5000)
     one.acquire("b", ttl=100)
     cluster.client().acquire("a", steal=True, wait=5000)
+    cluster.client(3).run(_coordination())
     cluster.pass_time(200)
     return cluster.machine
 
@@ -121,7 +137,12 @@ def seeds() -> dict[str, list[bytes]]:
         ],
         "lock_id": [LockID(1, "orders/7", 42).text(b"key").encode(), encode(LockID(1, "orders/7", 42))],
         "entry": [build_entry(1, 5, [body, b""])],
-        "machine": [frame(1, register), body, build_entry(1, 5, [body])],
+        "machine": [
+            frame(1, register),
+            body,
+            build_entry(1, 5, [body]),
+            frame(1, section(1, 1, _coordination()), caller="key 10.0.0.1"),
+        ],
         "snapshot_rows": [in_pieces(list(_machine().export()))],
         "meta_rows": [in_pieces(list(MetaMachine(META).export()))],
         "snapshot_file": [_snapshot(), _snapshot()[:-4]],

@@ -35,6 +35,7 @@ from holdfast_shard.raft.segments import (
 from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, signed_text
+from tests.machine.driver import Op, frame, section
 from tests.simulation.disk import SimDisk
 
 Target = Callable[[bytes], None]
@@ -127,12 +128,17 @@ def entry(data: bytes) -> None:
 def machine(data: bytes) -> None:
     """As an entry, as a frame of one, and as a frame of reads; whatever came of it can be written and read."""
     locks = LockMachine(GENESIS)
+    # Operations of an unknown client would reach no handler.
+    locks.apply(1, 1, build_entry(1, 0, [frame(1, section(0, 0, [Op(frames.Kind.REGISTER)]))]))
     with suppress(NewerRelease):
-        locks.apply(1, 1, data)
-    locks.apply(2, 1, build_entry(1, 5, [data]))
-    locks.apply(3, 1, build_entry(1, 100_000, [data]))
+        locks.apply(2, 1, data)
+    locks.apply(3, 1, build_entry(1, 5, [data]))
     locks.read(data)
-    LockMachine(GENESIS).restore(locks.export())
+    restored = LockMachine(GENESIS)
+    restored.restore(locks.export())
+    for replica in (locks, restored):
+        replica.apply(4, 1, build_entry(1, 100_000, [data]))
+    assert restored.digest == locks.digest
     meta = MetaMachine(META)
     with suppress(NewerRelease):
         meta.apply(1, 1, data)
