@@ -23,8 +23,8 @@ from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord, Slot
 from holdfast.protocol.tenants import PLANS, KeyRole, Tenant, TenantState
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
 from tests.machine import steps as trace_steps
+from tests.machine import traces
 from tests.machine.lockstep import World
-from tests.machine.traces import trace
 
 TRACES = 60
 CHANGES = 300
@@ -54,8 +54,10 @@ def locks(seed: int, level: int) -> dict[str, Any]:
             digests[index] = machine.digest
         return result
 
-    steps = [step for step in trace(Random(seed), 60) if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
-    if level > 1:
+    coordinates = level >= 4 and seed % 4 != 0
+    drawn = traces.coordinating_trace(Random(seed), 80) if coordinates else traces.trace(Random(seed), 60)
+    steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
+    if level > 1 and not coordinates:
         steps.insert(seed % 10, trace_steps.Rise())
     with mock.patch.object(LockMachine, "apply", noting):
         world = World(compared=False)
@@ -126,6 +128,24 @@ def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
     return changes.Change(id_, actor, "10.0.0.9:1", 1_790_000_000_000 + number, rng.choice(made), expected)
 
 
+def report_of(rng: Random, machine: MetaMachine, number: int) -> bytes:
+    """A router's report of what keys did. Some come late, and some name keys or tenants that are not there."""
+    from holdfast.protocol import usage  # noqa: PLC0415 - which releases before level 4 do not have
+
+    parts = []
+    for tenant in rng.choices(list(machine.tenancy.tenants.values()), k=2):
+        keys = [
+            usage.KeyCounts(
+                key,
+                tuple(rng.randrange(100) for _ in usage.COUNTED),
+                {f"10.0.1.{rng.randrange(20)}": 1_790_000_000_000 + number},
+            )
+            for key in [*(key.id for key in tenant.keys), f"revoked{rng.randrange(20)}"]
+        ]
+        parts.append(usage.TenantReport(tenant.number if rng.random() < 0.9 else 999, rng.randrange(1000), keys))
+    return encode(usage.RouterReport(f"router-{rng.randrange(3)}", rng.choice([number, number, number // 2]), parts))
+
+
 def raising(level: int, term: int, frames: list[bytes]) -> bytes:
     from holdfast_shard.machine import Control  # noqa: PLC0415 - which the first release does not have
 
@@ -142,7 +162,9 @@ def meta(seed: int, level: int) -> dict[str, Any]:
         term = 1 + index // 100
         payload = None
         if index > 1 and index % 100:
-            if rng.random() < 0.9:
+            if level >= 4 and rng.random() < 0.25:
+                kind, address, options = Kind.METER, "", Options(change=report_of(rng, machine, index))
+            elif rng.random() < 0.9:
                 kind, address, options = Kind.CHANGE, "", Options(change=encode(change_of(rng, machine, index)))
             else:
                 kind, address, options = Kind.ANNOUNCE, f"10.0.0.{rng.randrange(5)}:7002", Options()
