@@ -175,4 +175,7 @@ class _ThrottledLog(logging.Handler):
         # The library's API complains of a caller's bad tracestate, which is no trouble of the operator's.
         if time.monotonic() >= self._quiet_until and not record.name.startswith("opentelemetry.trace"):
             self._quiet_until = time.monotonic() + LINK_COMPLAINT_S
-            log.warning("cannot export telemetry", extra={"why": record.getMessage()})
+            why = record.getMessage()
+            if record.name == "opentelemetry.util.re":  # It quotes a header that it cannot read, which is a secret.
+                why = "OTEL_EXPORTER_OTLP_HEADERS is a list of NAME=VALUE, with commas"
+            log.warning("cannot export telemetry", extra={"why": why})

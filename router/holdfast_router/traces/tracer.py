@@ -50,6 +50,8 @@ WAITING_MAX: Final = 8_192
 WAIT_S_MAX: Final = 600.0
 """How long one is followed."""
 SWEEP_S: Final = 1.0
+ERROR_CHARS_MAX: Final = 512
+"""A refusal may quote a name of any length."""
 
 _ASKED_FOR: Final = bytes(
     [Kind.ACQUIRE, Kind.CLAIM, Kind.FORCE, Kind.RELEASE, Kind.RENEW, Kind.GET, Kind.CHECK, Kind.LIST]
@@ -251,7 +253,7 @@ class Tracer:
             status = statuses[operation.position] if operation.position < len(statuses) else -1
             outcome = _STATUSES.get(status, "unknown")
             if isinstance(result, Refusal):
-                self._end(trace, span, _CODES.get(result.code, "refused"), result.message, now_ns)
+                self._end(trace, span, _CODES.get(result.code, "refused"), result.message[:ERROR_CHARS_MAX], now_ns)
             elif status != Status.QUEUED or not self._follow(operation, traced.node, connection, now_ns):
                 self._end(trace, span, outcome, outcome if status >= Status.UNREGISTERED else "", now_ns)
 
