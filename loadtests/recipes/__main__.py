@@ -1,0 +1,77 @@
+"""Measure a recipe on a cluster of three nodes. Prints Markdown tables; the exit code is 1 if a promise is broken."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from types import ModuleType
+
+from rich.console import Console
+
+from holdfast.cluster import LocalCluster, Shape
+from tests.chaos.cluster import ChaosCluster
+
+from . import claims, leader, lock_sets, once, tree
+from .report import Report, RunFailed
+
+WIDE = 200
+BROKEN_SHOWN = 20
+
+
+def _positive(kind: type[int | float], text: str) -> float:
+    try:
+        if 0 < kind(text) < math.inf:
+            return kind(text)
+    except ValueError:
+        pass
+    raise argparse.ArgumentTypeError(f"takes a {'whole ' * (kind is int)}number above 0, not {text!r}")
+
+
+def options_of(words: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m loadtests.recipes", description=__doc__)
+    commands = parser.add_subparsers(required=True, metavar="WHAT")
+
+    def add(name: str, module: ModuleType, cluster: Callable[[], LocalCluster], **defaults: float | list[int]) -> None:
+        command = commands.add_parser(name, help=module.__doc__, description=module.__doc__)
+        command.set_defaults(measure=module.measure, cluster=cluster)
+        for option, value in defaults.items():
+            kind = partial(_positive, float if isinstance(value, float) else int)
+            count = "+" if isinstance(value, list) else None
+            command.add_argument(f"--{option}", type=kind, nargs=count, default=value, help=f"default: {value}")
+
+    three_groups = partial(LocalCluster, shape=Shape(groups=lock_sets.GROUPS))
+    add("once", once, partial(ChaosCluster, routers=2), windows=200, every=4.0, skew=2.0)
+    add("claims", claims, LocalCluster, orders=3000, workers=100, processes=[1, 4, 100], repetitions=3)
+    add("all", lock_sets, three_groups, clients=50, processes=2, pools=[5, 100, 10_000], seconds=60.0)
+    add("tree", tree, LocalCluster, depth=5, turns=25)
+    add("leader", leader, LocalCluster, terminations=30, kills=3, ttl=10.0)
+    return parser.parse_args(words)
+
+
+def show(report: Report) -> int:
+    """Returns the exit code."""
+    console = Console() if sys.stdout.isatty() else Console(width=WIDE)
+    for table in report.tables:
+        console.print(table)
+    for line in report.broken[:BROKEN_SHOWN]:
+        print(f"BROKEN: {line}")
+    print(f"Broken promises: {len(report.broken)}")
+    return 1 if report.broken else 0
+
+
+def main(words: Sequence[str] | None = None) -> int:
+    options = vars(options_of(words))
+    measure, make_cluster = options.pop("measure"), options.pop("cluster")
+    try:
+        with make_cluster() as cluster:
+            return show(measure(cluster, **options))
+    except RunFailed as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

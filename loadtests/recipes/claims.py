@@ -1,0 +1,247 @@
+"""Workers empty a backlog of orders, with Holdfast's claims and with PostgreSQL's ``SKIP LOCKED`` in turn."""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import random
+import statistics
+import time
+import uuid
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import asyncpg
+import psutil
+import uvloop
+
+import holdfast
+from holdfast.cluster import LocalCluster
+
+from ..markdown import figure, span
+from ..peers.postgresql import PostgreSQL
+from ..spread import Spread
+from .report import Report, RunFailed
+from .workers import ANSWER_TIMEOUT_S, CpuMeter, Workers, client_each, connect_to
+
+NEXT_ORDER = "SELECT id FROM orders ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
+OPEN, BEGUN, FINISHED = b"o", b"b", b"f"
+NAMES_PER_TRY = 16
+POLL_S = 0.005
+
+
+@dataclass
+class Worker:
+    client: holdfast.Client
+    database: asyncpg.Connection
+    states: mmap.mmap
+    """One byte for each order, shared by all processes."""
+    handled: list[int] = field(default_factory=list)
+
+    def begin(self, order: int) -> None:
+        self.handled.append(order)
+        self.states[order] = ord(BEGUN)
+
+    def finish(self, order: int) -> None:
+        self.states[order] = ord(FINISHED)
+
+
+async def select_then_delete(worker: Worker, prefix: str) -> None:
+    while True:
+        async with worker.database.transaction():
+            if (order := await worker.database.fetchval(NEXT_ORDER)) is None:
+                return
+            worker.begin(order)
+            await worker.database.execute("DELETE FROM orders WHERE id = $1", order)
+        worker.finish(order)
+
+
+async def delete_returning(worker: Worker, prefix: str) -> None:
+    """One round trip less, and as safe: the row comes back unless the worker commits."""
+    while True:
+        async with worker.database.transaction():
+            order = await worker.database.fetchval(f"DELETE FROM orders WHERE id = ({NEXT_ORDER}) RETURNING id")
+            if order is None:
+                return
+            worker.begin(order)
+        worker.finish(order)
+
+
+async def claim_offers(worker: Worker, prefix: str) -> None:
+    while True:
+        async with worker.client.claim_any(prefix=prefix) as claim:
+            order = int(claim.name.removeprefix(prefix))
+            worker.begin(order)
+            await claim.done()
+        worker.finish(order)
+
+
+async def try_names(worker: Worker, prefix: str) -> None:
+    """Without offers only the user's store knows what is open, so the worker looks again under the lock."""
+    while orders := _some_open(worker.states):
+        claim = await worker.client.try_any([f"{prefix}{order}" for order in orders])
+        if claim is None:
+            continue
+        async with claim:
+            order = int(claim.name.removeprefix(prefix))
+            if worker.states[order] != ord(OPEN):
+                continue
+            await asyncio.sleep(0)  # so that a second holder would find it open, too
+            worker.begin(order)
+        worker.finish(order)
+
+
+def _some_open(states: mmap.mmap) -> list[int]:
+    """From a random place on. Workers that all asked for the first ones would get those just finished."""
+    found: list[int] = []
+    at = states.find(OPEN, random.randrange(len(states)))
+    at = at if at >= 0 else states.find(OPEN, 0)
+    while at >= 0 and len(found) < NAMES_PER_TRY:
+        found.append(at)
+        at = states.find(OPEN, at + 1)
+    return found
+
+
+class Method(NamedTuple):
+    title: str
+    work: Callable[[Worker, str], Awaitable[None]]
+    prefix: str = ""
+    """Empty for PostgreSQL."""
+
+
+METHODS = (
+    Method("PostgreSQL: SELECT, DELETE", select_then_delete),
+    Method("claim_any, `orders/`", claim_offers, "orders/"),
+    Method("PostgreSQL: DELETE RETURNING", delete_returning),
+    Method("claim_any, `{orders}/`", claim_offers, "{orders}/"),
+    Method(f"try_any, {NAMES_PER_TRY} names", try_names, "orders/"),
+)
+
+
+class Round(NamedTuple):
+    seconds: float
+    clients_cpu_s: float
+    servers_cpu_s: float
+    broken: list[str]
+
+
+async def _work(worker: Worker, method: Method, prefix: str) -> list[int]:
+    worker.handled = []
+    with suppress(asyncio.CancelledError):
+        await method.work(worker, prefix)
+    return worker.handled
+
+
+class Backlog:
+    def __init__(self, cluster: LocalCluster, postgresql: PostgreSQL, states: mmap.mmap) -> None:
+        self._cluster = cluster
+        self._postgresql = postgresql
+        self._states = states
+
+    async def connect(self, share_client: bool, stack: AsyncExitStack, numbers: range) -> list[Worker]:
+        clients = await client_each(self._cluster, stack, numbers[:1] if share_client else numbers)
+        clients *= len(numbers) // len(clients)
+        return [Worker(client, await self._database(stack), self._states) for client in clients]
+
+    def work_off(self, workers: Workers, method: Method) -> Round:
+        states = self._states
+        # A prefix of its own keeps the cancelled claims of the round before from getting these orders.
+        prefix = f"{method.prefix}{uuid.uuid4().hex[:6]}/"
+        states[:] = OPEN * len(states)
+        uvloop.run(self._fill(method, prefix))
+        servers, clients = CpuMeter(self._server_pids(method)), CpuMeter(workers.pids)
+        began_s = time.monotonic()
+        workers.start(_work, method, prefix)
+        self._await_end()
+        figures = time.monotonic() - began_s, clients.seconds(), servers.seconds()
+        if method.prefix:
+            workers.cancel()
+        broken = judge([order for handled in workers.results() for order in handled], len(states))
+        if method.work is claim_offers and (left := uvloop.run(self._offers_left(prefix))):
+            broken.append(f"{left} orders are still offered")
+        return Round(*figures, broken)
+
+    def _await_end(self) -> None:
+        """Returns when all orders are finished, or when none has been for a long time."""
+        finished, progress_s = 0, time.monotonic()
+        while finished < len(self._states) and time.monotonic() < progress_s + ANSWER_TIMEOUT_S:
+            time.sleep(POLL_S)
+            if (now := self._states[:].count(FINISHED)) > finished:
+                finished, progress_s = now, time.monotonic()
+
+    async def _fill(self, method: Method, prefix: str) -> None:
+        async with AsyncExitStack() as stack:
+            if method.work is claim_offers:
+                client = await stack.enter_async_context(connect_to(self._cluster))
+                await client.offer(*self._names(prefix))
+            elif not method.prefix:
+                database = await self._database(stack)
+                await database.execute("CREATE TABLE IF NOT EXISTS orders (id int PRIMARY KEY)")
+                await database.execute("VACUUM orders")
+                await database.execute("INSERT INTO orders SELECT generate_series(0, $1)", len(self._states) - 1)
+                await database.execute("VACUUM ANALYZE orders")
+
+    async def _offers_left(self, prefix: str) -> int:
+        async with connect_to(self._cluster) as client:
+            return await client.withdraw(*self._names(prefix))
+
+    def _names(self, prefix: str) -> list[str]:
+        return [f"{prefix}{order}" for order in range(len(self._states))]
+
+    async def _database(self, stack: AsyncExitStack) -> asyncpg.Connection:
+        port = self._postgresql.target(PostgreSQL.kinds[0])["port"]
+        connection = await asyncpg.connect(host="127.0.0.1", port=port, user="holdfast", database="postgres", ssl=False)
+        stack.push_async_callback(connection.close)
+        return connection
+
+    def _server_pids(self, method: Method) -> list[int]:
+        if method.prefix:
+            return list(self._cluster.pids.values())
+        [postmaster] = self._postgresql.pids()
+        return [postmaster, *(child.pid for child in psutil.Process(postmaster).children())]
+
+
+def judge(handled: Sequence[int], orders: int) -> list[str]:
+    times = Counter(handled)
+    return [f"order {order} was handled {times[order]} times" for order in range(orders) if times[order] != 1]
+
+
+def measure(cluster: LocalCluster, orders: int, workers: int, processes: Sequence[int], repetitions: int) -> Report:
+    if missing := PostgreSQL.missing():
+        raise RunFailed(missing)
+    report = Report()
+    with PostgreSQL() as postgresql, mmap.mmap(-1, orders) as states:
+        table = report.add_table(
+            f"{orders:,} orders, {workers} workers, PostgreSQL {postgresql.version()}; medians of {repetitions}",
+            ["processes", "method"],
+            ["seconds", "time / PostgreSQL's best", "range", "CPU µs/order", "of it clients"],
+        )
+        backlog = Backlog(cluster, postgresql, states)
+        for count in processes:
+            rounds: dict[Method, list[Round]] = {method: [] for method in METHODS}
+            with Workers(partial(backlog.connect, count == 1), workers, count) as running:
+                for repetition in range(repetitions + 1):
+                    for method in METHODS[:: -1 if repetition % 2 else 1]:
+                        result = backlog.work_off(running, method)
+                        report.broken += [f"{method.title}: {line}" for line in result.broken]
+                        if repetition:  # the first one warms up
+                            rounds[method].append(result)
+            best = min((rounds[method] for method in METHODS if not method.prefix), key=_median_s)
+            for method in sorted(METHODS, key=lambda method: bool(method.prefix)):
+                table.add_row(str(count), method.title, *_cells(rounds[method], best, orders))
+    return report
+
+
+def _median_s(rounds: list[Round]) -> float:
+    return statistics.median(each.seconds for each in rounds)
+
+
+def _cells(rounds: list[Round], baseline: list[Round], orders: int) -> list[str]:
+    ratio = Spread.of(each.seconds / base.seconds for each, base in zip(rounds, baseline, strict=True))
+    cpu_us = Spread.of(1e6 * (each.clients_cpu_s + each.servers_cpu_s) / orders for each in rounds)
+    clients_us = Spread.of(1e6 * each.clients_cpu_s / orders for each in rounds)
+    return [f"{_median_s(rounds):.2f}", figure(ratio, 2), span(ratio, 2), figure(cpu_us, 0), figure(clients_us, 0)]

@@ -1,0 +1,140 @@
+"""Clients lock five names of three groups again and again: with ``lock_all``, and one by one in sorted order."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import uvloop
+
+import holdfast
+from holdfast.cluster import LocalCluster
+
+from .report import LATENCY_COLUMNS, Report, RunFailed, latencies
+from .workers import CpuMeter, Workers, client_each, connect_to
+
+NAMES = 5
+GROUPS = 3
+HOLD_S = 0.001
+DEADLOCK_S = 30.0
+STARVED_SHARE = 0.25
+"""A client that gets less than this part of the mean number of grants counts as starved."""
+
+Method = Callable[[holdfast.Client, AsyncExitStack, list[str]], Awaitable[dict[str, int]]]
+
+
+class Grant(NamedTuple):
+    """Times are of the monotonic clock, which all processes share."""
+
+    asked_s: float
+    granted_s: float
+    releasing_s: float
+    tokens: dict[str, int]
+
+
+@dataclass
+class Totals:
+    by_client: list[list[Grant]]
+    seconds: float = 0.0
+    cpu_s: float = 0.0
+
+
+async def lock_all(client: holdfast.Client, stack: AsyncExitStack, names: list[str]) -> dict[str, int]:
+    return (await stack.enter_async_context(client.lock_all(names, wait=DEADLOCK_S))).tokens
+
+
+async def by_hand(client: holdfast.Client, stack: AsyncExitStack, names: list[str]) -> dict[str, int]:
+    return {name: (await stack.enter_async_context(client.lock(name, wait=DEADLOCK_S))).token for name in sorted(names)}
+
+
+TITLES = {lock_all: "lock_all", by_hand: "sorted by hand"}
+
+
+async def _cycle(client: holdfast.Client, method: Method, pool: list[str], seconds: float) -> list[Grant]:
+    """A deadlock ends this, and the measurement, with ``LockTimeout``."""
+    grants = []
+    until_s = time.monotonic() + seconds
+    while not grants or time.monotonic() < until_s:
+        chosen = random.sample(range(len(pool)), NAMES)
+        if len({at % GROUPS for at in chosen}) < GROUPS:
+            continue
+        async with AsyncExitStack() as stack:
+            asked_s = time.monotonic()
+            tokens = await method(client, stack, [pool[at] for at in chosen])
+            granted_s = time.monotonic()
+            await asyncio.sleep(HOLD_S)
+            grants.append(Grant(asked_s, granted_s, time.monotonic(), tokens))
+    return grants
+
+
+async def _pool_of(cluster: LocalCluster, size: int) -> list[str]:
+    """Names that lie in the groups in turn."""
+    async with connect_to(cluster) as client:
+        core = client._link.core  # no public call tells a name's group
+        names = (f"accounts/{number}" for number in itertools.count())
+        groups = itertools.islice(itertools.cycle(core.all_groups()), size)
+        return [next(name for name in names if core.group_of(name) is group) for group in groups]
+
+
+def judge(by_client: Sequence[Sequence[Grant]]) -> list[str]:
+    broken = []
+    by_name = defaultdict(list)
+    for grant in sorted(itertools.chain(*by_client), key=lambda grant: grant.granted_s):
+        for name in grant.tokens:
+            by_name[name].append(grant)
+    for name, grants in by_name.items():
+        for earlier, later in itertools.pairwise(grants):
+            if later.granted_s < earlier.releasing_s:
+                broken.append(f"{name} had two holders")
+            if later.tokens[name] <= earlier.tokens[name]:
+                broken.append(f"{name} had token {later.tokens[name]} after {earlier.tokens[name]}")
+    fewest, mean = min(map(len, by_client)), statistics.mean(map(len, by_client))
+    if fewest < STARVED_SHARE * mean:
+        broken.append(f"a client starved: {fewest} grants, where the mean is {mean:.0f}")
+    return broken
+
+
+def measure(cluster: LocalCluster, clients: int, processes: int, pools: Sequence[int], seconds: float) -> Report:
+    if min(pools) < NAMES:
+        raise RunFailed(f"each of --pools needs at least {NAMES} names")
+    report = Report()
+    table = report.add_table(
+        f"{clients} clients lock {NAMES} names of {GROUPS} groups, {seconds:g} s for each row",
+        ["out of", "method"],
+        ["sets/s", *LATENCY_COLUMNS, "grants of a client", "CPU µs/set"],
+    )
+    with Workers(partial(client_each, cluster), clients, processes) as workers:
+        for size in pools:
+            pool = uvloop.run(_pool_of(cluster, size))
+            totals = {method: Totals([[] for _ in range(clients)]) for method in TITLES}
+            # lock_all runs without a break, which would free a starving client.
+            for method, part_s in ((by_hand, seconds / 2), (lock_all, seconds), (by_hand, seconds / 2)):
+                total, cpu, began_s = totals[method], CpuMeter.of_all(cluster, workers), time.monotonic()
+                workers.start(_cycle, method, pool, part_s)
+                for grants, more in zip(total.by_client, workers.results(part_s), strict=True):
+                    grants += more
+                total.cpu_s += cpu.seconds()
+                total.seconds += max(grants[-1].releasing_s for grants in total.by_client) - began_s
+            for method, total in totals.items():
+                table.add_row(f"{size:,}", TITLES[method], *_cells(total))
+                report.broken += [f"{TITLES[method]}, out of {size}: {line}" for line in judge(total.by_client)]
+    return report
+
+
+def _cells(total: Totals) -> list[str]:
+    counts = [len(grants) for grants in total.by_client]
+    return [
+        f"{sum(counts) / total.seconds:,.0f}",
+        *latencies(grant.granted_s - grant.asked_s for grant in itertools.chain(*total.by_client)),
+        f"{min(counts):,} to {max(counts):,}",
+        f"{1e6 * total.cpu_s / sum(counts):,.0f}",
+    ]
