@@ -113,6 +113,8 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float) -> int:
         "HOLDFAST_LOCK_TOKEN": str(held.token),
         "HOLDFAST_LOCK_ID": held.id,
     }
+    if isinstance(held, Once):
+        environment["HOLDFAST_LOCK_WINDOW"] = f"{held.window:.3f}".removesuffix(".000")
     guardian = Guardian()
     lost = asyncio.ensure_future(held.lost)
     try:
