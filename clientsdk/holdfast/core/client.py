@@ -79,6 +79,7 @@ class ClientCore(Runtime):
         """By id, those through which something is held or asked for."""
         self._owners: list[GroupClient] = []
         """By slot; empty until a table has come."""
+        self._all_groups: list[GroupClient] = []
         self.ready = False
         """Whether one has, so that operations can be placed."""
         self.awaiting: dict[Waiter, None] = {}
@@ -105,7 +106,7 @@ class ClientCore(Runtime):
 
     def all_groups(self) -> list[GroupClient]:
         """Every group that owns a slot."""
-        return sorted(set(self._owners), key=lambda group: group.number)
+        return self._all_groups
 
     # Connection.
 
@@ -278,6 +279,7 @@ class ClientCore(Runtime):
     def _place(self, table: SlotTable) -> None:
         self.table_version = table.version
         self._owners = [self.group(number) for number in _SLOT_GROUPS.unpack(table.groups)]
+        self._all_groups = sorted(set(self._owners), key=lambda group: group.number)
         self.ready = True
         for watch in self.watches:
             watch.place()
