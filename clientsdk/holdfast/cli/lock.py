@@ -51,6 +51,7 @@ def lock(
 
     CMD finds HOLDFAST_LOCK_NAME, HOLDFAST_LOCK_TOKEN and HOLDFAST_LOCK_ID in its environment. If the lock is lost, or
     can no longer be renewed, CMD and all it started are stopped (TERM, then KILL) before the lease can end.
+    With --once-per, HOLDFAST_LOCK_WINDOW is the start of the window in Unix seconds.
 
     Exit code: CMD's; 75 when the lock was not acquired in time; 70 when it was lost and CMD stopped; 69 when the
     service cannot be reached. With --once-per, 0 when it is not this caller's turn.
