@@ -33,7 +33,7 @@ COMPILED := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
 	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Not compiled, so it takes more CPU. Is there a C compiler? $(BIN)/pip wheel -v --no-deps -w dist . tells."
 	@mv .venv/compiling $@  # as old as the sources that were read: what changed meanwhile is newer
 
-.PHONY: help install up test browser monitoring stores elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent
+.PHONY: help install up test browser monitoring stores elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
 help:  ## What there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -99,6 +99,9 @@ mutants: .venv/installed  ## Seed every known bug in turn; show which test or se
 
 extent: .venv/load-installed .venv/compiled  ## How far a cluster goes: waiters, sessions, expiry, an agent, locks held, groups
 	for what in names waiters sessions expiring agent rows million locks groups "groups --levels 16 --nodes 6"; do $(COMPILED) $(BIN)/python -m loadtests.extent $$what || exit 1; done
+
+recipes: .venv/load-installed .venv/compiled  ## Check and time the recipes on real clusters (25 minutes; needs libfaketime and PostgreSQL)
+	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done
 
 SEEDS ?= 10000
 sim: .venv/installed  ## Simulate the whole system, SEEDS=10000 times, on from where it stopped; replay one: .venv/bin/python -m tests.simulation replay SEED

@@ -44,7 +44,8 @@ class Worker:
 
     def begin(self, order: int) -> None:
         self.handled.append(order)
-        self.states[order] = ord(BEGUN)
+        if self.states[order] == ord(OPEN):  # an order that comes back must not keep the round from ending
+            self.states[order] = ord(BEGUN)
 
     def finish(self, order: int) -> None:
         self.states[order] = ord(FINISHED)

@@ -28,6 +28,8 @@ HOLD_S = 0.001
 DEADLOCK_S = 30.0
 STARVED_SHARE = 0.25
 """A client that gets less than this part of the mean number of grants counts as starved."""
+JUDGED_GRANTS = 10
+"""Below this mean, chance alone makes such differences."""
 
 Method = Callable[[holdfast.Client, AsyncExitStack, list[str]], Awaitable[dict[str, int]]]
 
@@ -98,7 +100,7 @@ def judge(by_client: Sequence[Sequence[Grant]]) -> list[str]:
             if later.tokens[name] <= earlier.tokens[name]:
                 broken.append(f"{name} had token {later.tokens[name]} after {earlier.tokens[name]}")
     fewest, mean = min(map(len, by_client)), statistics.mean(map(len, by_client))
-    if fewest < STARVED_SHARE * mean:
+    if mean >= JUDGED_GRANTS and fewest < STARVED_SHARE * mean:
         broken.append(f"a client starved: {fewest} grants, where the mean is {mean:.0f}")
     return broken
 

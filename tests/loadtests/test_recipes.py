@@ -1,0 +1,73 @@
+"""``make recipes``, for a moment: the measurements run, and they notice a broken promise."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.recipes.claims import Claim
+from loadtests.recipes import claims, leader, lock_sets, once, tree
+from loadtests.recipes.__main__ import main, show
+from loadtests.recipes.leader import Term
+from loadtests.recipes.lock_sets import Grant
+from loadtests.recipes.once_host import ONCE, RETRY, TRY_LOCK, Run
+from tests.fencing.postgresql_server import needs_postgresql
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(shape=Shape(groups=lock_sets.GROUPS)) as cluster:
+        yield cluster
+
+
+@needs_postgresql
+def test_only_the_method_that_leaves_its_offers_is_blamed(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done = Claim.done
+    monkeypatch.setattr(Claim, "done", lambda claim: claim.release() if "{" in claim.name else done(claim))
+    report = claims.measure(cluster, orders=12, workers=4, processes=[2], repetitions=1)
+    assert report.tables[0].row_count == len(claims.METHODS)
+    assert {line.partition(": ")[0] for line in report.broken} == {"claim_any, `{orders}/`"}
+
+
+def test_sets_trees_and_leaders_are_measured(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    assert show(lock_sets.measure(cluster, clients=3, processes=2, pools=[5], seconds=0.05)) == 0
+    assert show(tree.measure(cluster, depth=1, turns=1)) == 0
+    assert show(leader.measure(cluster, terminations=2, kills=0, ttl=60)) == 0
+    cells = {cell.strip() for cell in capsys.readouterr().out.split("|")}
+    assert {"lock_all", "sorted by hand", "tree=True", "SIGTERM"} <= cells
+
+
+def test_a_window_needs_exactly_one_completed_run() -> None:
+    runs = [Run(job, host, 1, False) for job in (ONCE, TRY_LOCK) for host in (0, 1)]
+    runs += [Run(ONCE, 0, 2, False), Run(RETRY, 0, 1, True), Run(RETRY, 1, 1, False), Run(RETRY, 0, 2, True)]
+    report = once.judge(runs, range(1, 3), "")
+    assert report.broken == [f"{ONCE}: 2 runs in window 1", f"{RETRY}: 0 runs in window 2"]
+    assert show(report) == 1
+
+
+def test_repeated_and_forgotten_orders_are_found() -> None:
+    assert claims.judge([0, 2, 2], 3) == ["order 1 was handled 0 times", "order 2 was handled 2 times"]
+
+
+def test_overlaps_old_tokens_and_starvation_are_found() -> None:
+    greedy = [Grant(at, at, at + 0.5, {"a": at}) for at in range(39)]
+    assert lock_sets.judge([greedy, [Grant(0, 3.1, 3.2, {"a": 3, "b": 1})]]) == [
+        "a had two holders",
+        "a had token 3 after 3",
+        "a client starved: 1 grants, where the mean is 20",
+    ]
+
+
+def test_early_and_late_leaders_are_found() -> None:
+    assert leader.judge(Term(0, 7), 2, Term(1, 6), 5) == ["there were two leaders", "token 6 came after 7"]
+    assert leader.judge(Term(0, 7), 2, Term(8, 8), 5) == ["there was no leader for 6.0 s"]
+
+
+def test_a_run_without_windows_cannot_pass(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["once", "--windows", "0"])
+    assert "above 0" in capsys.readouterr().err
