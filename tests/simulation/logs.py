@@ -244,6 +244,8 @@ class Logs:
         for name in sorted(names - {""}):
             self._name(log, machine, name, steals)
         self._kept(group, machine, index)
+        for check in self._watch.on_entry:
+            check(machine, index)
 
     def _count(self, group: int, machine: LockMachine, index: int) -> None:
         """A tenant's total is kept over all groups at every moment, not in each of them only."""
@@ -264,7 +266,7 @@ class Logs:
         lock_table = machine._lock_table
         neighbour = lock_table.tenants.get(NEIGHBOUR)
         before, log.neighbours = log.neighbours, neighbour.held if neighbour is not None else 0
-        rows = (_row(machine, name) for name in log.tokens) if before else ()
+        rows = (row_of(machine, name) for name in log.tokens) if before else ()
         over = sum(lock_table.is_over(hold) for lock in rows if lock is not None for hold in lock.holders)
         if NEIGHBOUR in lock_table.unfreed and (TENANT in lock_table.unfreed or lock_table.served == TENANT):
             self._world.count("state: tenants wait for each other")
@@ -309,13 +311,13 @@ class Logs:
             for log in self._logs.values()
             if log.newest is not None
             for name in log.tokens
-            if (lock := _row(log.newest, name)) is not None
+            if (lock := row_of(log.newest, name)) is not None
             for hold in lock.holders
             if hold.mode != Mode.CACHE
         ]
 
     def _name(self, log: _Log, machine: LockMachine, name: str, steals: set[Place]) -> None:
-        lock = _row(machine, name)
+        lock = row_of(machine, name)
         before = log.queues.get(name, [])
         queue = [] if lock is None or lock.queue is None else list(lock.queue)
         log.queues[name] = queue
@@ -358,7 +360,7 @@ class Logs:
     def _kept(self, group: int, machine: LockMachine, index: int) -> None:
         for ask in self._watch.believers(group):
             name, token = ask.lock.name, ask.lock.token
-            lock = _row(machine, name)
+            lock = row_of(machine, name)
             if lock is None or lock.hold_of(token) is None:
                 self._watch.unless_excused(
                     name,
@@ -386,7 +388,7 @@ class Logs:
 
     def _has(self, name: str, metadata: bytes) -> bool:
         newest = self._logs[self._watch.group_of(name)].newest
-        lock = None if newest is None else _row(newest, name)
+        lock = None if newest is None else row_of(newest, name)
         items = () if lock is None else (*lock.holders, *(lock.queue or {}).values())
         return any(item.metadata == metadata for item in items)
 
@@ -408,5 +410,5 @@ class Logs:
                 self._violate("what is taken back stays away", f"{lock.name}: {item.metadata.decode()}")
 
 
-def _row(machine: LockMachine, name: str) -> Lock | None:
+def row_of(machine: LockMachine, name: str) -> Lock | None:
     return machine._lock_table.tables[slot_of(TENANT, name)].get(TENANT, {}).get(name)

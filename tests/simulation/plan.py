@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from holdfast.protocol.levels import NEWEST
+from holdfast.protocol.levels import COORDINATING, NEWEST
 from holdfast.protocol.limits import FREED_PER_ENTRY_MAX
 
 CLIENTS = (4, 6)
@@ -32,6 +32,11 @@ class Step:
     think: float = 0.0
     flag: bool = False
     number: int = 0
+    recipe: str = ""
+    """If set, ``what`` is a method of this one of ``recipes.workload.RECIPES``. Only these steps use what follows."""
+    names: tuple[str, ...] = ()
+    patience: float | None = None
+    """After this time the step is cancelled, wherever it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +46,8 @@ class Client:
     sdk: bool
     workers: tuple[tuple[Step, ...], ...]
     agent: bool = False
+    skew: float = 0.0
+    """Seconds by which its wall clock is ahead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +83,7 @@ class Plan:
     """Holds and losses of a session that one answer lists; 0 for as many as ever. Stands for sessions of thousands."""
     neighbour: bool = False
     """Whether another tenant floods the same groups."""
+    recipes: tuple[str, ...] = ()
 
     @property
     def faults_end(self) -> float:
@@ -149,6 +157,40 @@ LONG = {
     "isolate_router", "cut_client",
 }  # fmt: skip
 
+RECIPES_FROM = 30
+"""The seeds below have no recipes: the mutants of ordinary locks are searched among them."""
+RECIPES_SHARE = 0.5
+RECIPE_CLIENTS_MIN = 3
+RECIPE_STEPS_PER_RUN = 150
+CANCELLED_SHARE = 0.15
+MEDDLING_SHARES = (0.0, 0.1, 0.3)
+"""Of the ordinary steps, those of agents and negative caches included: they turn to the names of the recipes."""
+SKEW_S = 1.0
+MARKS_ROOM = 3
+"""Added to a tight total, since marks count as held."""
+
+CONTENDED = ("name-0", "name-1", "name-0 of all agents", "part-0", "part-1")
+JOBS = {"job": (0.25, False), "name-1": (1.0, False), "job of all agents": (1.0, True), "retried": (0.5, True)}
+"""``every`` and ``retry`` of each."""
+ORDERS = "orders/"
+OFFERED = (f"{ORDERS}0", f"{ORDERS}0 of all agents", *(f"{ORDERS}{number}" for number in range(1, 12)))
+ELECTION = "election"
+TREE = ("{t}", "{t}/a", "{t}/a/x", "{t}/a/y", "{t}/ab", "{t}/ab/x/y")
+
+RECIPE_STEPS: dict[str, dict[str, tuple[int, tuple[str, ...]]]] = {
+    "once": {"run": (1, tuple(JOBS))},
+    "claims": {
+        "offer": (6, OFFERED), "withdraw": (1, OFFERED), "claim": (10, OFFERED), "stand_by": (3, OFFERED),
+        "choose": (6, CONTENDED[:3] + OFFERED[:2]),
+    },
+    "lock_all": {"hold": (1, CONTENDED)},
+    "election": {"campaign": (4, (ELECTION,)), "observe": (1, (ELECTION,))},
+    "tree": {"hold": (1, TREE)},
+    "gate": {"show": (1, CONTENDED[:3])},
+    "usage": {"read": (1, CONTENDED[:1])},
+}  # fmt: skip
+"""The weight of each step, and the names that it draws from."""
+
 
 def make_plan(seed: int) -> Plan:
     chance = random.Random(f"{seed}/plan")
@@ -205,7 +247,62 @@ def make_plan(seed: int) -> Plan:
         chance.choice(LISTED_MAX),
         neighbour,
     )
-    return _with_siege(plan) if chance.random() < SIEGE_SHARE else plan
+    if chance.random() < SIEGE_SHARE:
+        plan = _with_siege(plan)
+    recipes = random.Random(f"{seed}/recipes")
+    if seed >= RECIPES_FROM and recipes.random() < RECIPES_SHARE:
+        plan = _with_recipes(plan, recipes, lasts, ttls)
+    return plan
+
+
+def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[float, ...]) -> Plan:
+    """More workers in each client with the SDK. A run has only a few of the recipes, so that their calls meet."""
+    recipes = tuple(chance.sample(list(RECIPE_STEPS), chance.choice((1, 2, 3))))
+    names = [name for recipe in recipes for _, names in RECIPE_STEPS[recipe].values() for name in names[:3]]
+    meddling = chance.choice(MEDDLING_SHARES)
+    clients = plan.clients + (Client(True, ()),) * (RECIPE_CLIENTS_MIN - sum(each.sdk for each in plan.clients))
+    per_worker = RECIPE_STEPS_PER_RUN // (WORKERS * sum(each.sdk for each in clients))
+
+    def meddle(step: Step) -> Step:
+        if step.what in ("permits", "session") or chance.random() >= meddling:
+            return step
+        return replace(step, name=chance.choice(names))
+
+    def worker() -> tuple[Step, ...]:
+        return tuple(_recipe_step(chance, chance.choice(recipes), lasts / per_worker, ttls) for _ in range(per_worker))
+
+    def client(before: Client) -> Client:
+        workers = [tuple(map(meddle, steps)) for steps in before.workers]
+        workers += [worker() for _ in range(WORKERS if before.sdk else 0)]
+        return replace(before, workers=tuple(workers), skew=chance.choice((-SKEW_S, 0.0, 0.0, 0.1, SKEW_S)))
+
+    return replace(
+        plan,
+        clients=tuple(map(client, clients)),
+        recipes=recipes,
+        total=plan.total and plan.total + MARKS_ROOM,
+        level=plan.level if plan.level == NEWEST else chance.choice((plan.level, COORDINATING - 1)),
+    )
+
+
+def _recipe_step(chance: random.Random, recipe: str, pace: float, ttls: tuple[float, ...]) -> Step:
+    steps = RECIPE_STEPS[recipe]
+    what = chance.choices(list(steps), [weight for weight, _ in steps.values()])[0]
+    _, names = steps[what]
+    drawn = tuple(chance.sample(names, min(chance.randint(1, 4), len(names))))
+    return Step(
+        what,
+        drawn[0],
+        ttl=chance.choice(ttls),
+        wait=chance.choice((0.0, 0.02, 0.2, 1.0, None, None)),
+        hold=chance.uniform(0.3, 1.5) if chance.random() < 0.05 else chance.choice((0.0, 0.01, 0.1)) * chance.random(),
+        think=chance.random() * pace,
+        flag=chance.random() < 0.5,
+        number=chance.randrange(4),
+        recipe=recipe,
+        names=drawn,
+        patience=chance.choice((0.003, 0.02, 0.3)) * chance.random() if chance.random() < CANCELLED_SHARE else None,
+    )
 
 
 def _of_agent(chance: random.Random, workers: tuple[tuple[Step, ...], ...]) -> tuple[tuple[Step, ...], ...]:

@@ -37,8 +37,9 @@ from tests.simulation.neighbours import Neighbour
 from tests.simulation.operators import Operator
 from tests.simulation.plan import Plan, Step
 from tests.simulation.processes import NODE_PORT, ClientMachine, NodeMachine, RouterMachine
+from tests.simulation.recipes.workload import Recipes
 from tests.simulation.watch import NEIGHBOUR, Watch
-from tests.simulation.workload import Applier, with_sdk
+from tests.simulation.workload import Applier
 from tests.simulation.world import Violation, World
 
 KEY = f"hf_simulatedaaa_{'s' * SECRET_CHARS}"
@@ -54,6 +55,8 @@ LISTED = (
 """How much of a session one answer lists, as those who ask and those who answer know it."""
 ANSWERED_S = 25.0
 """After the last fault, everything that was asked is answered within this time."""
+RESTARTED_S = 2.5
+"""After the last fault, every process that it ended runs again within this time."""
 SETTLED_S = 20.0
 """After the last operation, all replicas are alike within this time."""
 
@@ -139,12 +142,13 @@ class Run:
         ]
         file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
         self.routers = [RouterMachine(world, number, file) for number in range(1, plan.routers + 1)]
+        self.recipes = Recipes(self.watch, plan)
         self.applications = [
             Applier(
                 ClientMachine(world, f"client{number}", self.routers, KEY),
                 client.workers,
                 self.watch,
-                with_agent if client.agent else with_sdk if client.sdk else without_sdk,
+                with_agent if client.agent else self.recipes.with_sdk if client.sdk else without_sdk,
                 plan.operations_min,
             )
             for number, client in enumerate(plan.clients, start=1)
@@ -218,7 +222,8 @@ class Run:
             node.start()
         for router in self.routers:
             router.start()
-        for application in self.applications:
+        for application, client in zip(self.applications, self.plan.clients, strict=True):
+            application.machine.set_wall(client.skew)
             application.start()
         self.idle.start()
         self.operator.start()
@@ -235,6 +240,9 @@ class Run:
             # Each makes two calls at least.
             self.applications[0].make_up((Step("hold", "name-0"),) * (missing // 2 + 1))
             self._await_clients()
+        if self.plan.recipes:
+            world.run(self.plan.faults_end + RESTARTED_S)
+            self.recipes.check_when_calm(ANSWERED_S)
         deadline = world.now + SETTLED_S
         world.run(world.now + 1.0)
         while (why := self.logs.settled(self.nodes)) is not None:

@@ -16,6 +16,7 @@ from tests.simulation.world import Violation, World
 
 if TYPE_CHECKING:
     from holdfast_shard.formation import Formation
+    from holdfast_shard.machine import LockMachine
     from tests.simulation.lines import Call
 
 TENANT = 1
@@ -133,6 +134,10 @@ class Watch:
         """The latest of each worker's step, by name and metadata."""
         self.left: dict[tuple[str, str], Sequence[Call]] = {}
         """Acquires of which nobody wants anything any more, with the copies that their callers hung up on."""
+        self.ended: dict[str, Process] = {}
+        """Calls of recipes that are over. Their process gives back what they asked for, unless it dies first."""
+        self.on_entry: list[Callable[[LockMachine, int], None]] = []
+        """Further checks of the rows after each entry, with its index."""
         self.hung_up: dict[tuple[str, str], float] = {}
         """When the callers of those went, over HTTP or gRPC."""
         self.robbers: set[str] = set()
@@ -208,6 +213,8 @@ class Watch:
 
     def is_void(self, name: str, who: str) -> bool:
         """Whether nothing may be left of this acquire: nobody wants it, and nobody was told of it on the way."""
+        if who in self.ended:
+            return self.ended[who].alive
         copies = self.left.get((name, who))
         return copies is not None and not any(call.told for call in copies)
 

@@ -22,7 +22,7 @@ from holdfast.errors import (
 )
 from holdfast.protocol.limits import SETTLE_MS_MAX
 from tests.simulation.plan import LEFT_BEHIND, Step
-from tests.simulation.processes import DRIFT, ClientMachine, forever_connect
+from tests.simulation.processes import DRIFT, ClientMachine
 from tests.simulation.watch import TASKS, Terms
 
 if TYPE_CHECKING:
@@ -137,12 +137,6 @@ class Mine:
 
     def remaining(self) -> float:
         return self.lock.remaining() if self.lock is not None else 0.0
-
-
-async def with_sdk(application: Applier, process: Process) -> Callable[[str], Worker]:
-    client = await forever_connect(application.machine, process)
-    session = client.session(ttl=2.0)
-    return lambda who: SdkWorker(application, client, session, process, who)
 
 
 class SdkWorker:

@@ -1,0 +1,144 @@
+"""Producers that offer work, and workers that claim it or any one of some names."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from functools import partial
+from math import inf
+
+import holdfast
+from tests.simulation.plan import ORDERS, Plan, Step
+from tests.simulation.recipes.program import SOON_S, Program, Recipe
+from tests.simulation.watch import Ask, Watch
+
+STANDING_MAX = 2
+_FINISH = Step("claim", "", ttl=30.0, wait=SOON_S, number=1)
+
+
+@dataclass(slots=True)
+class _Order:
+    """What programs know of one name. A call without an answer stays open: it may take effect at any time."""
+
+    offers_open: int = 0
+    offer_began: float = -inf
+    offer_ended: float = -inf
+    """Both are the latest of the acknowledged offers."""
+    withdrawals_open: int = 0
+    served: float = -inf
+    """Offers that began before may be gone: then work began that called ``done``, or a withdrawal ended."""
+    done_called: float = -inf
+    done_token: int = 0
+    """When the claim with the last acknowledged ``done`` was called, and its token."""
+
+    @property
+    def is_owed(self) -> bool:
+        return self.offer_began >= max(self.served, 0.0) and not self.withdrawals_open
+
+    def may_be_claimed(self, token: int) -> bool:
+        return self.offers_open > 0 or self.offer_ended > self.done_called or token < self.done_token
+
+
+class Claims(Recipe):
+    def __init__(self, watch: Watch, plan: Plan) -> None:
+        super().__init__(watch, plan)
+        self._orders: defaultdict[str, _Order] = defaultdict(_Order)
+        self._standing: list[Program] = []
+
+    async def offer(self, program: Program, step: Step) -> None:
+        began, orders = self.world.now, [self._orders[name] for name in step.names]
+        for order in orders:
+            order.offers_open += 1
+        try:
+            await program.client.offer(*step.names)
+        except holdfast.HoldfastError as error:
+            self.reached("offer refused" if error.definite else "offer of unknown outcome")
+            for order in orders if error.definite else ():
+                order.offers_open -= 1
+            raise
+        for order in orders:
+            order.offers_open -= 1
+            order.offer_began, order.offer_ended = max(order.offer_began, began), self.world.now
+
+    async def withdraw(self, program: Program, step: Step) -> None:
+        order = self._orders[step.name]
+        order.withdrawals_open += 1
+        await program.client.withdraw(step.name)
+        order.withdrawals_open -= 1
+        order.served = self.world.now
+
+    async def claim(self, program: Program, step: Step) -> None:
+        """There may never be work, so the wait has an end."""
+        await self._claim(program, replace(step, names=(), wait=1.0 if step.wait is None else step.wait))
+
+    async def choose(self, program: Program, step: Step) -> None:
+        await self._claim(program, step)
+
+    async def stand_by(self, program: Program, step: Step) -> None:
+        """A worker that waits for one order beside the program's other steps, for as long as it takes."""
+
+        async def wait() -> None:
+            try:
+                with contextlib.suppress(*self.trouble):
+                    await self._claim(program, replace(step, names=(), wait=None, number=1))
+            finally:
+                self._standing.remove(program)
+
+        if self._waiting < STANDING_MAX:
+            self._standing.append(program)
+            program.process.spawn(wait(), "worker")
+
+    @property
+    def _waiting(self) -> int:
+        return sum(program.is_running for program in self._standing)
+
+    async def _claim(self, program: Program, step: Step) -> None:
+        client, called = program.client, self.world.now
+        names, prefix = (step.names, None) if step.names else (None, ORDERS)
+        try:
+            if step.wait == 0:
+                claim = await client.try_any(names, prefix=prefix, ttl=step.ttl, metadata=program.who)
+            else:
+                claim = client.claim_any(names, prefix=prefix, ttl=step.ttl, wait=step.wait, metadata=program.who)
+            if claim is None:
+                self.reached("nothing to claim")
+            else:
+                await self.under(program, claim, partial(self._work, program, step, claim, called))
+        finally:
+            self.watch.ended[program.who] = program.process
+
+    async def _work(self, program: Program, step: Step, claim: holdfast.Claim, called: float, ask: Ask) -> None:
+        """``number``: with 0 the work is left undone, with 3 it is offered again meanwhile."""
+        name, token, began = ask.lock.name, ask.lock.token, self.world.now
+        order = self._orders[name]
+        self.reached("claimed from a list" if step.names else "claimed by a prefix")
+        if not (name in step.names if step.names else order.may_be_claimed(token)):
+            self.watch.violate("only open work is claimed", f"{program.who} got {name}: {order}")
+        await program.stay(step)
+        if not step.number or not name.startswith(ORDERS):
+            return
+        if step.number == 3 and step.flag:
+            await self.offer(program, replace(step, names=(name,)))
+            self.reached("offered again while claimed")
+        order.served = max(order.served, began)
+        was_held = claim.held
+        await claim.done()
+        self.reached("work done")
+        if was_held and token > order.done_token:
+            order.done_called, order.done_token = called, token
+
+    async def when_calm(self, program: Program) -> None:
+        while self._waiting:
+            await self._feed(program)
+            self.reached("worker served after the faults")
+        while owed := [name for name, order in self._orders.items() if order.is_owed]:
+            try:
+                await self.claim(self.another(program), _FINISH)
+            except holdfast.LockTimeout:
+                self.watch.violate("no offer is lost", f"{owed} cannot be claimed")
+
+    async def _feed(self, program: Program) -> None:
+        before, name = self._waiting, f"{ORDERS}{self.another(program).who}"
+        await self.offer(program, replace(_FINISH, names=(name,)))
+        await self.expect(lambda: self._waiting < before, "no worker waits beside free work", f"nobody has {name}")

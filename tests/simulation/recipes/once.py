@@ -1,0 +1,93 @@
+"""Jobs that run once per window, on hosts whose wall clocks differ."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, replace
+from math import inf
+
+import holdfast
+from holdfast.recipes.once import CLOCK_ALLOWANCE_MS
+from tests.simulation.plan import JOBS, SKEW_S, Plan, Step
+from tests.simulation.processes import DRIFT
+from tests.simulation.recipes.program import Program, Recipe
+from tests.simulation.watch import Ask, Watch
+
+
+class JobFailed(Exception):
+    pass
+
+
+@dataclass(slots=True)
+class _Job:
+    every: float
+    retry: bool
+    started: set[float] = field(default_factory=set)
+    finished: float = -inf
+    """The latest window in which a body came to its end."""
+    succeeded: dict[float, tuple[float, int]] = field(default_factory=dict)
+    """By window: when a success was acknowledged, and the token of its run."""
+
+
+class Jobs(Recipe):
+    def __init__(self, watch: Watch, plan: Plan) -> None:
+        super().__init__(watch, plan)
+        self._jobs = {name: _Job(*terms) for name, terms in JOBS.items()}
+
+    async def run(self, program: Program, step: Step) -> bool:
+        """``flag``: the job fails. Returns False if it was not due."""
+        job, began, wall_s = self._jobs[step.name], self.world.now, program.process.wall_s()
+        once = program.client.once(
+            step.name, every=job.every, retry=job.retry, ttl=step.ttl, wait=step.wait, metadata=program.who
+        )
+        finished: list[int] = []
+
+        async def body(ask: Ask) -> None:
+            self._started(ask, once.window, began)
+            await program.stay(step)
+            if step.flag:
+                raise JobFailed
+            job.finished = max(job.finished, once.window)
+            if once.held:
+                finished.append(once.token)
+
+        try:
+            await self.under(program, once, body)
+        except JobFailed:
+            self.reached("job failed")
+        except holdfast.NotDue as error:
+            self.reached("job skipped while it runs" if error.running else "job skipped")
+            if job.retry and not error.running and job.finished + job.every < min(wall_s, program.process.wall_s()):
+                self.watch.violate("a job that is due runs", f"{program.who} skipped a window without a success")
+            return False
+        except holdfast.Conflict:
+            if all(fault.what != "wall_clock" for fault in self.plan.faults):
+                self.watch.violate("a job that is due runs", f"no clock is off by {CLOCK_ALLOWANCE_MS} ms")
+            self.reached("job refused for a wrong clock")
+        else:
+            for token in finished:
+                job.succeeded.setdefault(once.window, (self.world.now, token))
+        return True
+
+    def _started(self, ask: Ask, window: float, called: float) -> None:
+        name = ask.lock.name
+        job, text = self._jobs[name], f"{ask.who} starts {name} again in window {window}"
+        self.reached("job started again" if window in job.started else "job started")
+        if window in job.started and not job.retry:
+            self.watch.violate("a window starts once", text)
+        elif window in job.succeeded:
+            acknowledged, token = job.succeeded[window]
+            # After a steal with ``now`` two runs may overlap. A later call sees the success even then.
+            if acknowledged < called or not self.watch.excused(name, min(token, ask.lock.token)):
+                self.watch.violate("a success is not repeated", text)
+        job.started.add(window)
+
+    async def when_calm(self, program: Program) -> None:
+        """The host whose clock is ahead runs each job in a new window, and with ``retry`` after a failure."""
+        program.application.machine.set_wall(SKEW_S)
+        await asyncio.sleep(max(job.every for job in self._jobs.values()) * (1 + 2 * DRIFT))
+        for name, job in self._jobs.items():
+            step = Step("run", name, ttl=30.0)
+            for each in (replace(step, flag=True), step) if job.retry else (step,):
+                if not await self.run(self.another(program), each):
+                    self.watch.violate("a job that is due runs", f"{name} was skipped in a new window")

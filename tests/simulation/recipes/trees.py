@@ -1,0 +1,68 @@
+"""Tree locks on folders and their files."""
+
+from __future__ import annotations
+
+from holdfast.protocol.frames import Mode
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.rows import Hold, Waiter
+from tests.simulation.logs import Place, row_of
+from tests.simulation.plan import TREE, Plan, Step
+from tests.simulation.recipes.program import Program, Recipe
+from tests.simulation.watch import Ask, Watch
+
+
+class Trees(Recipe):
+    def __init__(self, watch: Watch, plan: Plan) -> None:
+        super().__init__(watch, plan)
+        self._asks: list[Ask] = []
+        self._callers: set[bytes] = set()
+        self._arrived: dict[Place, int] = {}
+        """The entry after which each request was first seen."""
+        watch.on_entry.append(self._check_order)
+
+    async def hold(self, program: Program, step: Step) -> None:
+        """``flag``: shared."""
+        self._callers.add(program.who.encode())
+
+        async def body(ask: Ask) -> None:
+            for other in self._asks:
+                if ask.believed and other.believed:
+                    self._check_beside(ask, other)
+            self._asks.append(ask)
+            await program.stay(step)
+
+        lock = program.client.lock(
+            step.name, tree=True, shared=step.flag, ttl=step.ttl, wait=step.wait, metadata=program.who
+        )
+        await self.under(program, lock, body, shared=step.flag)
+
+    def _check_beside(self, one: Ask, other: Ask) -> None:
+        self.reached("tree locks held side by side")
+        if _are_nested(one.lock.name, other.lock.name) and "exclusive" in (one.terms.mode, other.terms.mode):
+            older = min(one.lock, other.lock, key=lambda lock: lock.token)
+            text = f"{one.who} has {one.lock.name} while {other.who} has {other.lock.name}"
+            self.watch.unless_excused(older.name, older.token, "tree locks exclude each other", text)
+
+    def _check_order(self, machine: LockMachine, index: int) -> None:
+        """Nobody starves if nobody is overtaken. Programs cannot see who came first, so this reads the rows."""
+        rows = [row for name in TREE if (row := row_of(machine, name)) is not None]
+        holds = [hold for row in rows for hold in row.holders if hold.metadata in self._callers]
+        waiters = [each for row in rows for each in (row.queue or {}).values() if each.metadata in self._callers]
+        arrived: dict[Hold | Waiter, int] = {
+            each: self._arrived.setdefault((each.lease.client.number, each.seq), index) for each in (*holds, *waiters)
+        }
+        for waiter in waiters:
+            for hold in holds:
+                if _are_nested(waiter.lock.name, hold.lock.name) and Mode.EXCLUSIVE in (waiter.mode, hold.mode):
+                    self.reached("tree lock waits for another name")
+                    if arrived[waiter] < arrived[hold] and not machine._lock_table.is_void(waiter):
+                        text = f"{hold.lock.name} was granted before {waiter.lock.name}, which came first"
+                        self.watch.violate("no tree lock is overtaken", text)
+
+    async def when_calm(self, program: Program) -> None:
+        """Whatever was left in any folder would keep the root from being granted."""
+        await self.hold(self.another(program), Step("hold", TREE[0], ttl=30.0))
+
+
+def _are_nested(one: str, other: str) -> bool:
+    return one.startswith(f"{other}/") or other.startswith(f"{one}/")
