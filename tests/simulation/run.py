@@ -264,7 +264,7 @@ class Run:
             waiting = "; ".join(each.where() for each in self.applications if not each.over)
             if operator.upgrades:
                 waiting += "; the operator for the end of the upgrade"
-            world.violate(Violation("everything is answered", f"still waiting after {ANSWERED_S:g} s: {waiting}"))
+            raise Violation("everything is answered", f"still waiting after {ANSWERED_S:g} s: {waiting}")
 
 
 def run(plan: Plan, *, trace: bool = False) -> Verdict:

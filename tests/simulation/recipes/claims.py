@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -10,10 +11,12 @@ from math import inf
 
 import holdfast
 from tests.simulation.plan import ORDERS, Plan, Step
-from tests.simulation.recipes.program import SOON_S, Program, Recipe
+from tests.simulation.recipes.program import LOOK_S, SOON_S, Program, Recipe
 from tests.simulation.watch import Ask, Watch
 
 STANDING_MAX = 2
+LATE_ORDERS = 4
+"""Offered at the end, each to a worker that already waits."""
 _FINISH = Step("claim", "", ttl=30.0, wait=SOON_S, number=1)
 
 
@@ -137,6 +140,11 @@ class Claims(Recipe):
                 await self.claim(self.another(program), _FINISH)
             except holdfast.LockTimeout:
                 self.watch.violate("no offer is lost", f"{owed} cannot be claimed")
+        for _ in range(LATE_ORDERS):
+            await self.stand_by(self.another(program), _FINISH)
+            await asyncio.sleep(LOOK_S)
+            if self._waiting:
+                await self._feed(program)
 
     async def _feed(self, program: Program) -> None:
         before, name = self._waiting, f"{ORDERS}{self.another(program).who}"
