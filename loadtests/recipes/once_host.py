@@ -1,4 +1,4 @@
-"""One host of :mod:`.once`. It calls each job in every window until SIGTERM, and appends the runs to a file."""
+"""One host of :mod:`.once`. It calls the jobs window after window until SIGTERM, and appends the runs to a file."""
 
 from __future__ import annotations
 
@@ -65,8 +65,12 @@ class Host:
                 await asyncio.wait([stopped], timeout=at_s - time.time())
                 if stopped.done():
                     return
-                for job in JOBS:
-                    calls.create_task(self._call_until_answered(job, window))
+                if plan.interface != "command":
+                    for job in JOBS:
+                        calls.create_task(self._call_until_answered(job, window))
+                else:
+                    # One process at a time: on a busy machine more would pile up and starve the holder among them.
+                    await self._call_until_answered(JOBS[window % len(JOBS)], window)
 
     async def _call_until_answered(self, job: str, window: int) -> None:
         fails = job == RETRY and random.random() < FAILING_SHARE
