@@ -52,8 +52,8 @@ class Granted:
 
 class _Account:
     __slots__ = (
-        "asked", "asked_at", "booked_until", "cached", "ceiling", "demand", "empty_until", "exempt", "free_at", "limit",
-        "measured_at", "quotas", "rate", "refused", "waiting", "waiting_since",
+        "asked", "asked_at", "booked_until", "cached", "called_at", "ceiling", "demand", "empty_until", "exempt",
+        "free_at", "limit", "measured_at", "quotas", "rate", "refused", "waiting", "waiting_since",
     )  # fmt: skip
 
     def __init__(self, quotas: Quotas, now: float) -> None:
@@ -69,7 +69,7 @@ class _Account:
         self.waiting: deque[tuple[int, Decided]] = deque()
         self.waiting_since = 0.0
         self.asked = 0
-        self.asked_at = self.measured_at = now
+        self.asked_at = self.called_at = self.measured_at = now
         self.demand = 0.0
         """Operations per second, smoothed."""
         self.empty_until = now
@@ -93,13 +93,16 @@ class _Account:
         self.booked_until = min(booked + operations / self.rate, max(self.free_at, now) + BOOKED_S_MAX)
         return Denied(RATE, self.limit, booked - now)
 
-    def serve(self, now: float) -> None:
-        """Decide those who wait: admitted as long as there are cached tokens."""
-        waiting, self.waiting = self.waiting, deque()
+    def serve(self, now: float, *, has_more: bool) -> None:
+        """Admit those who wait as long as there are cached tokens. If the shared bucket ``has_more``, the others came
+        during the call and wait for the next one."""
+        waiting, self.waiting, self.waiting_since = self.waiting, deque(), self.called_at
         for operations, decided in waiting:
             if self.cached > 0:
                 self.cached -= operations
                 decided(None)
+            elif has_more:
+                self.waiting.append((operations, decided))
             else:
                 decided(self.deny(operations, now))
 
@@ -211,6 +214,7 @@ class RateTokenCache:
             tenant, account.rate, max(quotas.burst, 1), start, account.ceiling, spent, account.exempt, account.refused,
             want,
         )  # fmt: skip
+        account.called_at = now
         account.cached += spent
         account.exempt = account.refused = 0
         account.ceiling = -1.0
@@ -226,7 +230,7 @@ class RateTokenCache:
             if granted.tokens < row.want:
                 account.empty_until = min(max(account.free_at, now + PAUSE_S), now + PAUSE_S_MAX)
             self._learned(row.tenant, account.quotas, granted.left)
-            account.serve(now)
+            account.serve(now, has_more=granted.tokens >= row.want and granted.left >= 1)
             if account.cached < 0:
                 self._hurry(row.tenant)
 

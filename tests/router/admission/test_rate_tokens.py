@@ -215,3 +215,16 @@ def test_a_changed_quota_counts_from_the_next_call(server: Server) -> None:
     router.ask(1, given=larger)
     (row,) = router.call()
     assert (row.rate, row.burst) == (1_000_000, 2_000_000)
+
+
+@pytest.mark.parametrize(("first", "denied"), [(1, 0), (LIMIT.burst, 1)])
+def test_a_batch_that_comes_during_a_call_is_refused_only_by_an_empty_bucket(
+    server: Server, first: int, denied: int
+) -> None:
+    router = Router(server)
+    router.ask(first)
+    rows = router.tokens.rows(everything=False)
+    router.ask(1)
+    router.tokens.answered(rows, server.call(rows))
+    router.call()
+    assert (router.asked, len(router.denied)) == (0, denied)
