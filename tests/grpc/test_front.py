@@ -309,6 +309,19 @@ async def test_a_code_and_the_name_of_a_call_come_back_as_plain_metadata(front: 
     assert (told["holdfast-code"], told["x-request-id"]) == ("lock-timeout", "7f3a")
 
 
+async def test_every_answer_has_a_request_id(api: Api, channel: Any) -> None:
+    made = [
+        channel.unary_stream(f"/holdfast.v1.LockService/{rpc}")(body, metadata=metadata, timeout=20)
+        for rpc, body, metadata in (
+            ("Get", b"\n\x01a", api.metadata),
+            ("Watch", b"\xff", api.metadata),
+            ("Get", b"", ()),
+        )
+    ]
+    assert [answer async for answer in made[0]]
+    assert len({(await call.trailing_metadata())["x-request-id"] for call in made}) == len(made)
+
+
 async def test_the_health_service_needs_no_key_and_follows_the_router(front: ClientListener, near: Any) -> None:
     serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
     for service in ("", *SERVICES):

@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
+from random import getrandbits
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -120,14 +121,13 @@ class Calls:
             message = None
             caller = trace = None
             status = "OK"
+            _set_request_id(context)
             try:
                 caller = await self._caller(context)
                 trace = self._begin_trace(method, context, caller)
                 with self._noted(caller, priority=method.name in PRIORITY_RPCS):
                     message = await first_of(context, MESSAGE_S)
                     answer = await run(caller.heard(), message)
-                    if named := _named(context):
-                        context.set_trailing_metadata(named)
                     # Whose deadline has passed takes no answer any more, also before the library has heard of it.
                     caller.told(context.time_remaining() != 0)
                     return answer
@@ -144,6 +144,7 @@ class Calls:
         async def handle(given: Any, context: Context) -> AsyncIterator[Message]:
             caller = trace = None
             status = "OK"
+            _set_request_id(context)
             try:
                 caller = await self._caller(context)
                 trace = self._begin_trace(method, context, caller)
@@ -203,7 +204,7 @@ class Calls:
             caller.tenant, "grpc", said.get("traceparent", ""), said.get("tracestate", "")
         )
         if trace is not None:
-            trace.request_id = said.get(REQUEST_ID, "")[:REQUEST_ID_CHARS_MAX]
+            trace.request_id = _request_id(context)
             name = trace.root.name = _name_of(method)
             trace.root.attributes |= {"rpc.system.name": "grpc", "rpc.method": name, "client.address": caller.address}
         return trace
@@ -249,7 +250,7 @@ class Calls:
             log.exception("a gRPC call failed", exc_info=error, extra=_described(context, caller) | log_fields(trace))
             await context.abort(grpc.StatusCode.INTERNAL, "this call failed: see the router's log")
             return
-        told = ((DETAILS, details_of(error, definite=definite)), (CODE, code_of(error)), *_named(context))
+        told = ((DETAILS, details_of(error, definite=definite)), (CODE, code_of(error)), *context.trailing_metadata())
         await context.abort(status_of(error), message_of(error), told)
 
 
@@ -266,8 +267,7 @@ def _status_name(error: BaseException) -> str:
 
 def _described(context: Context, caller: Caller | None) -> dict[str, object]:
     """For the log."""
-    named = dict(_named(context)).get(REQUEST_ID)
-    found: dict[str, object] = {"correlation_id": named and named[:REQUEST_ID_CHARS_MAX]}
+    found: dict[str, object] = {"correlation_id": _request_id(context)}
     if caller is not None:
         found |= {"tenant_id": caller.tenant, "latency_ms": round(caller.elapsed_ms(), 1)}
     return found
@@ -281,9 +281,14 @@ def _key_of(context: Context) -> str:
     return given[0][len(BEARER) :].strip()
 
 
-def _named(context: Context) -> tuple[tuple[str, str], ...]:
-    """The name that the caller gave the request, to go back with the answer."""
-    return tuple((name, value) for name, value in context.invocation_metadata() or () if name == REQUEST_ID)
+def _set_request_id(context: Context) -> None:
+    """The caller's id, or a new one, goes back with the answer."""
+    given = tuple((name, value) for name, value in context.invocation_metadata() or () if name == REQUEST_ID)
+    context.set_trailing_metadata(given or ((REQUEST_ID, f"{getrandbits(64):016x}"),))
+
+
+def _request_id(context: Context) -> str:
+    return str(dict(context.trailing_metadata())[REQUEST_ID])[:REQUEST_ID_CHARS_MAX]
 
 
 def is_taken_back(method: MethodDescriptor, message: Any) -> bool:
