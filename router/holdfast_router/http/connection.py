@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from itertools import count
-from secrets import token_hex
+from random import getrandbits
 from typing import Any, Final, cast
 
 import msgspec
@@ -37,8 +36,6 @@ PIPELINED_MAX: Final = 64
 """Requests behind one that is not answered yet; they are small, and each costs memory as soon as its head is read."""
 
 _REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}")
-_FIRST_ID: Final = token_hex(4).encode()
-_NUMBERS: Final = count(1)
 """Both make the ids of requests that bring none."""
 
 log = logging.getLogger("holdfast.router")
@@ -220,7 +217,7 @@ class HttpConnection(asyncio.Protocol):
         exchange = self._incoming = Exchange(
             self,
             scope,
-            self._id or b"%b%08x" % (_FIRST_ID, next(_NUMBERS)),
+            self._id or b"%016x" % getrandbits(64),  # a counter would show a tenant how much the others ask
             keeps_alive=version != "1.0" and parser.should_keep_alive(),
             expects_continue=self._expects_continue,
         )
