@@ -10,9 +10,10 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import holdfast
 from holdfast.otel import Telemetry
+from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, LockView, OperationBatch, encode
 from holdfast.protocol.limits import BATCH_BYTES_MAX
-from holdfast.protocol.messages import Msg, Request, decode_request
+from holdfast.protocol.messages import Msg, Refusal, Request, decode_request
 from holdfast.protocol.tracing import (
     HOP_CHARS_MAX,
     HOPS_MAX,
@@ -191,3 +192,18 @@ def test_a_busy_tenant_displaces_only_its_own_plain_traces():
     assert any(trace.contended for trace in recent.latest(2))
     recent.forget([1])
     assert recent.latest(1) == []
+
+
+def test_with_more_tenants_than_places_the_oldest_traces_go():
+    recent = RecentTraces()
+    for tenant in range(KEPT_MAX + 3):
+        recent.add(Trace(tenant, "sdk", Span(1, 1, 0, "", -tenant, 0), []))
+        recent.forget([1])
+    assert [trace.tenant for trace in recent.latest(None)] == list(range(3, KEPT_MAX + 3))
+
+
+def test_a_refusal_that_quotes_a_huge_name_is_not_kept_whole():
+    tracer, batch = tracing.Tracer(), PendingBatch(None, 1, Msg.OPS, BATCH, 0.0, tenant=1)
+    batch.trace = tracer.begin_batch(1, batch, encode([[0, SAMPLED]]), own=False)
+    tracer.end_batch(batch, None, Refusal(Code.FORBIDDEN, "x" * BATCH_BYTES_MAX))
+    assert len(tracer.recent.latest(1)[0].root.error) == tracing.ERROR_CHARS_MAX

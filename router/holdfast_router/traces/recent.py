@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from typing import Final
 
@@ -14,6 +14,9 @@ KEPT_PER_TENANT_MAX: Final = 100
 """Of requests that waited for a lock or failed, and as many of the others, which are far more frequent."""
 KEPT_MAX: Final = 4_000
 """Of all tenants. Beyond, the one with the most loses its oldest."""
+
+_Key = tuple[int, bool]
+"""A tenant, and whether the requests waited or failed."""
 
 
 class Trace(msgspec.Struct, eq=False):
@@ -42,7 +45,9 @@ class RecentTraces:
     """Callers choose trace ids and request ids, so those mean something only together with the tenant."""
 
     def __init__(self) -> None:
-        self._queues: dict[tuple[int, bool], deque[Trace]] = {}
+        self._queues: dict[_Key, deque[Trace]] = {}
+        self._by_length: list[OrderedDict[_Key, None]] = [OrderedDict() for _ in range(KEPT_PER_TENANT_MAX + 1)]
+        """Finds the longest queue without a look at thousands of tenants."""
         self._count = 0
 
     def add(self, trace: Trace) -> None:
@@ -50,16 +55,27 @@ class RecentTraces:
         if trace.kept:
             return
         trace.kept = True
-        queues, key = self._queues, (trace.tenant, trace.contended or bool(trace.root.error))
-        queues.setdefault(key, deque()).append(trace)
-        if len(queues[key]) <= KEPT_PER_TENANT_MAX:
-            if self._count < KEPT_MAX:
-                self._count += 1
-                return
-            key = max(queues, key=lambda each: len(queues[each]))
-        queues[key].popleft()
-        if not queues[key]:
-            del queues[key]
+        key = trace.tenant, trace.contended or bool(trace.root.error)
+        queue = self._take(key)
+        queue.append(trace)
+        self._put(key, queue)
+        if self._count > KEPT_MAX:
+            key = next(key for keys in filter(None, reversed(self._by_length)) for key in keys)
+            queue = self._take(key)
+            queue.popleft()
+            self._put(key, queue)
+
+    def _take(self, key: _Key) -> deque[Trace]:
+        queue = self._queues.pop(key, None) or deque(maxlen=KEPT_PER_TENANT_MAX)
+        self._by_length[len(queue)].pop(key, None)
+        self._count -= len(queue)
+        return queue
+
+    def _put(self, key: _Key, queue: deque[Trace]) -> None:
+        if queue:
+            self._queues[key] = queue
+            self._by_length[len(queue)][key] = None
+            self._count += len(queue)
 
     def latest(self, tenant: int | None) -> list[Trace]:
         """Newest first. None stands for all tenants."""
@@ -74,4 +90,4 @@ class RecentTraces:
         """These tenants were deleted."""
         for tenant in tenants:
             for notable in (False, True):
-                self._count -= len(self._queues.pop((tenant, notable), ()))
+                self._take((tenant, notable))
