@@ -116,7 +116,9 @@ class LockAdmin:
         ask = partial(self._internal.ask, group, tenant.number, wait_s=ASK_S, slot=slot, name=request.name)
         # Sent together, so that as a rule one state of the group answers all three.
         lock, waiters, past = await asyncio.gather(
-            ask(Kind.GET), ask(Kind.WAITERS), ask(Kind.HISTORY, options=Options(limit=request.limit), charged=charged)
+            ask(Kind.GET),
+            ask(Kind.WAITERS, charged=charged),
+            ask(Kind.HISTORY, options=Options(limit=request.limit), charged=charged),
         )
         return LockHistory(
             tenant.id,
