@@ -8,16 +8,18 @@ import datetime
 import io
 import json
 import os
+import re
 import sys
 import warnings
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 import typer
+from rich.cells import cell_len, set_cell_size
 from rich.console import Console
-from rich.table import Table
 
 Json = Annotated[bool, typer.Option("--json", help="Print everything, for programs.")]
 
@@ -41,17 +43,20 @@ def note(text: str) -> None:
 def print_json(what: object) -> None:
     # JSON has escapes of its own, which any reader understands.
     ascii_only = codecs.lookup(sys.stdout.encoding).name != "utf-8"
-    print(json.dumps(msgspec.to_builtins(what), indent=2, ensure_ascii=ascii_only))
+    text = json.dumps(msgspec.to_builtins(what), indent=2, ensure_ascii=ascii_only)
+    # Terminals also obey control characters beyond those that JSON has to escape.
+    print(re.sub(r"[^\n -~]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text))
 
 
 def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in columns:
-        table.add_column(column, no_wrap=True)
-    for row in rows:
-        table.add_row(*(_shown(str(cell)) for cell in row))
-    # Never cut to the terminal's width: half a token or key id is of no use.
-    Console(width=10_000, markup=False).print(table, highlight=False)
+    """Never cut to the terminal's width: half a token or key id is of no use."""
+    # Not with rich's Table, which takes seconds for ten thousand rows.
+    table = [[_shown(str(cell)) for cell in row] for row in (columns, *rows)]
+    widths = [max(map(cell_len, column)) for column in zip_longest(*table, fillvalue="")]
+    head, *lines = ("  ".join(map(set_cell_size, row, widths)).rstrip() for row in table)
+    Console().out(head, style="bold", highlight=False)
+    sys.stdout.writelines(f"{line}\n" for line in lines)
+    sys.stdout.flush()
 
 
 def printable(text: str | bytes) -> str:

@@ -1,0 +1,24 @@
+"""Users' text stays text in tables and in JSON."""
+
+import json
+
+from holdfast.cli.output import print_json, print_rows
+
+
+def test_a_table_shows_names_as_they_are_and_in_line(capfd):
+    print_rows(("name", "owner"), [("a:lock:7", "[red]\x1b[2J"), ("注文", 1), ("short",)])
+    assert capfd.readouterr().out.splitlines() == [
+        "name      owner",
+        "a:lock:7  [red]\ufffd[2J",
+        "注文      1",
+        "short",
+    ]
+
+
+def test_json_has_no_control_characters(capfd):
+    text = "ü\x1b\x7f\x9b2J\u202e\U000e0001"
+    print_json(text)
+    shown = capfd.readouterr().out.removesuffix("\n")
+    assert shown.isprintable()
+    assert "ü" in shown
+    assert json.loads(shown) == text
