@@ -114,3 +114,13 @@ def test_a_group_without_any_replica_is_named(
     given = cluster(9)
     given.router.leaders = {"1": 1, "2": 0}
     assert told_of(given, monkeypatch, capfd) == (1, "holdfast: group 2 has no leader that serves\n")
+
+
+def test_a_pipe_gets_one_line_for_each_replica_unless_it_asks_for_details(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    told_of(cluster(9), monkeypatch, capfd)
+    run_program(["status"])
+    assert [line.split()[0] for line in capfd.readouterr().out.splitlines()] == ["router", "group", "1", "1"]
+    run_program(["status", "--details"])
+    assert "leader changes" in capfd.readouterr().out

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from collections.abc import AsyncIterator
 from typing import Any
 from uuid import uuid4
@@ -19,10 +20,11 @@ from holdfast.errors import Forbidden, InvalidArgument, NotFound
 from holdfast.protocol.administration import TenantMade
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind
-from holdfast.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
+from holdfast.protocol.limits import CLAIM_NAMES_MAX, CONTENDED_SHOWN_MAX, HISTORY_MAX
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX
 from holdfast.v1 import admin_pb2 as pb
 from holdfast.v1 import locks_pb2, locks_pb2_grpc
+from holdfast_router.sdk.requests import CLAIMED_NAMES_PER_OPERATION
 from tests.grpc.calling import Api
 from tests.integration import running
 from tests.machine.driver import Op, section
@@ -166,9 +168,12 @@ async def test_commands(contended: Shop) -> None:
     assert f"first {HERE} host" in await shop.command("top")
     assert json.loads(await shop.command("top", "other/", "--json"))["locks"] == []
     assert "released 1, forced 1" in await shop.command("usage", "--tenant", shop.id)
-    assert (await shop.command("get", "jobs/a")).split()[-4:] == [shop.key_id, HERE, "gate", "7"]
+    assert (await shop.command("get", "jobs/a")).split()[-2:] == ["gate", "7"]
     await shop.command("locks", "unmark", "jobs/a")
     await shop.command("locks", "unmark", "jobs/a", code=1)
+    # Scripts read the owner as the rest of the line.
+    assert (await shop.command("get", "jobs/a")).split()[-1] == "host\ufffd[2J"
+    assert json.loads(await shop.command("get", "jobs/a", "--json"))[0]["holders"][0]["key"] == shop.key_id
 
 
 async def test_another_tenant_sees_nothing(contended: Shop) -> None:
@@ -238,3 +243,20 @@ async def test_limits_of_requests(shop: Shop) -> None:
         assert f"1 to {most}" in (await shop.post("admin", limit=most + 1, **body))["detail"]
     with pytest.raises(InvalidArgument):
         await shop.admin.contended(prefix="x" * 10_000)
+
+
+async def test_request_ids_do_not_count_the_requests_of_others(shop: Shop) -> None:
+    first, second = [int((await shop.http.get("/healthz")).headers["x-request-id"], 16) for _ in range(2)]
+    assert abs(second - first) > 1_000_000
+
+
+async def test_a_claim_is_charged_for_its_names(shop: Shop) -> None:
+    async with holdfast.admin.connect(shop.url, shop.service.operator_key) as operator:
+        await operator.set_tenant(shop.id, rate=1, burst=10_000)
+    names, claims = [f"{{pool}}/{number}" for number in range(CLAIM_NAMES_MAX)], 20
+    async with holdfast.connect(shop.url, shop.key) as client:
+        for _ in range(claims):
+            assert await client.try_any(names)
+        answer = await shop.http.get("/v1/locks/a", headers={"Authorization": f"Bearer {shop.key}"})
+    (left,) = re.findall(r";r=(\d+)", answer.headers["ratelimit"])
+    assert 10_000 - int(left) == pytest.approx(claims * (1 + CLAIM_NAMES_MAX // CLAIMED_NAMES_PER_OPERATION), abs=60)

@@ -6,8 +6,10 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from typing import Annotated
 
 import msgspec
+import typer
 from rich.console import Console
 from rich.table import Table
 
@@ -30,7 +32,10 @@ TIMING_COLUMNS = ("group", "leader", "leader changes", "commit ms", "apply ms")
 SERVER_COLUMNS = ("server", "sync ms", "loop late ms", "clock ahead s", "certificate ends")
 
 
-def status(as_json: Json = False) -> int:
+def status(
+    details: Annotated[bool, typer.Option("--details", help="Show groups and servers in a pipe, too.")] = False,
+    as_json: Json = False,
+) -> int:
     """Show nodes, groups and leaders.
 
     Of each replica: role, leader, term, epoch, log position, lock counts and digest of the state. Of each group: leader
@@ -48,7 +53,8 @@ def status(as_json: Json = False) -> int:
     if as_json:
         print_json({**msgspec.to_builtins(cluster), "troubles": troubles, "warnings": warnings})
     else:
-        _print(cluster)
+        # Scripts take every line of a pipe for a replica.
+        _print(cluster, details=details or sys.stdout.isatty())
         for warning in warnings:
             note(f"warning: {warning}")
         for trouble in troubles:
@@ -65,7 +71,7 @@ def _behind(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[
     return late
 
 
-def _print(cluster: ClusterStatus) -> None:
+def _print(cluster: ClusterStatus, *, details: bool) -> None:
     # Piped output is for programs that read lines: never folded to the width of a terminal that is not there.
     console = Console() if sys.stdout.isatty() else Console(width=200)
     pid = f" (pid {cluster.router.pid})" if cluster.whole else ""
@@ -73,7 +79,7 @@ def _print(cluster: ClusterStatus) -> None:
     rows = [(group, node) for node in cluster.nodes for group in node.groups]
     rows.sort(key=lambda row: (row[0].group, row[1].node))
     console.print(_table(COLUMNS, (_row(group, node, whole=cluster.whole) for group, node in rows)))
-    if cluster.whole:
+    if cluster.whole and details:
         console.print("", _table(TIMING_COLUMNS, _timing_rows(cluster)))
         console.print("", _table(SERVER_COLUMNS, _server_rows(cluster)))
         console.print("\nTimes are p50 / p99 of the latest measurements.", highlight=False)

@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 
 from holdfast.admin import Admin
 from holdfast.protocol.administration import KeyInfo, KeyUsage, TenantInfo
-from holdfast.protocol.errors import Conflict, Throttled, Unavailable
+from holdfast.protocol.errors import Conflict, OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 
 from .admin import Named, ask, collect
@@ -67,7 +67,10 @@ def list_tenants(as_json: Json = False) -> int:
 @tenant.command(name="show")
 def show_tenant(name: Annotated[str, typer.Argument(metavar="[TENANT]")] = "", as_json: Json = False) -> int:
     """Show a tenant, its quotas and its keys."""
-    _print(*ask(lambda admin: _with_usage(admin, name)), as_json=as_json)
+    if as_json:
+        print_json(ask(lambda admin: admin.tenant(name)))
+    else:
+        _print(*ask(lambda admin: _with_usage(admin, name)), as_json=False)
     return Exit.OK
 
 
@@ -152,7 +155,7 @@ async def _with_usage(admin: Admin, owner: str) -> tuple[TenantInfo, dict[str, K
     found = await admin.tenant(owner)
     try:
         return found, {each.key: each for each in await admin.key_usage(owner)}
-    except (Conflict, Throttled, Unavailable) as error:
+    except (Conflict, OutcomeUnknown, Overloaded, Throttled, Unavailable) as error:
         note(f"the use of keys is not shown: {error}")
         return found, {}
 
