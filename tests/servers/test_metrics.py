@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import socket
+
 import psutil
 import pytest
 from opentelemetry.metrics import Observation
 from prometheus_client.parser import text_string_to_metric_families
 
+from holdfast.protocol.addresses import split_address
+from holdfast.servers import metrics_server
 from holdfast.servers.durations import Durations
 from holdfast.servers.metrics import Instruments
 
@@ -37,3 +42,23 @@ async def test_any_text_stays_a_label_and_the_process_is_measured():
     me = psutil.Process()
     assert samples["process_start_time_seconds"].value == pytest.approx(me.create_time(), abs=2)
     assert samples["process_resident_memory_bytes"].value == pytest.approx(me.memory_info().rss, rel=0.2)
+
+
+async def test_a_caller_that_reads_nothing_loses_its_connection(monkeypatch):
+    class Huge:
+        async def page(self, accept):
+            asked.set()
+            return "text/plain", bytes(16 << 20)
+
+    monkeypatch.setattr(metrics_server, "REQUEST_S", 0.3)
+    asked, server = asyncio.Event(), metrics_server.MetricsServer(Huge(), None)
+    await server.listen("127.0.0.1", 0)
+    try:
+        with socket.create_connection(split_address(server.address)) as caller:
+            caller.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
+            async with asyncio.timeout(10):
+                await asked.wait()
+                while any(each.raddr == caller.getsockname() for each in psutil.Process().net_connections()):
+                    await asyncio.sleep(0.05)
+    finally:
+        server.close()

@@ -62,3 +62,14 @@ def test_servers_that_export_nothing_import_no_exporter():
         "import holdfast_router.__main__; assert 'opentelemetry.exporter' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_a_mistyped_header_is_not_logged(monkeypatch):
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer secret")
+    program = (
+        "from holdfast.servers import logs, telemetry; logs.configure_logs('debug')\n"
+        "telemetry.exporting('router', 'http://collector.invalid', '1')"
+    )
+    logged = subprocess.run([sys.executable, "-c", program], check=True, timeout=60, capture_output=True).stderr
+    assert b"OTEL_EXPORTER_OTLP_HEADERS" in logged
+    assert b"secret" not in logged

@@ -13,7 +13,7 @@ import platform
 import resource
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
@@ -185,8 +185,10 @@ def _histogram_lines(name: str, measured: Measured, description: str, exemplars:
     yield f"# HELP {name} {description}\n# TYPE {name} histogram\n"
     for labels, durations in measured:
         counts = list(accumulate(durations.counts))
-        for at, bound in enumerate((*durations.bounds_s, "+Inf")):
-            line = _sample(f"{name}_bucket", {**labels, "le": bound}, counts[at])
+        # Labels are formatted once for all buckets: a thousand tenants have 70,000.
+        bucket = f"{name}_bucket{{{_pairs(labels)}{',' if labels else ''}le="
+        for at, bound in enumerate(_bounds(tuple(durations.bounds_s))):
+            line = f'{bucket}"{bound}"}} {counts[at]}.0\n'
             if exemplars and (one := durations.exemplars.get(at)):
                 span = f'trace_id="{one.trace_id:032x}",span_id="{one.span_id:016x}"'
                 line = f"{line[:-1]} # {{{span}}} {one.seconds} {one.unix_s:.3f}\n"
@@ -214,8 +216,17 @@ def _histogram_point(labels: Mapping[str, object], durations: Durations, started
     )
 
 
+@cache
+def _bounds(bounds_s: tuple[float, ...]) -> tuple[str, ...]:
+    return (*map(str, bounds_s), "+Inf")
+
+
+def _pairs(labels: Mapping[str, object]) -> str:
+    return ",".join(f'{key.replace(".", "_")}="{str(labels[key]).translate(_ESCAPED)}"' for key in sorted(labels))
+
+
 def _sample(name: str, labels: Mapping[str, object], value: float) -> str:
-    pairs = ",".join(f'{key.replace(".", "_")}="{str(labels[key]).translate(_ESCAPED)}"' for key in sorted(labels))
+    pairs = _pairs(labels)
     return f"{name}{{{pairs}}} {float(value)}\n" if pairs else f"{name} {float(value)}\n"
 
 

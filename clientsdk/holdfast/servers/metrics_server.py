@@ -57,9 +57,11 @@ class MetricsServer:
             async with asyncio.timeout(REQUEST_S):
                 head = await reader.readuntil(b"\r\n\r\n")
                 writer.write(await self._answer(head))
-                await writer.drain()
-        except (EOFError, asyncio.LimitOverrunError, TimeoutError, ConnectionError):
-            pass  # no request, or nobody who reads the answer
+                writer.close()
+                await writer.wait_closed()
+        except (EOFError, asyncio.LimitOverrunError, OSError):
+            # No request, or nobody who reads the answer. Closing would keep the page until it is read.
+            writer.transport.abort()
         finally:
             self._callers.remove(writer)
             writer.close()
