@@ -52,15 +52,23 @@ def test_the_links_of_a_page_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
+def span_attributes() -> set[str]:
+    """Their names look like modules. Only the code that makes spans counts, and only where it sets one."""
+    makers = (
+        "clientsdk/holdfast/otel.py",
+        "clientsdk/holdfast/agent/telemetry.py",
+        "router/holdfast_router/traces/tracer.py",
+    )
+    source = "".join((ROOT / file).read_text() for file in makers)
+    patterns = (r'set_attribute\("([\w.]+)"', r'attributes\["([\w.]+)"] =', r'"(holdfast\.[\w.]+)": ')
+    return {found for pattern in patterns for found in re.findall(pattern, source)}
+
+
 def test_the_files_and_modules_that_pages_name_exist() -> None:
     """Files as paths from the root, or from any folder: ``http/server.py``."""
     there = [f"/{name(path)}" for path in chain(ROOT.iterdir(), *((ROOT / folder).rglob("*") for folder in FOLDERS))]
     there += (ROOT / ".gitignore").read_text().replace("/\n", "\n").split()  # what is made, such as load-reports
-    # Attributes of spans look like modules. They exist if a package has them as text.
-    sources = "".join(
-        file.read_text() for file in files(".py") if name(file).startswith(("clientsdk", "router", "shard"))
-    )
-    attributes = set(re.findall(r'"(holdfast\.[\w.]+)"[]:,]', sources))
+    attributes = span_attributes()
     roots = "|".join(FOLDERS)
     missing = []
     for page in PAGES:
@@ -69,9 +77,9 @@ def test_the_files_and_modules_that_pages_name_exist() -> None:
             missing += [f"{name(page)}: {path}" for path in paths if not matching(there, f"*/{path.strip('/')}")]
             if ROOT / "clientsdk" / "languages" in page.parents or matching(there, f"*/{code}"):
                 continue  # Other languages have a 'holdfast' of their own, in files such as holdfast.go.
+            if code in attributes:
+                continue
             for module in re.findall(r"\bholdfast(?:_router|_shard)?(?:\.[a-z_]\w*)+", code):
-                if module in attributes:
-                    continue
                 try:
                     pkgutil.resolve_name(module)
                 except (ImportError, AttributeError):
