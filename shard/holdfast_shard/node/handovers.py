@@ -19,7 +19,8 @@ class Handovers:
         """The events of an entry leave now, ``seconds`` after its first request came. Counts once per tenant."""
         for tenant in {event.tenant for event in events if event.kind == EventKind.GRANTED}:
             # Taken out and put back, so that deleted tenants drift to the front.
-            durations = self.by_tenant[tenant] = self.by_tenant.pop(tenant, None) or Durations()
+            durations = self.by_tenant.pop(tenant) if tenant in self.by_tenant else Durations()
+            self.by_tenant[tenant] = durations
             durations.add(seconds)
             if len(self.by_tenant) > TENANTS_MAX:
                 del self.by_tenant[next(iter(self.by_tenant))]
