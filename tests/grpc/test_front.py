@@ -134,7 +134,9 @@ class Failing:
         raise AssertionError
 
     async def get(self, caller: Caller, asked: Get) -> LockState:
-        return LockState(name=asked.name, held=False, holder_count=0, waiters=0, capacity=0, closed_ms=0, holders=[])
+        return LockState(
+            name=asked.name, held=False, holder_count=0, waiters=0, capacity=0, closed_ms=0, holders=[], marks=[]
+        )
 
     async def watch(self, caller: Caller, asked: Watch) -> AsyncIterator[LockState]:
         return self._shown(caller, asked)
