@@ -27,6 +27,8 @@ class Belief:
     until: int
     last_token: int = 0
     """Of a delegated hold."""
+    leaving: bool = False
+    """HOLDS has shown that it is being revoked: no keepalive extends it."""
 
     def has(self, token: int) -> bool:
         return token == self.token or self.token <= token <= self.last_token
@@ -146,14 +148,15 @@ class Beliefs:
         held = self._held.get(lease, {})
         if status == Status.OK and asked.token == self.known(lease):
             for belief in held.values():
-                belief.until = max(belief.until, clock + deadline)
+                if not belief.leaving:
+                    belief.until = max(belief.until, clock + deadline)
             return
         view = self._holds_of(*lease)
         self._change[lease] = view.change
         tenant, client, _ = lease
         rows = {row.token: self._asked[tenant, client, row.seq] + row.deadline_ms for row in view.held if row.seq}
         self._held[lease] = {
-            row.token: Belief(tenant, row.name, row.token, rows[row.token], row.last_token)
+            row.token: Belief(tenant, row.name, row.token, rows[row.token], row.last_token, bool(row.leaving))
             for row in view.held
             if row.token in held and row.seq
         }
