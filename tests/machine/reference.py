@@ -58,6 +58,7 @@ INVALID: Answer = (Status.INVALID, 0, 0, None)
 NOT_HELD: Answer = (Status.NOT_HELD, 0, 0, None)
 ASK_AGAIN: Answer = (Status.MOVED, 0, 0, None)
 CANCELLED: Answer = (Status.CANCELLED, 0, 0, None)
+LIMITS = (Status.TOO_MANY_WAITERS, Status.QUOTA_TTL, Status.QUOTA_METADATA)
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +190,8 @@ class Reference(Book):
         answer = operation(client, asked)
         client.answers[asked.seq] = answer
         self.diaries[client.tenant].writes += 1
+        if answer[0] in LIMITS:
+            self.diaries[client.tenant].refusals.append(answer[0])
         return answer
 
     # Limits of the tenant.

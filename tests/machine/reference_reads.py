@@ -7,7 +7,7 @@ from math import inf
 from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Mode, OperationBatch, Reason, Status, Totals
 from holdfast.protocol.limits import CONTENTION_MS, ENDED_REASON_MS, LIST_PAGE_MAX
 from holdfast.protocol.names import slot_of
-from tests.machine.reference import ASK_AGAIN, Answer, Asked, Reference, operations_of
+from tests.machine.reference import ASK_AGAIN, LIMITS, Answer, Asked, Reference, operations_of
 from tests.machine.reference_rows import Client, Diary, Hold, Lease, Name
 
 NO_SUCH: Answer = (Status.INVALID, 0, 0, None)
@@ -109,7 +109,7 @@ class Reads:
         shares = (Status.QUOTA_HELD, Status.QUOTA_WAITERS, Status.QUOTA_SESSIONS)
         return Totals(
             diary.writes, len(diary.waits), diary.lock_ms, histogram(diary.waits), sum(diary.waits), histogram(lengths),
-            sum(lengths), list(map(reasons.count, Reason)), list(map(diary.refusals.count, shares)),
+            sum(lengths), list(map(reasons.count, Reason)), list(map(diary.refusals.count, shares + LIMITS)),
         )  # fmt: skip
 
     def _holder(self, hold: Hold) -> list[object]:

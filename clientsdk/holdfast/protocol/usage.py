@@ -20,7 +20,7 @@ REPORTERS_MAX: Final = 1024
 TENANTS_PER_READ_MAX: Final = 100
 
 ROUTER_REFUSALS: Final = ("rate", "in_flight", "administration", "overloaded", "forbidden")
-GROUP_REFUSALS: Final = ("held", "waiters", "sessions")
+GROUP_REFUSALS: Final = ("held", "waiters", "sessions", "waiters_per_lock", "ttl_ms", "metadata_bytes")
 COUNTED: Final = ("reads", "writes", "administration", *ROUTER_REFUSALS)
 """The positions of ``Counts``: what was admitted, then what was refused."""
 

@@ -8,14 +8,22 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Totals
+from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Status, Totals
 from holdfast.protocol.limits import CONTENTION_MAX, HISTORY_MAX
+from holdfast.protocol.usage import GROUP_REFUSALS
 
 EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool]
 """The name, then the fields of a ``PastHold`` with the time of the end in place of its age."""
 
 TRIED: Final = -1
 """In the sample of contention, in place of a wait."""
+
+REFUSED_BY_LIMIT: Final = {
+    int(Status.TOO_MANY_WAITERS): GROUP_REFUSALS.index("waiters_per_lock"),
+    int(Status.QUOTA_TTL): GROUP_REFUSALS.index("ttl_ms"),
+    int(Status.QUOTA_METADATA): GROUP_REFUSALS.index("metadata_bytes"),
+}
+"""Where these answers are counted. Refusals by a share are counted where they happen: some end a waiter."""
 
 _REASONS: Final = 9
 """Those that level 4 knows."""
@@ -40,7 +48,7 @@ class Account:
         """Of grants from a queue. The others did not wait."""
         self.holds = [0] * DURATION_BUCKETS
         self.ends = [0] * _REASONS
-        self.refusals = [0, 0, 0]
+        self.refusals = [0] * len(GROUP_REFUSALS)
         self.history: dict[int, deque[EndedHold]] = {}
         """By the classes of ``HISTORY_MAX``."""
         self.contention: deque[tuple[int, int, str, int]] | None = None

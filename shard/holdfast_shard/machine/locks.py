@@ -34,7 +34,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.usage import GroupUsage
 
 from . import snapshot
-from .account import Account
+from .account import REFUSED_BY_LIMIT, Account
 from .base import BaseMachine, ReadBudget, all_answered, whole
 from .claims import Claims
 from .expiry import Expiry
@@ -182,6 +182,8 @@ class LockMachine(BaseMachine):
                         self._lock_table.caller = given.change[:CALLER_CHARS_MAX].decode(errors="replace")
                     answer = answered[seq] = handler(client, seq, slot, name, lease, token, ttl, wait, given)
                     applied += 1
+                    if answer[0] in REFUSED_BY_LIMIT:
+                        client.tenant.account.refusals[REFUSED_BY_LIMIT[answer[0]]] += 1
             statuses.append(answer[0])
             tokens.append(answer[1])
             deadlines.append(answer[2])
