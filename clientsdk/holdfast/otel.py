@@ -6,9 +6,11 @@ start none, totals are plain numbers that the provider reads, and only a sample 
 
 from __future__ import annotations
 
+import contextvars
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -19,9 +21,17 @@ from weakref import WeakKeyDictionary
 
 try:
     from opentelemetry import metrics, trace
-    from opentelemetry.context import Context, get_current
+    from opentelemetry.context import Context, attach, detach, get_current
     from opentelemetry.metrics import Histogram, MeterProvider, Observation
-    from opentelemetry.trace import INVALID_SPAN_CONTEXT, Span, SpanKind, StatusCode, TraceFlags, TracerProvider
+    from opentelemetry.trace import (
+        INVALID_SPAN_CONTEXT,
+        Span,
+        SpanContext,
+        SpanKind,
+        StatusCode,
+        TraceFlags,
+        TracerProvider,
+    )
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError("holdfast.otel needs OpenTelemetry: pip install 'holdfast-locks[otel]'") from missing
 
@@ -41,6 +51,7 @@ PENDING_MAX: Final = 10_000
 
 _SPAN: Final = next(iter(trace.set_span_in_context(trace.INVALID_SPAN, Context())))
 """The key of the current span in a context. ``get_current_span`` costs far more than looking it up."""
+_SAMPLED: Final = TraceFlags.SAMPLED
 _random: Final = Random().random  # noqa: S311 - no secret; and the program's own sequence stays as it was seeded
 _reporting: Final[set[int]] = set()
 """Threads that are in a provider. A signal handler that entered it again would wait for a mutex of its own thread."""
@@ -76,6 +87,20 @@ def has_global_providers() -> bool:
     return not all(
         type(each).__module__.startswith(("opentelemetry.trace", "opentelemetry.metrics")) for each in providers
     )
+
+
+def _context_reader() -> Callable[[], Context]:
+    """``get_current``, without its two Python calls where the context is kept in a variable, as it is by default."""
+    token = attach(get_current())
+    detach(token)
+    with suppress(LookupError):
+        # In an empty context, as a new thread has it, the variable must have a default.
+        if isinstance(token, contextvars.Token) and contextvars.Context().run(token.var.get) == Context():
+            return token.var.get
+    return get_current
+
+
+_current: Final = _context_reader()
 
 
 def context_of(span: Span, service: str, name: str, now_ms: float, outer: tuple[Hop, ...] = ()) -> TraceContext | None:
@@ -202,8 +227,13 @@ class Reporter:
         return waiter
 
     def release(self, hold: Hold, waiter: Any, granted_ms: float | None) -> Any:
-        span, ended_ms = None, self._clock() if granted_ms else 0.0
-        if self._traces():
+        is_traced = self._traces()
+        if not is_traced and not granted_ms:
+            hold.release(waiter)
+            self._instruments.holds["released"] += 1.0
+            return waiter
+        span, ended_ms = None, self._clock()
+        if is_traced:
             span, hold.trace = self._start("release", hold.name)
         try:
             hold.release(waiter)
@@ -255,11 +285,11 @@ class Reporter:
     def _traces(self) -> bool:
         """Whether the tracer is asked for a span of this call."""
         try:
-            outer: Any = get_current().get(_SPAN)
+            outer: Any = _current().get(_SPAN)
             if outer is not None:
-                parent = outer.get_span_context()
+                parent: SpanContext = outer.get_span_context()
                 if parent is not INVALID_SPAN_CONTEXT:
-                    return bool(parent.trace_flags & TraceFlags.SAMPLED)
+                    return parent.trace_flags & _SAMPLED != 0
         except Exception as error:  # noqa: BLE001 - as above
             self._failed(error)
         return self._roots.picks()
