@@ -44,13 +44,24 @@ _UNSET: Final = Status()
 log = logging.getLogger("holdfast.telemetry")
 
 
+class _Resource(Resource):
+    """The exporter hashes the resource of every span, and the library does that by writing it as JSON."""
+
+    def __init__(self, resource: Resource) -> None:
+        super().__init__(resource.attributes, resource.schema_url)
+        self._known_hash = hash(resource)
+
+    def __hash__(self) -> int:
+        return self._known_hash
+
+
 class Otlp:
     """``traces``, ``metrics``: the URL of each signal, or empty. Raises ``ValueError`` for unusable variables."""
 
     def __init__(self, server: str, instance: str, traces: str, metrics: str) -> None:
         self._server = server
         self._scope = InstrumentationScope(f"holdfast.{server}", holdfast.__version__)
-        self._resource = Resource.create(_identity(server, instance)).merge(OTELResourceDetector().detect())
+        self._resource = _Resource(Resource.create(_identity(server, instance)).merge(OTELResourceDetector().detect()))
         self._others: dict[tuple[str, str], Resource] = {}
         self._interval_s = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or METRIC_INTERVAL_MS) / 1000
         if not 0 < self._interval_s < inf:
@@ -103,7 +114,7 @@ class Otlp:
             # It is in the same deployment, but not on the same host.
             own = self._resource.attributes
             shared = {name: own[name] for name in own if name.startswith(("deployment.", "service.namespace"))}
-            self._others[key] = Resource({**shared, **_identity(*key)})
+            self._others[key] = _Resource(Resource({**shared, **_identity(*key)}))
         return self._others[key]
 
     def send_metrics(self, instruments: Instruments) -> None:
