@@ -1,6 +1,6 @@
 """A program with OpenTelemetry, as the SDK meets it: global providers, and every call under a span of the program's.
 
-That span costs nothing here, because the program would pay for it without Holdfast, too.
+Both sides of a comparison run it, because a program pays for all this without Holdfast's telemetry, too.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, TraceFlags
 
 
-def set_up() -> None:
+def set_up() -> TracerProvider:
     """From now on calls are made under a span that is not sampled."""
     provider = TracerProvider()
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     trace.set_tracer_provider(provider)
     metrics.set_meter_provider(MeterProvider([PeriodicExportingMetricReader(OTLPMetricExporter())]))
     context.attach(trace.set_span_in_context(_span(TraceFlags.DEFAULT)))
+    return provider
 
 
 def sampled() -> AbstractContextManager[Span]:

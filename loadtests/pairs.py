@@ -4,8 +4,8 @@
 They take turns many times a minute, so that what else the machine does falls on both alike; the one that waits is
 stopped. Each round starts all processes anew, because no two are equally fast. So a round is one sample.
 
-``python -m loadtests.pairs BUILD BUILD --telemetry 0.01`` measures the cost of telemetry: the second has it on. Its
-SDK, router and nodes export to an OTLP receiver, whose CPU time is not counted. That part of the cycles is sampled.
+``python -m loadtests.pairs BUILD BUILD --telemetry 0.01`` measures the cost of telemetry: the second has it on. See
+docs/tracing.md, Cost, for the method.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import argparse
 import asyncio
 import contextlib
 import itertools
+import json
 import math
 import os
 import signal
@@ -21,9 +22,9 @@ import statistics
 import subprocess
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import uvloop
@@ -42,86 +43,159 @@ ROUNDS_MIN = 5
 STARTS_MAX = 20
 END_S = 30.0
 CPU = "CPU µs per cycle"
-EXPORT_OFTEN = {"OTEL_BSP_SCHEDULE_DELAY": "1000", "OTEL_METRIC_EXPORT_INTERVAL": "15000"}
-"""With OpenTelemetry's defaults a round would end before it has paid for its exports."""
+PARTS = ("SDK", "router", "nodes")
+
+SIDES = 2
+"""Each runs for half of the time. So telemetry gets half its rates and twice its intervals."""
+SPANS_EVERY_S = 5
+METRICS_EVERY_S = 60
+"""OpenTelemetry's defaults. A round is shorter, so an export of metrics is timed apart and added at this share."""
+NEVER_S = 86_400
+IDLE_S = 3.0
+IDLE_EXPORTS = 12
+
+
+class Side(msgspec.Struct):
+    path: str
+    sampled: float = 0.0
+    """Above 0 the program has OpenTelemetry, and samples this part of its cycles."""
+    telemetry: bool = False
+    """Whether SDK, router and nodes report."""
+    level: int = 0
+    """Of the cluster; 0 for the build's newest."""
+    metrics_every_s: float = NEVER_S
+    export_s: float = 0.0
+    """CPU time of one export of metrics by all processes."""
 
 
 class Turn(msgspec.Struct):
     seconds: float
-    cpu_s: float
-    """Of client, router and nodes."""
+    cpu_s: list[float]
+    """Of each of ``PARTS``."""
     acquires_s: list[float]
-
-
-class Sampling(msgspec.Struct):
-    every: int
-    """One of so many cycles is sampled; 0: none."""
-    sampled: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
 
 
 # In the process of a build. It may be as old as the first release, so only what that offers is used.
 
 
-async def take_turn(
-    client: holdfast.Client, callers: int, names: Iterator[int], pids: list[int], sampling: Sampling
-) -> Turn:
-    acquires: list[float] = []
-    used, began = sum(map(cpu_s, pids)), time.monotonic()
+class Cluster(LocalCluster):
+    def __init__(self, side: Side) -> None:
+        super().__init__()
+        self._side = side
 
-    async def cycle(number: int, asked: float) -> None:
-        lock = client.lock(f"bench/{number}", ttl=30)
-        await lock.acquire()
-        acquires.append(time.monotonic() - asked)
-        await lock.release()
+    def router_arguments(self) -> list[str]:
+        if not self._side.telemetry:
+            return []
+        from holdfast.servers.settings import TRACES_PER_SECOND  # noqa: PLC0415 - see above
 
-    async def call() -> None:
-        while (asked := time.monotonic()) < began + TURN_S:
-            number = next(names)
-            if sampling.every and not number % sampling.every:
-                with sampling.sampled():
+        return ["--trace-rate", str(TRACES_PER_SECOND // SIDES)]
+
+    def _form(self) -> Any:
+        known, level = super()._form(), self._side.level
+        for path in self.directory.rglob("formation.json") if level else ():
+            path.write_text(json.dumps(json.loads(path.read_text()) | {"first_level": level, "requires": level}))
+        return known
+
+
+class Program:
+    """Cycles locks, each under a new name."""
+
+    def __init__(self, side: Side) -> None:
+        self.options: dict[str, Any] = {}
+        self._names = itertools.count()
+        self._every = round(1 / side.sampled) if side.sampled else 0
+        if side.sampled:
+            from holdfast.otel import Telemetry  # noqa: PLC0415 - other programs run without OpenTelemetry
+
+            from . import observed_program  # noqa: PLC0415
+
+            self._provider, self._sampled = observed_program.set_up(), observed_program.sampled
+            halved = Telemetry(records_per_second=Telemetry.records_per_second / SIDES)
+            self.options["telemetry"] = side.telemetry and halved
+        if not side.telemetry:
+            os.environ.pop("OTEL_EXPORTER_OTLP_ENDPOINT", None)  # which the servers would inherit
+
+    async def obey(self, client: holdfast.Client, order: str) -> list[float]:
+        if order == "idle":
+            await asyncio.sleep(IDLE_S)
+        elif order == "flush":
+            self._provider.force_flush()
+        elif order == "burst":
+            await self._use_up_burst(client)
+        else:
+            return await self._cycle(client, int(order))
+        return []
+
+    async def _use_up_burst(self, client: holdfast.Client) -> None:
+        """A router that has rested traces more than its rate, for longer than a round lasts."""
+        from holdfast.servers.settings import TRACES_PER_SECOND  # noqa: PLC0415 - not in older builds
+        from holdfast.servers.telemetry import BURST_S  # noqa: PLC0415
+
+        with self._sampled():
+            for _ in range(int(BURST_S * TRACES_PER_SECOND / SIDES)):
+                await client.get("bench/burst")
+
+    async def _cycle(self, client: holdfast.Client, callers: int) -> list[float]:
+        acquires: list[float] = []
+        ends = time.monotonic() + TURN_S
+
+        async def cycle(number: int, asked: float) -> None:
+            lock = client.lock(f"bench/{number}", ttl=30)
+            await lock.acquire()
+            acquires.append(time.monotonic() - asked)
+            await lock.release()
+
+        async def call() -> None:
+            while (asked := time.monotonic()) < ends:
+                number = next(self._names)
+                if self._every and not number % self._every:
+                    with self._sampled():
+                        await cycle(number, asked)
+                else:
                     await cycle(number, asked)
-            else:
-                await cycle(number, asked)
 
-    await asyncio.gather(*(call() for _ in range(callers)))
-    seconds, used = time.monotonic() - began, sum(map(cpu_s, pids)) - used
-    return Turn(seconds, used, acquires)
+        await asyncio.gather(*(call() for _ in range(callers)))
+        return acquires
 
 
 def is_compiled(pid: int) -> bool:
     return "__mypyc" in Path(f"/proc/{pid}/maps").read_text()
 
 
-async def serve(cluster: LocalCluster, sampling: Sampling) -> None:
-    """A turn for each line of standard input, which says with how many callers."""
-    servers, names = list(cluster.pids.values()), itertools.count()
-    async with holdfast.connect(cluster.url, cluster.api_key) as client:
+async def serve(cluster: LocalCluster, program: Program) -> None:
+    """A turn for each line of standard input: a number of callers, or another order of :meth:`Program.obey`."""
+    servers, router = list(cluster.pids.values()), cluster.pids["router"]
+    parts = [os.getpid()], [router], [pid for pid in servers if pid != router]
+
+    def used_s() -> list[float]:
+        return [sum(map(cpu_s, pids)) for pids in parts]
+
+    async with holdfast.connect(cluster.url, cluster.api_key, **program.options) as client:
         print("compiled" if all(map(is_compiled, servers)) else "not compiled", flush=True)
-        line, between_s = sys.stdin.readline(), 0.0
+        line, before = sys.stdin.readline(), used_s()
         while line:
-            turn = await take_turn(client, int(line), names, [os.getpid(), *servers], sampling)
-            turn.cpu_s += between_s
+            began = time.monotonic()
+            acquires = await program.obey(client, line.strip())
+            seconds = time.monotonic() - began
             with stopped(servers):
+                # From the end of the last turn: the SDK's exporter goes on while the other build runs.
+                after, own_s = used_s(), time.thread_time()
+                turn = Turn(seconds, [now - then for now, then in zip(after, before, strict=True)], acquires)
                 print(msgspec.json.encode(turn).decode(), flush=True)
-                # The SDK's exporter goes on in its thread while the other build has its turn.
-                before_s = time.process_time()
-                line = sys.stdin.readline()
-                between_s = time.process_time() - before_s
+                line, before = sys.stdin.readline(), after
+                before[0] += time.thread_time() - own_s
 
 
-def serve_with_two_leaders(telemetry: float) -> None:
+def serve_with_two_leaders(side: Side) -> None:
     """A node that leads both groups shares messages and syncs between them. Chance must not give that to one build."""
-    sampling = Sampling(0)
-    if telemetry:
-        from . import observed_program  # noqa: PLC0415 - the other build runs without OpenTelemetry
-
-        observed_program.set_up()
-        sampling = Sampling(round(1 / telemetry), observed_program.sampled)
+    program = Program(side)
     for _ in range(STARTS_MAX):
-        with LocalCluster() as cluster:
+        with Cluster(side) as cluster:
             nodes = fetch_status(parse_url(cluster.url), cluster.operator_key).nodes
+            if side.level and {group.level for node in nodes for group in node.groups} != {side.level}:
+                sys.exit(f"the cluster is not at level {side.level}")
             if sum(any(group.group and group.ready for group in node.groups) for node in nodes) == 2:
-                uvloop.run(serve(cluster, sampling))
+                uvloop.run(serve(cluster, program))
                 return
     sys.exit(f"in {STARTS_MAX} clusters one node led both groups")
 
@@ -141,19 +215,22 @@ def stopped(pids: list[int]) -> Iterator[None]:
 
 
 class Build:
-    def __init__(self, path: str, telemetry: float) -> None:
-        """``telemetry``: the part of cycles to sample; 0 for no telemetry at all."""
-        self._path = path
+    def __init__(self, side: Side) -> None:
+        self.side = side
         environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
         self._receiver = None
-        if telemetry:
+        if side.sampled:
             from .otlp_receiver import OtlpReceiver  # noqa: PLC0415 - not in the processes that are measured
 
             self._receiver = OtlpReceiver()
-            environment |= {**EXPORT_OFTEN, "OTEL_EXPORTER_OTLP_ENDPOINT": self._receiver.url}
+            environment |= {
+                "OTEL_EXPORTER_OTLP_ENDPOINT": self._receiver.url,
+                "OTEL_BSP_SCHEDULE_DELAY": str(1000 * SPANS_EVERY_S * SIDES),
+                "OTEL_METRIC_EXPORT_INTERVAL": str(round(1000 * side.metrics_every_s)),
+            }
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "loadtests.pairs", "--serve", str(telemetry)],
-            env={**environment, "PYTHONPATH": path},
+            [sys.executable, "-m", "loadtests.pairs", "--serve", msgspec.json.encode(side)],
+            env={**environment, "PYTHONPATH": side.path},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -161,48 +238,80 @@ class Build:
 
     def answer(self) -> str:
         assert self._process.stdout is not None
-        return self._process.stdout.readline() or sys.exit(f"the build at {self._path} has failed; see above")
+        return self._process.stdout.readline() or sys.exit(f"the build at {self.side.path} has failed; see above")
 
-    def turn(self, callers: int) -> Turn:
-        print(callers, file=self._process.stdin, flush=True)
+    def turn(self, order: int | str) -> Turn:
+        print(order, file=self._process.stdin, flush=True)
         return msgspec.json.decode(self.answer(), type=Turn)
 
     def close(self) -> None:
         self._process.communicate(timeout=END_S)
         if self._receiver is not None:
             self._receiver.close()
-            spans = Counter(service for service, _ in self._receiver.spans())
-            print(f"spans received: {dict(spans)}", file=sys.stderr)
-            if len(spans) < 3:
-                sys.exit("SDK, router and nodes have not all reported: this would not measure their telemetry")
+
+    def traced(self, during_ns: range, turns: list[Turn]) -> dict[str, float]:
+        """How many operations of these turns have reached the receiver. Call it after :meth:`close`."""
+        if self._receiver is None:
+            return {}
+        spans = [span for _, span in self._receiver.spans()]
+        if self.side.telemetry and not {"holdfast get", "router get", "leader"} <= {span.name for span in spans}:
+            sys.exit("SDK, router and nodes have not all reported: this would not measure their telemetry")
+        names = [span.name for span in spans if span.start_time_unix_nano in during_ns]
+        operations = 2 * sum(len(turn.acquires_s) for turn in turns)
+        in_sdk, in_servers = names.count("holdfast acquire") + names.count("holdfast release"), names.count("leader")
+        return {
+            "traced in the SDK, of 10,000 operations": 10_000 * in_sdk / operations,
+            "traced in servers, of 10,000 operations": 10_000 * in_servers / operations,
+            "traced in servers, a second": in_servers / sum(turn.seconds for turn in turns),
+        }
 
 
-def figures(turns: list[Turn]) -> dict[str, float]:
+def export_cost_s(side: Side) -> float:
+    """Of one export of metrics by all processes: what an idle cluster uses more when it exports often."""
+    used_s = []
+    for every_s in (NEVER_S, IDLE_S / IDLE_EXPORTS):
+        with contextlib.closing(Build(msgspec.structs.replace(side, metrics_every_s=every_s))) as build:
+            build.answer()
+            build.turn(8)
+            used_s.append(sum(build.turn("idle").cpu_s))
+    return max(used_s[1] - used_s[0], 0.0) / IDLE_EXPORTS
+
+
+def figures(turns: list[Turn], export_s: float) -> dict[str, float]:
     acquires = sorted(seconds for turn in turns for seconds in turn.acquires_s)
-    cycles = len(acquires)
+    cycles, seconds = len(acquires), sum(turn.seconds for turn in turns)
+    used_s = {part: sum(turn.cpu_s[at] for turn in turns) for at, part in enumerate(PARTS)}
     return {
-        "cycles/s": cycles / sum(turn.seconds for turn in turns),
-        CPU: 1e6 * sum(turn.cpu_s for turn in turns) / cycles,
+        "cycles/s": cycles / seconds,
+        CPU: 1e6 * (sum(used_s.values()) + export_s * seconds / METRICS_EVERY_S) / cycles,
+        **{f"of that, {part}": 1e6 * own_s / cycles for part, own_s in used_s.items()},
         "acquire p50 µs": 1e6 * acquires[cycles // 2],
         "acquire p99 µs": 1e6 * acquires[cycles * 99 // 100],
     }
 
 
-def one_round(
-    paths: list[str], concurrency: list[int], pairs: int, telemetry: tuple[float, ...] = (0.0, 0.0)
-) -> dict[tuple[int, str], list[float]]:
-    """By callers and figure, what each build came to."""
-    found: dict[tuple[int, str], list[float]] = {}
+def one_round(sides: list[Side], concurrency: list[int], pairs: int) -> dict[tuple[int, str], list[float]]:
+    """By callers and figure, what each side came to."""
+    # The program exports the spans of the measured turns within them, and no others.
+    burst, flush = (["burst"], ["flush"]) if sides[0].sampled else ([], [])
+    measured = []
     with contextlib.ExitStack() as stack:
-        builds = [stack.enter_context(contextlib.closing(Build(*each))) for each in zip(paths, telemetry, strict=True)]
+        builds = [stack.enter_context(contextlib.closing(Build(side))) for side in sides]
         kinds = [build.answer().strip() for build in builds]
         if len(set(kinds)) > 1:
-            sys.exit(f"{paths[0]} is {kinds[0]} and {paths[1]} is {kinds[1]}: compile both or neither")
+            sys.exit(f"{sides[0].path} is {kinds[0]} and {sides[1].path} is {kinds[1]}: compile both or neither")
         for callers in concurrency:
-            turns = [[build.turn(callers) for build in builds] for _ in range(WARM_UP_TURNS + pairs)]
-            for own in zip(*turns[WARM_UP_TURNS:], strict=True):
-                for name, value in figures(list(own)).items():
-                    found.setdefault((callers, name), []).append(value)
+            for order, build in itertools.product(burst + [str(callers)] * WARM_UP_TURNS + flush, builds):
+                build.turn(order)
+            began_ns = time.time_ns()
+            turns = [[build.turn(order) for build in builds] for order in [str(callers)] * pairs + flush]
+            measured.append((callers, range(began_ns, time.time_ns()), turns))
+    found: dict[tuple[int, str], list[float]] = {}
+    for callers, during_ns, turns in measured:
+        for at, build in enumerate(builds):
+            own = [pair[at] for pair in turns]
+            for name, value in (figures(own, build.side.export_s) | build.traced(during_ns, own)).items():
+                found.setdefault((callers, name), []).append(value)
     return found
 
 
@@ -214,10 +323,22 @@ def interval(ratios: list[float]) -> tuple[float, float, float]:
     return math.exp(mean), math.exp(mean - half), math.exp(mean + half)
 
 
-def widest(samples: dict[tuple[int, str], list[list[float]]]) -> float:
-    """Of the intervals of CPU time, from end to end."""
-    found = [interval([new / old for old, new in rounds]) for (_, name), rounds in samples.items() if name == CPU]
-    return max(high - low for _, low, high in found)
+def width(rounds: list[list[float]]) -> float:
+    """Of the interval, from end to end."""
+    _, low, high = interval([new / old for old, new in rounds])
+    return high - low
+
+
+def print_table(samples: dict[tuple[int, str], list[list[float]]]) -> None:
+    print("| callers | figure | old | new | new / old | 95 % interval |\n|---:|---|---:|---:|---:|---|")
+    for (callers, name), rounds in samples.items():
+        if name.startswith("traced"):
+            old, new = map(statistics.fmean, zip(*rounds, strict=True))
+            compared = "|"
+        else:
+            old, new = map(statistics.geometric_mean, zip(*rounds, strict=True))
+            compared = "{:.3f} | {:.3f} to {:.3f}".format(*interval([after / before for before, after in rounds]))
+        print(f"| {callers:,} | {name} | {old:,.1f} | {new:,.1f} | {compared} |")
 
 
 def main() -> None:
@@ -234,7 +355,8 @@ def main() -> None:
         default=math.inf,
         help="add rounds until each interval of CPU time is narrower, e.g. 0.05",
     )
-    parser.add_argument("--rounds-max", type=int, default=200, help="where --width gives up")
+    parser.add_argument("--minutes", type=float, default=60, help="after which --width adds no round")
+    parser.add_argument("--level", type=int, default=0, help="of NEW's cluster, if not its newest")
     options = parser.parse_args()
     if not (0 <= options.telemetry <= 1 and options.width > 0):
         parser.error("--telemetry is 0 to 1, and --width above 0")
@@ -244,26 +366,30 @@ def main() -> None:
         # Python would take the installed package without a word.
         if not any(os.path.isdir(f"{folder}/{package}") for folder in path.split(os.pathsep)):
             parser.error(f"{path} has no package {package}; make one with pip install --no-deps --target")
+    ends = time.monotonic() + 60 * options.minutes
+    old = Side(options.old, options.telemetry)
+    new = Side(options.new, options.telemetry, telemetry=options.telemetry > 0, level=options.level)
+    if new.telemetry:
+        new.export_s = export_cost_s(new)
+        print(f"One export of metrics by all processes takes {1000 * new.export_s:.0f} ms of CPU.\n")
     samples: dict[tuple[int, str], list[list[float]]] = {}
-    for done, order in zip(range(1, max(options.rounds, options.rounds_max) + 1), itertools.cycle((1, -1))):
-        paths, telemetry = [options.old, options.new][::order], (0.0, options.telemetry)[::order]
-        for key, values in one_round(paths, options.concurrency, options.pairs, telemetry).items():
+    wide = options.concurrency
+    for done, order in enumerate(itertools.cycle((1, -1)), 1):
+        for key, values in one_round([old, new][::order], wide, options.pairs).items():
             samples.setdefault(key, []).append(values[::order])
         if done >= options.rounds:
-            print(f"{done} rounds: the widest interval of CPU time is {widest(samples):.3f}", file=sys.stderr)
-            if widest(samples) < options.width:
+            widths = {callers: round(width(samples[callers, CPU]), 4) for callers in wide}
+            print(f"{done} rounds; widths of the intervals of CPU time, by callers: {widths}", file=sys.stderr)
+            wide = [callers for callers in wide if widths[callers] >= options.width]
+            if not wide or time.monotonic() > ends:
                 break
-    print("| callers | figure | old | new | new / old | 95 % interval |\n|---:|---|---:|---:|---:|---|")
-    for (callers, name), rounds in samples.items():
-        old, new = map(statistics.geometric_mean, zip(*rounds, strict=True))
-        ratio, low, high = interval([after / before for before, after in rounds])
-        print(f"| {callers:,} | {name} | {old:,.1f} | {new:,.1f} | {ratio:.3f} | {low:.3f} to {high:.3f} |")
-    if widest(samples) >= options.width:
-        sys.exit(f"an interval is still wider than {options.width}: raise --rounds-max, or use a quieter machine")
+    print_table(samples)
+    if wide:
+        sys.exit(f"an interval is still wider than {options.width}: raise --minutes, or use a quieter machine")
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--serve"]:
-        serve_with_two_leaders(float(sys.argv[2]))
+        serve_with_two_leaders(msgspec.json.decode(sys.argv[2], type=Side))
     else:
         main()

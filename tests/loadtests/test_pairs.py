@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from loadtests.pairs import interval, one_round
+from loadtests.pairs import CPU, Side, Turn, figures, interval, one_round
 
 SOURCES = "clientsdk:router:shard"
 
@@ -26,12 +26,18 @@ def test_a_path_without_a_build_is_refused(tmp_path):
 
 @pytest.mark.long
 def test_a_round_has_every_figure_of_both_builds():
-    found = one_round([SOURCES, SOURCES], [2], 1)
-    assert len(found) == 4
+    found = one_round([Side(SOURCES), Side(SOURCES, level=3)], [2], 1)
+    assert len(found) == 7
     assert all(len(values) == 2 and min(values) > 0 for values in found.values())
 
 
 @pytest.mark.long
-def test_with_telemetry_all_parts_of_one_build_report(capfd):
-    assert len(one_round([SOURCES, SOURCES], [2], 4, (0.0, 0.1))) == 4
-    assert capfd.readouterr().err.count("holdfast-node") == 1
+def test_with_telemetry_all_parts_of_one_build_report():
+    found = one_round([Side(SOURCES, 0.5), Side(SOURCES, 0.5, telemetry=True)], [2], 12)
+    assert found[2, "traced in the SDK, of 10,000 operations"] == [0, pytest.approx(5000, rel=0.1)]
+    off, on = found[2, "traced in servers, a second"]
+    assert off == 0 < on
+
+
+def test_an_export_of_metrics_counts_once_a_minute():
+    assert figures([Turn(30, [1, 2, 3], [0.1] * 1000)], export_s=2)[CPU] == 7000
