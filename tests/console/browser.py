@@ -23,8 +23,16 @@ POLL_S: Final = 0.1
 LOADED_S: Final = 15.0
 _KEY: Final = "input[type=password]"
 _SHOWN: Final = "return [location.href, document.visibilityState, document.body.innerText]"
-# Asking for the text of each element would take longer than all else that tests do.
-_FIND: Final = "return [...document.querySelectorAll(arguments[0])].find((e) => e.textContent.includes(arguments[1]))"
+# It waits in the page, up to a second: every question from outside passes three processes.
+_FIND: Final = """
+    const [selector, text] = arguments;
+    const find = () => [...document.querySelectorAll(selector)].find((one) => one.textContent.includes(text));
+    return find() ?? new Promise((resolve) => {
+        const end = () => { changes.disconnect(); resolve(find()); };
+        const changes = new MutationObserver(() => find() && end());
+        changes.observe(document, { subtree: true, childList: true, characterData: true, attributes: true });
+        setTimeout(end, 1000);
+    })"""
 _SIGN_OUT: Final = """
     history.replaceState(null, "", "/console");
     document.querySelector("dialog")?.close();

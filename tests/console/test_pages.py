@@ -74,7 +74,7 @@ def test_every_page_can_be_used_by_everybody(
     browser.one("input[type=password]")
     found["sign-in"] = browser.violations()
     browser.sign_in(served.cluster.operator_key)
-    check("cluster", "tenants", "usage", "overview?tenant=shop")
+    check("cluster", "tenants", "usage", "traces", "overview?tenant=shop")
     assert {page: violations for page, violations in found.items() if violations} == {}
 
 
@@ -367,6 +367,10 @@ def test_the_operator_is_shown_what_is_gone(served: Served, browser: Browser) ->
         browser.one("main .problem", "Node 2 at")
         browser.one("main .problem", "Group 2 has no leader")
         assert "gone" in browser.texts("tbody td")
+        browser.open("overview?tenant=shop")
+        browser.one(".panels .problem", "groups that do not answer: 2")
+        browser.one(".panels .note", "incomplete without group 2")
+        browser.open("cluster")
     finally:
         served.cluster.restart(2)
     browser.one("main .lead", "Every node answers, and every group has a leader")

@@ -46,6 +46,6 @@ export async function orNote(reading) {
     return await reading;
   } catch (error) {
     if (![409, 429, 503].includes(error.status)) throw error;
-    return { note: error.message, needsUpgrade: error.status === 409 };
+    return { note: error, needsUpgrade: error.status === 409 };
   }
 }

@@ -170,7 +170,7 @@ export function bar(used, limit, kind) {
 export const hint = (...text) => h("p", { class: "hint" }, text);
 
 /** Why a result of `orNote` is missing, if it is. */
-export const note = (found) => found?.note && h("p", { class: found.needsUpgrade ? "note" : "note warn" }, found.note);
+export const note = (found) => found?.note && h("p", { class: found.needsUpgrade ? "note" : "note warn" }, found.note.message);
 
 export const panel = (title, ...content) => h("section", { class: "stack", "data-key": title }, h("h2", {}, title), content);
 

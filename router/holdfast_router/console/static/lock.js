@@ -38,7 +38,7 @@ function holders(scope, lock) {
       nameOfHolder(one) || "–",
       ...origin(one),
       String(one.token),
-      [elapsed(one.held_ms), h("small", {}, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
+      [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
       duration(one.remaining_ms),
       modeOf(one, lock),
       [WHY[one.why] ?? one.why, one.leaving && `, now taken away (${one.leaving})`],
@@ -116,8 +116,9 @@ export const lock = {
     const tenant = scope.asked;
     const found = await orNote(admin("lock.history", { tenant, name, limit: scope.kept.limit ?? PAST_SHOWN }));
     if (found.needsUpgrade) found.lock = await admin("lock.show", { tenant, name });
+    else if (found.note) throw found.note; // The last state stays on the page.
     scope.kept.readAt = Date.now();
-    if (found.lock && audit.allowed(scope.me)) {
+    if (audit.allowed(scope.me)) {
       const asked = { tenant, action: "lock", target: name, limit: AUDITED_SHOWN };
       scope.kept.audited ??= (await orNote(admin("audit.list", asked))).records;
     }
@@ -125,7 +126,6 @@ export const lock = {
   },
   view(scope, found) {
     const { lock, waiters = [], past } = found;
-    if (!lock) return note(found);
     const { audited = [] } = scope.kept;
     const action = (text, work) =>
       scope.me.role === "admin" &&

@@ -21,7 +21,7 @@ export function holder(lock, { brief = true } = {}) {
   const [first] = lock.holders;
   if (!first) return lock.closed_ms ? `closed for ${duration(lock.closed_ms)}` : "nobody";
   const others = lock.holder_count > 1 && ` and ${number(lock.holder_count - 1)} more`;
-  return [nameOfHolder(first) || `token ${first.token}`, others, !brief && h("small", { class: "below" }, caller(first))];
+  return [nameOfHolder(first) || first.address || `token ${first.token}`, others, !brief && h("small", { class: "below" }, caller(first))];
 }
 
 export const nameOf = (scope, lock) => h("a", { href: scope.to("lock", { name: lock.name }) }, own(lock.name));
