@@ -14,7 +14,7 @@ from selenium.webdriver.common.keys import Keys
 
 import holdfast.sync
 from holdfast.cluster import Shape
-from holdfast.cluster.health import CATCH_UP_S
+from holdfast.servers.health import CATCH_UP_S
 from holdfast_router.console.health import Health
 from tests.agent.conftest import RunningAgent
 from tests.integration.test_usage import NotUpgraded

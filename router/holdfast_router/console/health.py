@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from holdfast.cluster.health import CATCH_UP_S, Finding, find_behind, find_troubles, find_warnings
-from holdfast.cluster.status import ClusterStatus
+from holdfast.protocol.status import ClusterStatus
+from holdfast.servers.health import CATCH_UP_S, Finding, find_behind, find_troubles, find_warnings
 
 
 class Health:

@@ -1,0 +1,98 @@
+"""Finds what is wrong in the status of a cluster, for ``holdfast status`` and the console."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Final, Literal
+
+import msgspec
+
+from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, RouterStatus
+
+CATCH_UP_S: Final = 2.0
+"""A replica has this long to apply what was committed. For a moment any may be behind."""
+# The thresholds of the alerts in infra/monitoring/rules.yaml.
+SLOW_SYNC_MS: Final = 100
+SLOW_LOOP_MS: Final = 250
+CLOCK_WRONG_S: Final = 1
+CERTIFICATE_DAYS: Final = 30
+ROUTER: Final = 0
+"""In the place of a node's number."""
+
+
+class Finding(msgspec.Struct, frozen=True):
+    kind: Literal[
+        "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate"
+    ]
+    text: str
+    nodes: tuple[int, ...] = ()
+    group: int | None = None
+
+
+def find_troubles(cluster: ClusterStatus) -> Iterator[Finding]:
+    for node in cluster.nodes:
+        if not node.up:
+            at = f" at {node.address}" if node.address else ""
+            yield Finding("down", f"node {node.node}{at} does not answer", (node.node,))
+    replicas = replicas_of(cluster)
+    # The router also knows the groups of which no replica answers.
+    groups = {group for group, _ in replicas} | set(map(int, cluster.router.leaders))
+    for group in sorted(groups - cluster.leaders().keys()):
+        yield Finding("leaderless", f"group {group} has no leader that serves", group=group)
+    for (group, *nodes), text in cluster.disagreements().items():
+        yield Finding("differs", text, tuple(nodes), group)
+    for (group, _), replica in replicas.items():
+        for member in replica.members_diverged:
+            text = f"node {member} has lost entries of group {group} that it had acknowledged: replace its disk"
+            yield Finding("lost", text, (member,), group)
+
+
+def find_behind(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Finding]:
+    """Replicas that have still not applied what was committed at the earlier time."""
+    before, now = replicas_of(earlier), replicas_of(later)
+    goals: dict[int, int] = {}
+    for (group, _), replica in before.items():
+        goals[group] = max(goals.get(group, 0), replica.commit)
+    for group, node in sorted(before.keys() & now.keys()):
+        applied = now[group, node].applied
+        if applied < goals[group]:
+            stuck = applied == before[group, node].applied
+            text = (
+                f"node {node} {'is stuck' if stuck else 'lags'} in group {group}: "
+                f"it has applied {applied} of {goals[group]} entries"
+            )
+            yield Finding("stuck" if stuck else "lags", text, (node,), group)
+
+
+def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
+    up = {node.node for node in cluster.nodes if node.up}
+    for node in cluster.nodes:
+        name, where = f"node {node.node}", (node.node,)
+        for member in sorted(up & {member for group in node.groups for member in group.members_away}):
+            yield Finding("link", f"{name} is not connected with node {member}", where)
+        if node.sync_ms and node.sync_ms[1] > SLOW_SYNC_MS:
+            yield Finding("disk", f"{name} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)", where)
+        if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
+            yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", where)
+        yield from _server_warnings(name, where, node)
+    yield from _server_warnings("the router", (ROUTER,), cluster.router)
+
+
+def _server_warnings(name: str, where: tuple[int], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
+    if server.loop_late_ms and (late_ms := server.loop_late_ms[1]) > SLOW_LOOP_MS:
+        yield Finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)", where)
+    for file, end in server.certificates.items():
+        left_s = end - time.time()
+        if left_s < CERTIFICATE_DAYS * 86400:
+            text = f"{name} has a certificate that {'ends' if left_s > 0 else 'ended'} on {day_of(end)}: replace {file}"
+            yield Finding("certificate", text, where)
+
+
+def replicas_of(cluster: ClusterStatus) -> dict[tuple[int, int], GroupStatus]:
+    """By group and node."""
+    return {(group.group, node.node): group for node in cluster.nodes for group in node.groups}
+
+
+def day_of(unix_s: float) -> str:
+    return time.strftime("%Y-%m-%d", time.gmtime(unix_s))
