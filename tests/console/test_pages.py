@@ -151,7 +151,7 @@ def test_a_contended_acquire_is_drawn_hop_by_hop(served: Served, browser: Browse
     assert min(bar["width"] for bar in bars) >= 1
     assert [ends[0], ends[-1]] == pytest.approx([browser.one(".span").rect["width"]] * 2, abs=2)
     browser.one("summary", "commit").send_keys(Keys.ENTER)
-    browser.one("details[open] dt", "holdfast.raft.index")
+    browser.one("details[open] dt", "holdfast.raft.term")
 
 
 def test_a_request_id_leads_to_its_trace_and_callers_text_stays_text(served: Served, browser: Browser) -> None:

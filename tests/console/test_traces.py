@@ -27,6 +27,7 @@ def test_a_tenant_gets_its_own_and_a_key_with_a_prefix_its_names(served: Served,
     assert visitor.get("/console/traces").status_code == 401
 
     visitor.sign_in(key)
+    assert "holdfast.raft.index" not in visitor.get("/console/traces").text
     assert found() == [waited, nameless, mixed, secret, mine]
     assert (found(id="same"), found(id=mine), found(id=others)) == ([secret, mine], [mine], [])
     assert (found(lock="secret"), found(only="waited")) == ([waited, mixed, secret], [waited])
@@ -40,6 +41,7 @@ def test_a_tenant_gets_its_own_and_a_key_with_a_prefix_its_names(served: Served,
     assert found(id=secret) == found(id=mixed) == found(lock="secret") == []
 
     visitor.sign_in(served.cluster.operator_key)
+    assert "holdfast.raft.index" in visitor.get("/console/traces").text
     assert (found(id="same"), found(id="same", tenant="shop")) == ([others, secret, mine], [others])
 
 

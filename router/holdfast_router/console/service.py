@@ -219,7 +219,7 @@ class Console:
         tenant = None if of_all else self._directory.visible(caller.tenant, asked.tenant).number
         recent = self._tracer.recent
         found = recent.find(tenant, asked.id) if asked.id else recent.latest(tenant)
-        traces, more = select(found, asked, caller.principal.prefix)
+        traces, more = select(found, asked, caller.principal.prefix, operator=caller.tenant == OPERATOR)
         return json_of(TraceList(traces, more, self._tracer.ratio, self._directory.routers))
 
     async def _tenants(self, request: Request) -> ASGIApp:

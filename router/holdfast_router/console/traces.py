@@ -18,6 +18,8 @@ from ..traces.recent import Trace
 TRACES_SHOWN_MAX: Final = 50
 ID_CHARS_MAX: Final = 256
 _LOCK_NAME: Final = "holdfast.lock.name"
+_LOG_INDEX: Final = "holdfast.raft.index"
+"""Only for the operator: how fast a shared log grows would tell one tenant about the others."""
 
 
 class TraceQuery(Asked, frozen=True, kw_only=True):
@@ -70,10 +72,12 @@ class TraceList(Struct, frozen=True):
     routers: int
 
 
-def select(traces: Iterable[Trace], query: TraceQuery, prefix: str) -> tuple[list[TraceView], bool]:
+def select(
+    traces: Iterable[Trace], query: TraceQuery, prefix: str, *, operator: bool = False
+) -> tuple[list[TraceView], bool]:
     """The first that match and that a key with this prefix may see, and whether there are more."""
     found = list(islice((trace for trace in traces if _matches(trace, query, prefix)), TRACES_SHOWN_MAX + 1))
-    return [_view(trace, prefix) for trace in found[:TRACES_SHOWN_MAX]], len(found) > TRACES_SHOWN_MAX
+    return [_view(trace, prefix, operator) for trace in found[:TRACES_SHOWN_MAX]], len(found) > TRACES_SHOWN_MAX
 
 
 def _matches(trace: Trace, query: TraceQuery, prefix: str) -> bool:
@@ -90,7 +94,7 @@ def _has_failed(trace: Trace) -> bool:
     return any(span.error for span in trace.spans)
 
 
-def _view(trace: Trace, prefix: str) -> TraceView:
+def _view(trace: Trace, prefix: str, operator: bool) -> TraceView:
     now_ns, start_ns = time_ns(), min(span.start_ns for span in trace.spans)
     # Callers choose the ids of their own spans. Only an earlier span can be a parent, so that no circle arises.
     positions: dict[int, int] = {}
@@ -105,7 +109,7 @@ def _view(trace: Trace, prefix: str) -> TraceView:
             start_ms=(span.start_ns - start_ns) / 1e6,
             took_ms=max((span.end_ns or now_ns) - span.start_ns, 0) / 1e6,
             open=not span.end_ns,
-            attributes=span.attributes,
+            attributes={key: value for key, value in span.attributes.items() if operator or key != _LOG_INDEX},
             # A batch is refused as a whole, and the message may name any of its locks.
             error=str(span.attributes.get("error.type", "")) if prefix else span.error,
         )
