@@ -229,7 +229,8 @@ class Admin:
             try:
                 await self._dial(host, port)
             except (OSError, TimeoutError, Unavailable) as error:
-                trouble = Unavailable(f"{host}:{port}: {error or 'no answer in time'}")
+                why = str(error) or "no answer in time; the router may have lost the meta group: see 'holdfast status'"
+                trouble = Unavailable(f"{host}:{port}: {why}")
             else:
                 return
         assert trouble is not None, "an address has at least one host"

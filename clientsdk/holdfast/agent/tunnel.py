@@ -73,7 +73,7 @@ class Routers:
                 async with asyncio.timeout(DIAL_S):
                     await self._connect(end, host, port)
             except (OSError, TimeoutError) as error:
-                trouble = f"{host}:{port}: {error or 'no answer in time'}"
+                trouble = f"{host}:{port}: {str(error) or 'no answer in time'}"
                 self._hosts.append(self._hosts.pop(0))
             else:
                 notice_silence(end.transport)

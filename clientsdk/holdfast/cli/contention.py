@@ -131,7 +131,7 @@ def top(
 
 
 async def _follow(admin: Admin, tenant: str, prefix: str, limit: int, interval_s: float) -> int:
-    """Until it is interrupted. During an outage the last sample stays on the screen."""
+    """Until it is interrupted. While the router gives no answer, the last sample stays on the screen."""
     found, at_s, trouble = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
     with Live(screen=True, auto_refresh=False) as live:
         while True:
@@ -154,7 +154,7 @@ def _screen(found: ContendedList, at_s: float, trouble: str) -> Group:
         table.add_row(*(Text(printable(str(cell))) for cell in _row(each)), style="" if each.lock.waiters else "dim")
     title = Text.assemble((found.tenant, "bold"), f": contention of the last minute, {day(int(1000 * at_s))}")
     title.append("  Ctrl-C quits", "dim")
-    return Group(title, Text(printable(trouble), "red"), table, "" if found.locks else "Nobody had to wait.")
+    return Group(title, Text(printable(trouble), "red"), table, "" if found.locks or trouble else "Nobody had to wait.")
 
 
 def _row(each: ContendedLock) -> tuple[object, ...]:

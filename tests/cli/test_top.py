@@ -1,0 +1,27 @@
+"""What ``holdfast top`` says during an outage."""
+
+import socket
+
+import pytest
+from rich.console import Console
+
+from holdfast import admin
+from holdfast.cli import contention
+from holdfast.cli.program import run_program
+from holdfast.protocol.administration import ContendedList
+from tests.tenants import TENANT_KEY
+
+
+def test_a_router_that_does_not_greet_is_explained(monkeypatch, capfd):
+    monkeypatch.setattr(admin, "DIAL_S", 0.05)
+    monkeypatch.setenv("HOLDFAST_API_KEY", TENANT_KEY)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("HOLDFAST_URL", f"holdfast://127.0.0.1:{silent.getsockname()[1]}")
+        assert run_program(["top"]) == 69
+    assert "no answer in time" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("trouble", ["", "no answer from group 1"])
+def test_an_empty_sample_is_good_news_only_if_all_groups_answer(trouble, capfd):
+    Console().print(contention._screen(ContendedList("shop", [], []), 0, trouble))
+    assert ("Nobody had to wait" in capfd.readouterr().out) == (not trouble)
