@@ -138,6 +138,22 @@ async def test_refusals_are_counted_by_quota(shop: Shop) -> None:
     assert usage.refusals["sessions"] > 0
 
 
+@pytest.mark.parametrize(
+    ("quota", "limit", "beyond"),
+    [("ttl_ms", 60_000, {"ttl_ms": 60_001}), ("metadata_bytes", 1, {"metadata": "ab"}), ("waiters_per_lock", 0, {})],
+)
+async def test_refusals_by_the_limits_of_one_lock_are_counted(
+    shop: Shop, quota: str, limit: Any, beyond: dict[str, Any]
+) -> None:
+    await shop.post("acquire", name="a")
+    async with holdfast.admin.connect(shop.url, shop.service.operator_key) as operator, asyncio.timeout(20):
+        await operator.set_tenant(shop.id, **{quota: limit})
+        # Until the group has the new quota.
+        while (await shop.post("acquire", name="a", wait_ms=50, **beyond))["code"] != "quota-exceeded":
+            pass
+    assert (await anext(shop.admin.usage())).refusals[quota] == 1
+
+
 async def test_who_holds_waits_and_held_on_every_front(contended: Shop) -> None:
     shop = contended
     found = await shop.admin.history("jobs/a")

@@ -177,7 +177,7 @@ class TenantMetrics:
         counter("grants", lambda each: [(each.grants, {})], "Locks granted")
         counter("lock_seconds", lambda each: [(each.lock_ms / 1000, {})], "The time of all holds together")
         counter("holds_ended", _ends, "Holds that have ended, by reason")
-        counter("quota_refusals", _refusals, "Operations refused by a group's share of a quota")
+        counter("quota_refusals", _refusals, "Operations that groups refused, by quota")
         histogram("wait", lambda each: each.waits, "How long acquires waited for their grant")
         histogram("hold", lambda each: each.holds, "How long locks were held")
         histogram("handover", lambda each: each.handovers, "From the arrival of a release until the next grant leaves")
