@@ -14,8 +14,8 @@ from rich.console import Console
 from rich.table import Table
 
 from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus, fetch_status
-from holdfast.cluster.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of
 from holdfast.cluster.status import Percentiles, RouterStatus
+from holdfast.servers.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of
 
 from . import credentials
 from .exits import Exit
