@@ -61,6 +61,8 @@ class Side(msgspec.Struct):
     """Above 0 the program has OpenTelemetry, and samples this part of its cycles."""
     telemetry: bool = False
     """Whether SDK, router and nodes report."""
+    children: float | None = None
+    """``children_per_second`` of the SDK, if not its default."""
     level: int = 0
     """Of the cluster; 0 for the build's newest."""
     metrics_every_s: float = NEVER_S
@@ -110,7 +112,10 @@ class Program:
             from . import observed_program  # noqa: PLC0415
 
             self._provider, self._sampled = observed_program.set_up(), observed_program.sampled
-            halved = Telemetry(records_per_second=Telemetry.records_per_second / SIDES)
+            children = side.children or Telemetry.children_per_second
+            halved = Telemetry(
+                records_per_second=Telemetry.records_per_second / SIDES, children_per_second=children / SIDES
+            )
             self.options["telemetry"] = side.telemetry and halved
         if not side.telemetry:
             os.environ.pop("OTEL_EXPORTER_OTLP_ENDPOINT", None)  # which the servers would inherit
@@ -356,6 +361,7 @@ def main() -> None:
         help="add rounds until each interval of CPU time is narrower, e.g. 0.05",
     )
     parser.add_argument("--minutes", type=float, default=60, help="after which --width adds no round")
+    parser.add_argument("--children", type=float, metavar="N", help="children_per_second of NEW's SDK")
     parser.add_argument("--level", type=int, default=0, help="of NEW's cluster, if not its newest")
     options = parser.parse_args()
     if not (0 <= options.telemetry <= 1 and options.width > 0):
@@ -368,7 +374,9 @@ def main() -> None:
             parser.error(f"{path} has no package {package}; make one with pip install --no-deps --target")
     ends = time.monotonic() + 60 * options.minutes
     old = Side(options.old, options.telemetry)
-    new = Side(options.new, options.telemetry, telemetry=options.telemetry > 0, level=options.level)
+    new = Side(
+        options.new, options.telemetry, telemetry=options.telemetry > 0, children=options.children, level=options.level
+    )
     if new.telemetry:
         new.export_s = export_cost_s(new)
         print(f"One export of metrics by all processes takes {1000 * new.export_s:.0f} ms of CPU.\n")

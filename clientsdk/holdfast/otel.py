@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from random import Random
 from threading import get_ident
 from time import monotonic, time_ns
@@ -63,16 +64,18 @@ class Telemetry:
     whenever that is set.
 
     ``roots_per_second``: about how many calls outside any span are offered to the sampler as new traces.
-    ``records_per_second``: about how many acquires and their holds are timed. Both may be 0 or ``math.inf``.
+    ``records_per_second``: about how many acquires and their holds are timed.
+    ``children_per_second``: about how many calls below a sampled span get a span. Each may be 0 or ``math.inf``.
     """
 
     tracer_provider: TracerProvider | None = None
     meter_provider: MeterProvider | None = None
     roots_per_second: float = 20
     records_per_second: float = 20
+    children_per_second: float = inf
 
     def __post_init__(self) -> None:
-        for name in ("roots_per_second", "records_per_second"):
+        for name in ("roots_per_second", "records_per_second", "children_per_second"):
             rate = getattr(self, name)
             if not (isinstance(rate, int | float) and rate >= 0):
                 raise InvalidArgument(f"{name} is a number from 0 on, not {rate!r}")
@@ -124,9 +127,10 @@ def outcome_of(error: BaseException) -> str:
 
 def end_span(span: Span, end_ns: int, error: BaseException | None, token: int = 0) -> None:
     outcome = "ok" if error is None else outcome_of(error)
-    span.set_attribute("holdfast.outcome", outcome)
+    attributes: dict[str, str | int] = {"holdfast.outcome": outcome}
     if token:
-        span.set_attribute("holdfast.lock.token", token)
+        attributes["holdfast.lock.token"] = token
+    span.set_attributes(attributes)
     if outcome == "error":
         span.set_attribute("error.type", type(error).__name__)
         span.set_status(StatusCode.ERROR, str(error))
@@ -208,6 +212,7 @@ class Reporter:
         self._tracer = (telemetry.tracer_provider or trace.get_tracer_provider()).get_tracer(SCOPE)
         self._instruments = _instruments_of(telemetry.meter_provider)
         self._roots = _Sample(telemetry.roots_per_second)
+        self._children = _Sample(telemetry.children_per_second)
         self._timed = _Sample(telemetry.records_per_second)
         self.acquires = self._instruments.acquires
         """By outcome. Locks count their grants here themselves, which saves a call."""
@@ -289,7 +294,7 @@ class Reporter:
             if outer is not None:
                 parent: SpanContext = outer.get_span_context()
                 if parent is not INVALID_SPAN_CONTEXT:
-                    return parent.trace_flags & _SAMPLED != 0
+                    return parent.trace_flags & _SAMPLED != 0 and self._children.picks()
         except Exception as error:  # noqa: BLE001 - as above
             self._failed(error)
         return self._roots.picks()

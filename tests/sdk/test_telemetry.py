@@ -108,6 +108,19 @@ async def test_new_traces_and_records_are_sampled_and_totals_are_exact(service: 
     assert 5 <= seen.points("wait.duration")["ok"].count < 100
 
 
+@pytest.mark.parametrize(("rates", "expected"), [({}, [200]), ({"children_per_second": 5}, range(5, 100))])
+async def test_all_calls_below_a_sampled_span_are_traced_unless_that_is_bounded(
+    service: Tracing, rates: dict[str, float], expected: list[int] | range
+) -> None:
+    seen = Observed(**rates)
+    async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
+        locks = [client.lock(f"n{number}") for number in range(200)]
+        with seen.span("request"):
+            await asyncio.gather(*(lock.acquire() for lock in locks))
+    assert len(seen.spans()) in expected
+    assert seen.totals("acquires") == {"ok": 200}
+
+
 @pytest.mark.parametrize("where", ["on_start", "on_end", "get_tracer"])
 async def test_a_failing_provider_breaks_no_lock(
     service: Tracing, caplog: pytest.LogCaptureFixture, where: str
@@ -192,7 +205,7 @@ async def test_a_forked_worker_reports_through_the_global_provider_that_it_sets(
 
 def test_wrong_arguments_are_refused() -> None:
     wrong: Any = "yes"
-    for name in ("tracer_provider", "meter_provider", "roots_per_second", "records_per_second"):
+    for name in ("tracer_provider", "meter_provider", "roots_per_second", "records_per_second", "children_per_second"):
         with pytest.raises(holdfast.InvalidArgument, match=name):
             Telemetry(**{name: wrong})
     for connect in (holdfast.connect, holdfast.sync.connect):
