@@ -483,7 +483,12 @@ def _check_runs_when_called(work: Callable[..., object]) -> None:
         )
 
 
-class _Work(Lock):
+class _Recipe(Lock):
+    def __bool__(self) -> bool:
+        return bool(self._mine()._lock)
+
+
+class _Work(_Recipe):
     _lock: once.Once | claims.Claim
 
     def done(self) -> None:
@@ -545,7 +550,7 @@ class Claim(_Work):
         return self._mine()._lock.name
 
 
-class LockSet(Lock):
+class LockSet(_Recipe):
     """See :class:`holdfast.LockSet`."""
 
     _lock: lock_set.LockSet
@@ -556,7 +561,7 @@ class LockSet(Lock):
         return self._mine()._lock.tokens
 
 
-class Leadership(Lock):
+class Leadership(_Recipe):
     """See :class:`holdfast.Leadership`."""
 
     _lock: election.Leadership

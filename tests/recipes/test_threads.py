@@ -62,3 +62,16 @@ def test_a_thread_leads_and_observes() -> None:
         assert next(leaders) == election.leader() == holdfast.Leader(b"b", leadership.token)
         leadership.resign()
         assert next(leaders) is None
+
+
+@pytest.mark.usefixtures("holdfast_sync_sim")
+def test_a_recipe_that_was_not_acquired_is_no_answer() -> None:
+    client = holdfast.sync.connect()
+    claim = client.claim_any(["a"])
+    with pytest.raises(holdfast.NotHeld, match="not claimed yet"):
+        _ = claim.name
+    for recipe in (claim, client.once("b", every=1), client.lock_all(["c"]), client.election("d").campaign()):
+        with pytest.raises(TypeError, match="not acquired yet"):
+            bool(recipe)
+        with recipe as held:
+            assert held

@@ -42,8 +42,15 @@ class RecipeLock(Lock):
         self._ttl_ms = ttl_ms
         self._options = options
         self._is_taking = False
+        self._was_acquired = False
         # With None, Lock judges by its hold alone whether a task uses the object. Between two steps that is wrong.
         self._others = {}
+
+    def __bool__(self) -> bool:
+        """``if client.once(...):`` would run the job on every host."""
+        if not self._mine()._was_acquired:
+            raise TypeError(f"{self._name!r} is not acquired yet: use a 'with' block, or test acquire(blocking=False)")
+        return True
 
     async def _obtain(self, limit: WaitLimit) -> None:
         """The recipe's steps. They end with ``_hold`` held, or raise."""
@@ -86,6 +93,7 @@ class RecipeLock(Lock):
         self._is_taking = True
         try:
             await self._obtain(WaitLimit(self._link, wait_ms))
+            self._was_acquired = True
         except BaseException:
             self.abandon()
             raise

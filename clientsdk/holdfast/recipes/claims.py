@@ -28,6 +28,7 @@ from holdfast.errors import (
     InvalidName,
     LockLost,
     LockTimeout,
+    NotHeld,
     OutcomeUnknown,
     QuotaExceeded,
     Rejected,
@@ -109,8 +110,14 @@ class Claim(RecipeLock):
 
     @property
     def name(self) -> str:
-        """The name that was claimed."""
-        return self._mine()._hold.name
+        """The name that was claimed. Raises :class:`NotHeld` before there is one."""
+        hold = self._mine()._hold
+        if not hold.token:
+            raise NotHeld(f"{self._name!r} is not claimed yet: use a 'with' block, or call acquire()")
+        return hold.name
+
+    def __repr__(self) -> str:
+        return f"<Claim {self._hold.name!r} {self._hold.state.name.lower()}>"
 
     async def _obtain(self, limit: WaitLimit) -> None:
         core, (names, prefix) = self._link.core, self._choice
