@@ -149,6 +149,9 @@ class Lock(Shared[threading.Thread]):
     send ``token`` along with every write. Leaving the block then raises :class:`LockLost`.
     """
 
+    _enters_own = False
+    """Whether ``with`` gives each thread an object of its own."""
+
     def __init__(
         self,
         process: ProcessClient,
@@ -454,7 +457,7 @@ class Lock(Shared[threading.Thread]):
                 self._take_back(place)
             raise
         # Nothing is called from here on: an interruption comes before the end of this, or within the block.
-        return self
+        return place if self._enters_own else self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -543,6 +546,8 @@ class Once(_Work):
 
 class Claim(_Work):
     """See :class:`holdfast.Claim`."""
+
+    _enters_own = True
 
     @property
     def name(self) -> str:

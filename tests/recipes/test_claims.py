@@ -153,3 +153,16 @@ async def test_bad_arguments_send_nothing(client: Client, wire: Wire) -> None:
             await client.offer("orders/1", name)
     assert await client.try_any([]) is None
     assert wire.batches == []
+
+
+async def test_a_helper_task_finishes_the_order_of_its_own_block(client: Client) -> None:
+    await client.offer("orders/1", "orders/2")
+    claim = client.claim_any(prefix="orders/")
+
+    async def work() -> None:
+        async with claim as order:
+            await asyncio.shield(order.done())
+
+    async with claim as unfinished:
+        await asyncio.create_task(work())
+        assert [info.name async for info in client.list()] == [unfinished.name]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 import holdfast
@@ -75,3 +77,18 @@ def test_a_recipe_that_was_not_acquired_is_no_answer() -> None:
             bool(recipe)
         with recipe as held:
             assert held
+
+
+@pytest.mark.usefixtures("holdfast_sync_sim")
+def test_a_helper_thread_finishes_the_order_of_its_own_block() -> None:
+    client = holdfast.sync.connect()
+    client.offer("orders/1", "orders/2")
+    claim = client.claim_any(prefix="orders/")
+
+    def work() -> None:
+        with claim as order:
+            pool.submit(order.done).result(10)
+
+    with claim as unfinished, ThreadPoolExecutor(2) as pool:
+        pool.submit(work).result(10)
+        assert [info.name for info in client.list()] == [unfinished.name]

@@ -119,6 +119,10 @@ class Claim(RecipeLock):
     def __repr__(self) -> str:
         return f"<Claim {self._hold.name!r} {self._hold.state.name.lower()}>"
 
+    async def __aenter__(self) -> Self:
+        """Returns this block's own claim. Through a shared one, a helper task would finish another task's work."""
+        return (await super().__aenter__())._mine()
+
     async def _obtain(self, limit: WaitLimit) -> None:
         core, (names, prefix) = self._link.core, self._choice
         if not (names or prefix or limit.only_tries):
