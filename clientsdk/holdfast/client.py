@@ -42,7 +42,7 @@ from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
 from holdfast.recipes import claims
 from holdfast.recipes.claims import Claim
-from holdfast.recipes.election import Election
+from holdfast.recipes.election import Election, Terms, step_down
 from holdfast.recipes.gate import GATE_KEPT, pass_gate
 from holdfast.recipes.lock_set import LockSet, sorted_names
 from holdfast.recipes.once import Once
@@ -66,6 +66,7 @@ class Client:
         self._core = link.core
         self._negative_cache = NegativeCache(link.core)
         self._skipped: claims.Skipped = {}
+        self._terms: Terms = {}
 
     # Life.
 
@@ -79,7 +80,10 @@ class Client:
 
     async def close(self) -> None:
         """Give back what is held and disconnect. What the service cannot be told within a second runs out by itself."""
-        await self._link.close()
+        try:
+            await step_down(self._link, self._terms)
+        finally:
+            await self._link.close()
 
     @property
     def connected(self) -> bool:
@@ -387,7 +391,7 @@ class Client:
     def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
         """The election of that name, to campaign in or to observe. ``ttl``: how long a dead leader stays leader."""
         check_name(name)
-        return Election(self._link, name, ttl_ms_of(ttl))
+        return Election(self._link, name, ttl_ms_of(ttl), self._terms)
 
     async def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
         """Raise :class:`holdfast.fencing.TokenTooOld` if a higher token has passed the gate of ``resource``.
@@ -519,6 +523,7 @@ class Connecting:
     def __init__(self, link: Link, *, lazy: bool = False) -> None:
         self._link = link
         self._lazy = lazy
+        self._client = Client(link)
 
     if not TYPE_CHECKING:  # which finds it without running the program
 
@@ -533,7 +538,7 @@ class Connecting:
             self._link.start()
         else:
             await self._link.open()
-        return Client(self._link)
+        return self._client
 
     def __await__(self) -> Generator[Any, None, Client]:
         return self._open().__await__()
@@ -544,7 +549,7 @@ class Connecting:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._link.close()
+        await self._client.close()
 
 
 def connect(

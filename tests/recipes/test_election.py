@@ -13,6 +13,7 @@ import holdfast.admin
 import holdfast.sync
 from holdfast import Client
 from holdfast.protocol.frames import Kind
+from holdfast.recipes.election import STEP_DOWN_S
 from holdfast.testing import Simulation
 
 from .wire import Wire
@@ -89,3 +90,31 @@ async def test_a_program_keeps_its_own_handling_of_sigterm(client: Client) -> No
         signal.signal(signal.SIGTERM, handler)
         client.election("e").campaign(handle_sigterm=wanted)
         assert signal.getsignal(signal.SIGTERM) == handler
+
+
+@pytest.mark.parametrize(("is_cancelled", "hangs"), [(True, False), (False, False), (True, True)])
+async def test_closing_hands_over_only_after_the_clean_up(
+    sim: Simulation, client: Client, other: Client, is_cancelled: bool, hangs: bool
+) -> None:
+    async def lead() -> None:
+        async with client.election("e").campaign():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await flushed.wait()
+
+    flushed, leader = asyncio.Event(), asyncio.create_task(lead())
+    await sim.advance()
+    successor = asyncio.create_task(other.election("e").campaign().acquire())
+    if is_cancelled:  # as by asyncio.run after SIGTERM
+        leader.cancel()
+    closing = asyncio.create_task(client.close())
+    await sim.advance(STEP_DOWN_S - 0.1)
+    assert (leader.done(), successor.done()) == (False, False)
+    if not hangs:
+        flushed.set()
+    await sim.advance(0.2 if hangs else 0)
+    assert closing.done()
+    await successor.result().resign()
+    with pytest.raises(asyncio.CancelledError if is_cancelled else holdfast.LockLost):
+        await leader

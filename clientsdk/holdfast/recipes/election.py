@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from dataclasses import dataclass
+from types import TracebackType
 from typing import Final, Self
 
 import msgspec
@@ -14,6 +16,7 @@ from holdfast.errors import LockLost, LockTimeout, Unavailable
 from holdfast.exit_handlers import exit_on_sigterm
 from holdfast.info import LockInfo, lock_info
 from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status, WaiterView
+from holdfast.signals import Signal
 from holdfast.watch import Watching
 
 from .base import RecipeLock, WaitLimit
@@ -21,6 +24,11 @@ from .parallel import accepted, ask_each
 
 CAMPAIGN_PAUSE_S: Final = 0.5
 """Longest pause before a campaign that an outage has interrupted goes on."""
+STEP_DOWN_S: Final = 5.0
+"""How long a client that closes waits for its leaders to leave their blocks."""
+
+Terms = dict["Leadership", Signal[bool]]
+"""A client's leaders that are in an ``async with`` block, and the end of each block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +45,14 @@ def _leader_in(info: LockInfo) -> Leader | None:
 class Leadership(RecipeLock):
     """Made by :meth:`Election.campaign`. Whoever holds it leads."""
 
+    def __init__(
+        self, link: Connector, name: str, ttl_ms: int, wait_ms: int, options: Options | None, terms: Terms
+    ) -> None:
+        super().__init__(link, name, ttl_ms, wait_ms, options)
+        self._terms = terms
+
     def _copy(self) -> Self:
-        return type(self)(self._link, self._name, self._ttl_ms, self._wait_ms, self._options)
+        return type(self)(self._link, self._name, self._ttl_ms, self._wait_ms, self._options, self._terms)
 
     async def _ready(self, wait_ms: int | None = None) -> None:
         """Does not wait: a campaign may begin during an outage."""
@@ -73,6 +87,39 @@ class Leadership(RecipeLock):
         """Let the next candidate lead. The end of a block does the same. Raises as :meth:`release`."""
         await self.release()
 
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        self._terms[self._mine()] = Signal()
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if end := self._terms.pop(self._entered_by(asyncio.current_task(self._link.loop)), None):
+            end.set(True)
+        await super().__aexit__(exc_type, exc, traceback)
+
+    def interrupt(self) -> bool:
+        """Make another task leave the block, and release nothing. Returns whether there is such a task."""
+        body = self._body
+        if body is None or body.done() or body is asyncio.current_task():
+            return False
+        if not body.cancelling():  # a second cancellation would cut its clean-up short
+            self._hold.lose(Reason.RELEASED, "the client was closed")
+        return True
+
+
+async def step_down(link: Connector, terms: Terms) -> None:
+    """Closing releases everything. The next leader must not begin while one of ours still cleans up."""
+
+    async def all_have_left() -> None:
+        for end in ends:
+            await end
+
+    ends = [end for leadership, end in terms.items() if not link.core.closed and leadership.interrupt()]
+    if ends:
+        await link.within(STEP_DOWN_S, all_have_left())
+
 
 class Observing:
     """What :meth:`Election.observe` returns. It ends, and survives a cancelled ``next``, as a watch does."""
@@ -99,8 +146,9 @@ class Observing:
 class Election:
     """Made by :meth:`Client.election`."""
 
-    def __init__(self, link: Connector, name: str, ttl_ms: int) -> None:
+    def __init__(self, link: Connector, name: str, ttl_ms: int, terms: Terms) -> None:
         self._link = link
+        self._terms = terms
         self._ttl_ms = ttl_ms
         self.name = name
 
@@ -116,7 +164,7 @@ class Election:
         options, wait_ms = Options(metadata=metadata_of(value)), wait_ms_of(wait)
         if handle_sigterm:
             exit_on_sigterm()
-        return Leadership(self._link, self.name, self._ttl_ms, wait_ms, options)
+        return Leadership(self._link, self.name, self._ttl_ms, wait_ms, options, self._terms)
 
     async def leader(self) -> Leader | None:
         """Who leads now."""
