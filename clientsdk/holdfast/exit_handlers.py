@@ -68,12 +68,14 @@ def exit_on_sigterm() -> None:
 
     It does nothing if the program handles or ignores the signal, or outside the main thread.
     """
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+    handler = signal.getsignal(signal.SIGTERM)
+    is_ours = isinstance(handler, partial) and handler.func is _unwind  # perhaps that of the parent process
+    if threading.current_thread() is threading.main_thread() and (handler == signal.SIG_DFL or is_ours):
         signal.signal(signal.SIGTERM, partial(_unwind, os.getpid()))
 
 
 def _unwind(pid: int, number: int, frame: FrameType | None) -> None:
-    # The signal still ends the process for certain, even if a thread never ends or SystemExit is swallowed.
+    # A second signal ends the process at once. The timer does if a thread never ends or SystemExit is swallowed.
     signal.signal(number, signal.SIG_DFL)
     if os.getpid() != pid:
         os.kill(os.getpid(), number)  # a forked child did not ask for this
@@ -87,4 +89,5 @@ def _unwind(pid: int, number: int, frame: FrameType | None) -> None:
 
 def _terminate_later() -> None:
     time.sleep(SIGTERM_GRACE_S)
-    os.kill(os.getpid(), signal.SIGTERM)
+    # Not by the signal: a container's first process ignores it, and a later campaign may handle it again.
+    os._exit(128 + signal.SIGTERM)

@@ -48,6 +48,26 @@ import threading, holdfast.exit_handlers
 holdfast.exit_handlers.SIGTERM_GRACE_S = 1
 threading.Thread(target=threading.Event().wait).start()
 """ + LEADERS["threads"]
+LEADERS["a loop that swallows everything"] = """
+import time, contextlib, holdfast.sync, holdfast.exit_handlers
+holdfast.exit_handlers.SIGTERM_GRACE_S = 1
+client = holdfast.sync.connect()
+with contextlib.suppress(SystemExit), client.election("e", ttl=600).campaign():
+    print(flush=True)
+    time.sleep(600)
+while True:
+    with contextlib.suppress(SystemExit), client.election("another").campaign():
+        time.sleep(600)
+"""
+
+FORKED = """
+import os, signal, holdfast.sync
+campaign = holdfast.sync.connect().election("e", ttl=600).campaign()
+if os.fork() == 0:
+    with campaign:
+        signal.raise_signal(signal.SIGTERM)
+print(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
 
 INTERRUPTED = """
 import holdfast.sync
@@ -80,15 +100,21 @@ def test_a_program_of_the_page_prints_what_it_says(title: str, tmp_path: Path, m
     assert output.decode().splitlines() == re.findall(r"print\(.*\)  # (.*)", PROGRAMS[title])
 
 
-@pytest.mark.parametrize(("kind", "code"), list(zip(LEADERS, (143, 143, -signal.SIGTERM), strict=True)))
-def test_a_leader_hands_over_on_sigterm(kind: str, code: int) -> None:
+@pytest.mark.parametrize("kind", LEADERS)
+def test_a_leader_hands_over_on_sigterm(kind: str) -> None:
     with python(LEADERS[kind]) as leader, holdfast.sync.connect() as client:
         assert leader.stdout is not None
         assert leader.stdout.readline() == b"\n"
         leader.terminate()
         with client.election("e").campaign(wait=30):
             assert leader.communicate(timeout=30) == (b"", b"")
-            assert leader.returncode == code
+            assert leader.returncode == 143
+
+
+def test_a_forked_leader_hands_over_too() -> None:
+    with python(FORKED) as parent, holdfast.sync.connect() as client:
+        assert parent.communicate(timeout=30)[0] == b"143\n"
+        assert client.election("e").leader() is None
 
 
 def test_ctrl_c_leaves_nothing_in_a_process_that_lives_on() -> None:
