@@ -10,8 +10,11 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
-from holdfast.protocol.frames import Kind
+from holdfast.protocol.errors import Code
+from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.limits import CLAIM_NAMES_MAX, DEPTH_MAX, OPERATIONS_PER_BATCH_MAX
+from holdfast.protocol.messages import Msg, Refusal
+from holdfast.recipes.parallel import THROTTLED_MS_MAX
 from holdfast.testing import Simulation
 
 from .wire import Wire, in_use
@@ -151,6 +154,8 @@ async def test_bad_arguments_send_nothing(client: Client, wire: Wire) -> None:
     for name in ("plain", "a/\nb", "a/" * (DEPTH_MAX + 1)):
         with pytest.raises(holdfast.InvalidName):
             await client.offer("orders/1", name)
+    with pytest.raises(holdfast.InvalidName, match=r"\*names"):
+        await client.offer(["orders/1"])  # type: ignore[arg-type]
     assert await client.try_any([]) is None
     assert wire.batches == []
 
@@ -166,3 +171,22 @@ async def test_a_helper_task_finishes_the_order_of_its_own_block(client: Client)
     async with claim as unfinished:
         await asyncio.create_task(work())
         assert [info.name async for info in client.list()] == [unfinished.name]
+
+
+@pytest.mark.parametrize("beyond", [False, True])
+async def test_many_offers_wait_for_the_rate(sim: Simulation, client: Client, wire: Wire, beyond: bool) -> None:
+    names, core, send = wire.names_in(1, 1) + wire.names_in(2, 1), wire.link.core, wire.link.send
+    await client.withdraw(*names)  # registers in both groups
+    free_ms = core.clock() + THROTTLED_MS_MAX + (6000 if beyond else -2000)
+
+    def throttle(message: int, group: int, request: int, body: bytes) -> None:
+        if message == Msg.OPS and group == 1 and core.clock() < free_ms:
+            refusal = encode(Refusal(Code.THROTTLED, "too fast", 1000))
+            core.after(0, lambda: core.message(Msg.REFUSED, group, request, refusal))
+        else:
+            send(message, group, request, body)
+
+    wire.link.send = throttle
+    offering = asyncio.create_task(client.offer(*names))
+    await sim.advance(THROTTLED_MS_MAX / 1000 + 10)
+    assert isinstance(offering.exception(), holdfast.Throttled) if beyond else offering.result() == 2

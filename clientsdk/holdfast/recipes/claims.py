@@ -264,15 +264,21 @@ def _can_go_on(error: BaseException, attempts: list[Attempt]) -> bool:
     return isinstance(error, LockLost)
 
 
-async def offer(link: Connector, names: Iterable[str]) -> int:
+def _unpacked(names: tuple[str, ...]) -> list[str]:
+    if not all(isinstance(name, str) for name in names):
+        raise InvalidName("each name is a str and an argument of its own: pass a list as *names")
+    return names_of(names)
+
+
+async def offer(link: Connector, names: tuple[str, ...]) -> int:
     """Returns how many were not offered before."""
-    checked = names_of(names)
+    checked = _unpacked(names)
     for name in checked:
         if not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
             raise InvalidName(f"an offered name has 1 to {DEPTH_MAX} of '/' and ':', as in 'orders/17'; not {name!r}")
     return sum(is_new for _, is_new, _ in await ask_each(link, Kind.MARK, checked, lease=int(MarkKind.OFFER)))
 
 
-async def withdraw(link: Connector, names: Iterable[str]) -> int:
+async def withdraw(link: Connector, names: tuple[str, ...]) -> int:
     """Returns how many were offered."""
-    return sum(status == Status.OK for status, _, _ in await ask_each(link, Kind.WITHDRAW, names_of(names)))
+    return sum(status == Status.OK for status, _, _ in await ask_each(link, Kind.WITHDRAW, _unpacked(names)))

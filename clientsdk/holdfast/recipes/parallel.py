@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from holdfast.connector import Connector
 from holdfast.core.call import Answer, CoordinatingCall
@@ -13,11 +13,14 @@ from holdfast.core.lock import HELD, Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import Waiter, settle
 from holdfast.core.trace import TraceContext
-from holdfast.errors import HoldfastError, after_a_change
+from holdfast.errors import HoldfastError, Throttled, after_a_change
 from holdfast.protocol.frames import Kind, Options, Reason, Status
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
 
 T = TypeVar("T")
+
+THROTTLED_MS_MAX: Final = 60_000.0
+"""How long a call for many names waits for the tenant's rate without getting any further."""
 
 
 class Parallel:
@@ -102,7 +105,10 @@ async def ask_each(
     ttl_ms: int = 0,
     options: Options | None = None,
 ) -> list[Answer]:
-    """The same operation of level 4 for each name, a batch at a time. Raises the first refusal."""
+    """The same operation of level 4 for each name, a batch at a time. Raises the first refusal.
+
+    Once some names are through, the others wait for the tenant's rate: to begin again would never get further.
+    """
     core, parallel = link.core, Parallel(link)
     if not core.ready:
         await link.ready()
@@ -110,28 +116,40 @@ async def ask_each(
     for name in names:
         core.check_permission(kind, name, options)
 
-    async def ask_batch(batch: Sequence[str]) -> list[Answer]:
+    async def ask_batch(batch: Sequence[str]) -> None:
+        nonlocal gives_up_ms
         calls = [(name, Pending(parallel)) for name in batch]
+        throttled: Throttled | None = None
         try:
             for name, call in calls:
                 CoordinatingCall(core, call, int(kind), name, token, options, None, ttl_ms, lease, parallel.trace)
                 parallel.trace = None  # one operation stands for all
-            return [accepted(await call.outcome(), name) for name, call in calls]
+            for name, call in calls:
+                try:
+                    answers[name] = accepted(await call.outcome(), name)
+                    gives_up_ms = core.clock() + THROTTLED_MS_MAX
+                except Throttled as error:
+                    throttled = error
         finally:
             for _, call in calls:
                 settle(call)  # so that it is not tried again
+        if throttled is not None:
+            if core.clock() + throttled.retry_after_ms > gives_up_ms:
+                raise throttled
+            await link.pause(throttled.retry_after_ms / 1000)
 
-    answers: list[Answer] = []
+    answers: dict[str, Answer] = {}
+    gives_up_ms = -inf
     try:
         for at in range(0, len(names), OPERATIONS_PER_BATCH_MAX):
-            batch = names[at : at + OPERATIONS_PER_BATCH_MAX]
-            answers += await parallel.traced(kind.name.lower(), batch[0], partial(ask_batch, batch))
+            while batch := [name for name in names[at : at + OPERATIONS_PER_BATCH_MAX] if name not in answers]:
+                await parallel.traced(kind.name.lower(), batch[0], partial(ask_batch, batch))
     except HoldfastError:
         if len(names) == 1:
             raise
         with after_a_change():
             raise
-    return answers
+    return [answers[name] for name in names]
 
 
 def accepted(answer: Answer, name: str) -> Answer:
