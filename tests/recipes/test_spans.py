@@ -1,10 +1,12 @@
-"""A recipe of many requests is one span."""
+"""A recipe of many requests is one span and one acquire."""
 
 from __future__ import annotations
 
 import math
 
 import pytest
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -23,3 +25,14 @@ async def test_offers_claims_and_sets_have_one_span_each() -> None:
         await order.done()
     spans = [span.name.removeprefix("holdfast ") for span in exporter.get_finished_spans()]
     assert spans == ["mark", "claim", "lock_all", "release", "release"]
+
+
+@pytest.mark.usefixtures("sim")
+async def test_claims_and_sets_count_as_one_acquire_each() -> None:
+    reader = InMemoryMetricReader()
+    client = await holdfast.connect(telemetry=Telemetry(meter_provider=MeterProvider([reader])))
+    async with client.claim_any(["a"]), client.lock_all(["b", "c"]):
+        assert await client.try_any(["a", "b", "c"]) is None
+    metrics = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    [points] = [metric.data.data_points for metric in metrics if metric.name == "holdfast.client.acquires"]
+    assert {point.attributes["outcome"]: point.value for point in points} == {"ok": 2, "timeout": 1}

@@ -134,7 +134,7 @@ class Claim(RecipeLock):
         for name in filter(None, (prefix, min(names, default=""), max(names, default=""))):
             core.check_permission(Kind.CLAIM, name, None)
         parallel = Parallel(self._link)
-        await parallel.traced("claim", self._name, partial(self._claim, parallel, limit))
+        await parallel.acquire("claim", self._name, partial(self._claim, parallel, limit))
 
     async def _claim(self, parallel: Parallel, limit: WaitLimit) -> None:
         core = self._link.core

@@ -63,7 +63,7 @@ class LockSet(RecipeLock):
         parallel = Parallel(self._link)
         attempts: list[Attempt] = []
         try:
-            await parallel.traced("lock_all", self._name, partial(self._acquire_all, parallel, attempts, limit))
+            await parallel.acquire("lock_all", self._name, partial(self._acquire_all, parallel, attempts, limit))
         except BaseException:
             _give_back(attempts, 0)
             raise

@@ -38,6 +38,19 @@ class Parallel:
             running = reporter.call(operation, name, running, partial(setattr, self, "trace"))
         return await running
 
+    async def acquire(self, operation: str, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        """As :meth:`traced`. It counts as one acquire, however many requests it takes."""
+        reporter = self._link.reporter
+        if reporter is None:
+            await work()
+            return
+        try:
+            await self.traced(operation, name, work)
+        except BaseException as error:
+            reporter.not_acquired(error)
+            raise
+        reporter.acquires["ok"] += 1.0
+
     def wake(self) -> None:
         settle(self._waiter)
 
