@@ -65,7 +65,7 @@ class Client:
         self._link = link
         self._core = link.core
         self._negative_cache = NegativeCache(link.core)
-        self._skipped: claims.Skipped = {}
+        self._claimed = claims.History()
         self._terms: Terms = {}
 
     # Life.
@@ -345,7 +345,7 @@ class Client:
     ) -> Claim:
         """A lock on any one of ``names``, or of the names offered under ``prefix``. Enter or acquire it like a lock."""
         choice, options = claims.choice_of(names, prefix), options_of(metadata=metadata, lock_delay=lock_delay)
-        return Claim(self._link, choice, ttl_ms_of(ttl), wait_ms_of(wait), options, self._skipped)
+        return Claim(self._link, choice, ttl_ms_of(ttl), wait_ms_of(wait), options, self._claimed)
 
     async def try_any(
         self,

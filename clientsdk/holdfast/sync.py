@@ -494,6 +494,14 @@ class _Recipe(Lock):
 class _Work(_Recipe):
     _lock: once.Once | claims.Claim
 
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            self._mine()._lock.block_ends(kind)
+        finally:
+            super().__exit__(kind, error, traceback)
+
     def done(self) -> None:
         """Record that the work is finished, and release the lock."""
         place = self
@@ -516,14 +524,6 @@ class Once(_Work):
     def window(self) -> float:
         """The Unix time at which this run's window began."""
         return self._mine()._lock.window
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        try:
-            self._mine()._lock.succeeded = kind is None
-        finally:
-            super().__exit__(kind, error, traceback)
 
     def __call__(self, work: Callable[P, T]) -> Callable[P, T | None]:  # type: ignore[override]  # it may be skipped
         """As a decorator: a call that is not due does nothing and returns None."""

@@ -190,3 +190,29 @@ async def test_many_offers_wait_for_the_rate(sim: Simulation, client: Client, wi
     offering = asyncio.create_task(client.offer(*names))
     await sim.advance(THROTTLED_MS_MAX / 1000 + 10)
     assert isinstance(offering.exception(), holdfast.Throttled) if beyond else offering.result() == 2
+
+
+async def test_work_that_is_never_done_backs_off_and_holds_up_no_other(
+    sim: Simulation, client: Client, other: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    start, times, claim = sim.now, [], client.claim_any(prefix="orders/")
+
+    async def work() -> None:
+        while True:
+            async with claim as order:
+                if order.name == "orders/good":
+                    await order.done()
+                else:
+                    times.append((sim.now - start).total_seconds())
+
+    await other.offer("orders/bad")
+    worker = asyncio.create_task(work())
+    await sim.advance(17)
+    assert times == pytest.approx([0, 0, 0.1, 0.3, 0.7, 1.5, 3.1, 6.3, 11.3, 16.3], abs=0.05)
+    assert "'orders/bad' was left without done()" in caplog.text
+    await other.offer("orders/good")
+    await sim.advance()
+    assert await other.withdraw("orders/good") == 0
+    worker.cancel()
+    await client.close()
+    assert await in_use(other) == []

@@ -92,3 +92,15 @@ def test_a_helper_thread_finishes_the_order_of_its_own_block() -> None:
     with claim as unfinished, ThreadPoolExecutor(2) as pool:
         pool.submit(work).result(10)
         assert [info.name for info in client.list()] == [unfinished.name]
+
+
+@pytest.mark.parametrize(("error", "backs_off"), [(KeyError, True), (KeyboardInterrupt, False)])
+def test_only_failures_back_off(holdfast_sync_sim: SyncSimulation, error: type[BaseException], backs_off: bool) -> None:
+    client = holdfast.sync.connect()
+    client.offer("orders/1")
+    for _ in range(2):
+        with pytest.raises(error), client.claim_any(prefix="orders/"):
+            raise error
+    assert client.get("orders/1").held == backs_off
+    holdfast_sync_sim.advance(0.1)
+    assert not client.get("orders/1").held

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import weakref
 from collections.abc import Iterable
 from math import inf
+from types import TracebackType
 from typing import Self
 
 from holdfast.connector import Connector
@@ -99,6 +101,15 @@ class RecipeLock(Lock):
             raise
         finally:
             self._is_taking = False
+
+    def block_ends(self, error: type[BaseException] | None) -> None:
+        """Called before :meth:`leave`, with what the block has raised."""
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._entered_by(asyncio.current_task(self._link.loop)).block_ends(exc_type)
+        await super().__aexit__(exc_type, exc, traceback)
 
     def _new_hold(self, name: str, wait_ms: int) -> Hold:
         return Hold(self._link.core, name, self._ttl_ms, wait_ms, self._options, None, True)

@@ -7,6 +7,7 @@ has anything, because each may then grant a name and all but one have to go back
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections import deque
 from collections.abc import Iterable
 from functools import partial
@@ -47,10 +48,25 @@ EMPTY_MS: Final = 100.0
 SLOW_MS: Final = 1000.0
 """A group that has not answered a try after this time does not hold up the next one."""
 SLOW_SKIPPED_MS: Final = 5000.0
-SKIPPED_MAX: Final = 4096
+BACKOFF_MS: Final = 100.0
+BACKOFF_MS_MAX: Final = 5000.0
+"""Work that a client leaves unfinished again stays closed for a time that doubles from the first to the second."""
+REMEMBERED_MAX: Final = 4096
 
-Skipped = dict[tuple[str, int], float]
-"""By prefix and group: until when a try is not worth its round trip. A client's claims share it."""
+
+class History:
+    """What a client's claims have learned. It is safe to forget."""
+
+    def __init__(self) -> None:
+        self.skipped: dict[tuple[str, int], float] = {}
+        """By prefix and group: until when a try is not worth its round trip."""
+        self.backoffs_ms: dict[str, float] = {}
+        """By name: its backoff if it is left unfinished once more."""
+
+
+class _NoListener:
+    def hold_lost(self, reason: Reason, text: str) -> None:
+        """Nobody works under this hold any more."""
 
 
 class Choice(NamedTuple):
@@ -98,15 +114,16 @@ class Claim(RecipeLock):
     """Made by :meth:`Client.claim_any`. Once it is acquired, it is the lock on ``name``."""
 
     def __init__(
-        self, link: Connector, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, skipped: Skipped
+        self, link: Connector, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, history: History
     ) -> None:
         title = f"{choice.prefix}*" if choice.prefix else f"any of {len(choice.names)} names"
         super().__init__(link, title, ttl_ms, wait_ms, options)
         self._choice = choice
-        self._skipped = skipped
+        self._history = history
+        self._may_back_off = False
 
     def _copy(self) -> Self:
-        return type(self)(self._link, self._choice, self._ttl_ms, self._wait_ms, self._options, self._skipped)
+        return type(self)(self._link, self._choice, self._ttl_ms, self._wait_ms, self._options, self._history)
 
     @property
     def name(self) -> str:
@@ -214,7 +231,7 @@ class Claim(RecipeLock):
     def _keep_one(self, attempts: list[Attempt]) -> bool:
         held = [attempt.hold for attempt in attempts if attempt.is_held]
         for hold in held:
-            self._skipped.pop((self._choice.prefix, hold.group.number), None)
+            self._history.skipped.pop((self._choice.prefix, hold.group.number), None)
         if held:
             self._adopt(held[0])
         return bool(held)
@@ -225,13 +242,13 @@ class Claim(RecipeLock):
                 attempt.hold.give_up()
 
     def _is_skipped(self, group: GroupClient) -> bool:
-        return self._skipped.get((self._choice.prefix, group.number), -inf) > self._link.core.clock()
+        return self._history.skipped.get((self._choice.prefix, group.number), -inf) > self._link.core.clock()
 
     def _skip(self, group: GroupClient, for_ms: float) -> None:
-        if len(self._skipped) >= SKIPPED_MAX:
-            self._skipped.clear()
+        if len(self._history.skipped) >= REMEMBERED_MAX:
+            self._history.skipped.clear()
         if self._choice.prefix:
-            self._skipped[self._choice.prefix, group.number] = self._link.core.clock() + for_ms
+            self._history.skipped[self._choice.prefix, group.number] = self._link.core.clock() + for_ms
 
     async def done(self) -> None:
         """The work is finished: withdraw its offer and release the name, in one round trip.
@@ -244,12 +261,43 @@ class Claim(RecipeLock):
             await self.release()  # which raises why
             return
         name, token = mine._hold.name, mine._hold.token
+        self._history.backoffs_ms.pop(name, None)
         withdrawal = Pending(Parallel(self._link))
         Call(self._link.core, withdrawal, int(Kind.WITHDRAW), name, token)
         with contextlib.suppress(OutcomeUnknown, Rejected):
             await self.release()
         if accepted(await withdrawal.outcome(), name)[0] == Status.NOT_HELD:
             raise LockLost(name, token, Reason.EXPIRED, "its offer stays")
+
+    def block_ends(self, error: type[BaseException] | None) -> None:
+        self._may_back_off = bool(self._choice.prefix) and (error is None or issubclass(error, Exception))
+
+    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+        """Without a backoff, work that always fails would use up a core and the tenant's rate."""
+        name, backoffs_ms = self._hold.name, self._history.backoffs_ms
+        is_unfinished = self._may_back_off and self._is_valid
+        backoff_ms = backoffs_ms.get(name, 0.0)
+        if is_unfinished and backoff_ms:
+            self._release_after(backoff_ms)
+        lost = await super().leave(lost_for_certain=lost_for_certain)
+        if is_unfinished:
+            if len(backoffs_ms) >= REMEMBERED_MAX:
+                backoffs_ms.clear()
+            backoffs_ms[name] = min(2 * backoff_ms or BACKOFF_MS, BACKOFF_MS_MAX)
+        return lost
+
+    def _release_after(self, delay_ms: float) -> None:
+        """The client keeps the name, while this object and its worker go on."""
+        link, hold = self._link, self._hold
+        link.log(logging.WARNING, "%r was left without done() again; it comes back in %g s", hold.name, delay_ms / 1000)
+        hold.listen(_NoListener())
+        link.core.after(delay_ms, hold.give_up)
+        self._hold = self._new_hold(hold.name, self._wait_ms)
+        self._hold.token = hold.token
+        if self._lost is not None:
+            self._lost.set(Reason.RELEASED)
+        if link.reporter is not None:
+            link.reporter.lost(Reason.RELEASED, None)
 
 
 def _failure_of(attempt: Attempt) -> BaseException:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Final, Self
 
 import msgspec
@@ -92,12 +91,9 @@ class Leadership(RecipeLock):
         self._terms[self._mine()] = Signal()
         return self
 
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if end := self._terms.pop(self._entered_by(asyncio.current_task(self._link.loop)), None):
+    def block_ends(self, error: type[BaseException] | None) -> None:
+        if end := self._terms.pop(self, None):
             end.set(True)
-        await super().__aexit__(exc_type, exc, traceback)
 
     def interrupt(self) -> bool:
         """Make another task leave the block, and release nothing. Returns whether there is such a task."""

@@ -9,7 +9,6 @@ import contextlib
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypeVar
 
 import msgspec
@@ -131,11 +130,9 @@ class Once(RecipeLock):
             await self.record_success()
         return await super().leave(lost_for_certain=lost_for_certain)
 
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self._entered_by(self._link.current_task()).succeeded = exc_type is None
-        await super().__aexit__(exc_type, exc, traceback)
+    def block_ends(self, error: type[BaseException] | None) -> None:
+        # SystemExit(0) is no success: many handlers of SIGTERM raise it in the middle of a job.
+        self.succeeded = error is None
 
     def __call__(  # type: ignore[override]  # a skipped call has no result
         self, work: Callable[P, Coroutine[Any, Any, T]]
