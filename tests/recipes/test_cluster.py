@@ -79,6 +79,18 @@ for lock in (client.lock_all("a b c".split()), client.once("b", every=60, wait=6
         input()
 """
 
+INTERRUPTED_WORKER = """
+import holdfast.sync
+client = holdfast.sync.connect()
+claim = client.claim_any(prefix="o/", ttl=600)
+try:
+    claim.acquire()
+except KeyboardInterrupt:
+    input()
+client.offer("o/1")
+print(claim.acquire().name)
+"""
+
 
 @contextlib.contextmanager
 def python(program: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -126,6 +138,18 @@ def test_ctrl_c_leaves_nothing_in_a_process_that_lives_on() -> None:
             wait_until(lambda: [(info.name, info.waiters) for info in client.list()] == [("b", 0)], "it has left")
             process.stdin.write(b"\n")
         assert process.wait(30) == 0
+
+
+def test_ctrl_c_ends_a_claim_in_every_group(holdfast_tenant: Tenant, holdfast_cluster: LocalCluster) -> None:
+    async def waiters() -> int:
+        async with holdfast.admin.connect(holdfast_tenant.url, holdfast_tenant.api_key) as admin:
+            return sum([usage.quotas["waiters"].used async for usage in admin.usage()])
+
+    with python(INTERRUPTED_WORKER) as process:
+        wait_until(lambda: asyncio.run(waiters()) == holdfast_cluster.shape.groups, "it waits")
+        process.send_signal(signal.SIGINT)
+        wait_until(lambda: asyncio.run(waiters()) == 0, "it has left")
+        assert process.communicate(b"\n", timeout=30) == (b"o/1\n", b"")
 
 
 def test_the_command_line() -> None:

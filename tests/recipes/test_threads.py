@@ -104,3 +104,13 @@ def test_only_failures_back_off(holdfast_sync_sim: SyncSimulation, error: type[B
     assert client.get("orders/1").held == backs_off
     holdfast_sync_sim.advance(0.1)
     assert not client.get("orders/1").held
+
+
+@pytest.mark.usefixtures("holdfast_sync_sim")
+def test_an_exit_in_a_job_is_no_success() -> None:
+    job = holdfast.sync.connect().once("job", every=60, retry=True)
+    with pytest.raises(SystemExit), job:
+        raise SystemExit(0)
+    with job as run:
+        run.done()
+    assert not job.acquire(blocking=False)
