@@ -44,7 +44,7 @@ from holdfast.recipes import claims
 from holdfast.recipes.claims import Claim
 from holdfast.recipes.election import Election, Terms, step_down
 from holdfast.recipes.gate import GATE_KEPT, pass_gate
-from holdfast.recipes.lock_set import LockSet, sorted_names
+from holdfast.recipes.lock_set import Contended, LockSet, sorted_names
 from holdfast.recipes.once import Once
 from holdfast.reporting import add_reporter, check_telemetry
 from holdfast.session import Session
@@ -67,6 +67,7 @@ class Client:
         self._negative_cache = NegativeCache(link.core)
         self._claimed = claims.History()
         self._terms: Terms = {}
+        self._contended: Contended = {}
 
     # Life.
 
@@ -386,7 +387,7 @@ class Client:
     ) -> LockSet:
         """Locks on all of up to 1,024 names, or on none. Callers of this never deadlock with each other."""
         options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay)
-        return LockSet(self._link, sorted_names(names), ttl_ms_of(ttl), wait_ms_of(wait), options)
+        return LockSet(self._link, sorted_names(names), ttl_ms_of(ttl), wait_ms_of(wait), options, self._contended)
 
     def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
         """The election of that name, to campaign in or to observe. ``ttl``: how long a dead leader stays leader."""

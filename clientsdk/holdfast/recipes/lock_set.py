@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 from functools import partial
+from math import inf
 from typing import Final, NoReturn, Self
 
 import msgspec
@@ -23,8 +24,16 @@ from .base import RecipeLock, WaitLimit, names_of
 from .parallel import Attempt, Parallel, Pending, accepted
 
 LOCK_SET_NAMES_MAX: Final = 1024
-ONE_BY_ONE: Final = 4
-"""After a failed try so many names are acquired one by one: under contention most tries would be given back."""
+TRIES_AFTER_WAIT: Final = 8
+"""After a wait only so many names are tried together: under contention most of a large set would be given back."""
+CONTENDED_MS: Final = 10_000.0
+CONTENDED_MAX: Final = 1024
+
+Contended = dict[str, float]
+"""Lowest names of sets that were found taken, and until when a client queues for them before it tries the rest.
+
+Its tries would take the higher names from the caller that has just got the lowest, and so slow the whole queue.
+"""
 
 
 def sorted_names(names: Iterable[str]) -> list[str]:
@@ -40,13 +49,22 @@ class LockSet(RecipeLock):
     The base class sees one hold: the one that was lost, or else any.
     """
 
-    def __init__(self, link: Connector, names: list[str], ttl_ms: int, wait_ms: int, options: Options | None) -> None:
+    def __init__(
+        self,
+        link: Connector,
+        names: list[str],
+        ttl_ms: int,
+        wait_ms: int,
+        options: Options | None,
+        contended: Contended,
+    ) -> None:
         self._holds: list[Hold] = []
         self._names = names
+        self._contended = contended
         super().__init__(link, names[0], ttl_ms, wait_ms, options)
 
     def _copy(self) -> Self:
-        return type(self)(self._link, self._names, self._ttl_ms, self._wait_ms, self._options)
+        return type(self)(self._link, self._names, self._ttl_ms, self._wait_ms, self._options, self._contended)
 
     def __del__(self) -> None:
         for hold in self._holds:
@@ -74,7 +92,7 @@ class LockSet(RecipeLock):
     async def _acquire_all(self, parallel: Parallel, attempts: list[Attempt], limit: WaitLimit) -> None:
         """``attempts`` are always for the first names, in their order."""
         names = self._names
-        contended: int | None = None
+        contended = 0 if self._contended.get(names[0], -inf) > self._link.core.clock() else None
         while (held := next((at for at, each in enumerate(attempts) if not each.is_held), len(attempts))) < len(names):
             if held == len(attempts):
                 step = names[held : held + _width(held, contended)]
@@ -84,8 +102,15 @@ class LockSet(RecipeLock):
                 _check_may_wait(attempts[held], limit)
                 _give_back(attempts, held)
                 contended = held
+                if held == 0:
+                    self._remember_contention()
             else:
                 await parallel.change()
+
+    def _remember_contention(self) -> None:
+        if len(self._contended) >= CONTENDED_MAX:
+            self._contended.clear()
+        self._contended[self._names[0]] = self._link.core.clock() + CONTENDED_MS
 
     # Holding.
 
@@ -192,7 +217,7 @@ def _width(held: int, contended: int | None) -> int:
     """How many names to ask for next. It doubles with the distance from the last name that was taken."""
     if contended is None:
         return LOCK_SET_NAMES_MAX
-    return 1 if held - contended < ONE_BY_ONE else held - contended
+    return 1 if held == contended else max(held - contended, TRIES_AFTER_WAIT)
 
 
 def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
