@@ -182,7 +182,7 @@ async def test_many_offers_wait_for_the_rate(sim: Simulation, client: Client, wi
     def throttle(message: int, group: int, request: int, body: bytes) -> None:
         if message == Msg.OPS and group == 1 and core.clock() < free_ms:
             refusal = encode(Refusal(Code.THROTTLED, "too fast", 1000))
-            core.after(0, lambda: core.message(Msg.REFUSED, group, request, refusal))
+            core.after(1, lambda: core.message(Msg.REFUSED, group, request, refusal))
         else:
             send(message, group, request, body)
 
