@@ -498,7 +498,7 @@ class _Work(_Recipe):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            self._mine()._lock.block_ends(kind)
+            self._mine()._lock._block_ends(kind)
         finally:
             super().__exit__(kind, error, traceback)
 

@@ -102,13 +102,13 @@ class RecipeLock(Lock):
         finally:
             self._is_taking = False
 
-    def block_ends(self, error: type[BaseException] | None) -> None:
+    def _block_ends(self, error: type[BaseException] | None) -> None:
         """Called before :meth:`leave`, with what the block has raised."""
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._entered_by(asyncio.current_task(self._link.loop)).block_ends(exc_type)
+        self._entered_by(asyncio.current_task(self._link.loop))._block_ends(exc_type)
         await super().__aexit__(exc_type, exc, traceback)
 
     def _new_hold(self, name: str, wait_ms: int) -> Hold:

@@ -269,7 +269,7 @@ class Claim(RecipeLock):
         if accepted(await withdrawal.outcome(), name)[0] == Status.NOT_HELD:
             raise LockLost(name, token, Reason.EXPIRED, "its offer stays")
 
-    def block_ends(self, error: type[BaseException] | None) -> None:
+    def _block_ends(self, error: type[BaseException] | None) -> None:
         self._may_back_off = bool(self._choice.prefix) and (error is None or issubclass(error, Exception))
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:

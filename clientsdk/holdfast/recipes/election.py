@@ -91,11 +91,11 @@ class Leadership(RecipeLock):
         self._terms[self._mine()] = Signal()
         return self
 
-    def block_ends(self, error: type[BaseException] | None) -> None:
+    def _block_ends(self, error: type[BaseException] | None) -> None:
         if end := self._terms.pop(self, None):
             end.set(True)
 
-    def interrupt(self) -> bool:
+    def _interrupt(self) -> bool:
         """Make another task leave the block, and release nothing. Returns whether there is such a task."""
         body = self._body
         if body is None or body.done() or body is asyncio.current_task():
@@ -112,7 +112,7 @@ async def step_down(link: Connector, terms: Terms) -> None:
         for end in ends:
             await end
 
-    ends = [end for leadership, end in terms.items() if not link.core.closed and leadership.interrupt()]
+    ends = [end for leadership, end in terms.items() if not link.core.closed and leadership._interrupt()]
     if ends:
         await link.within(STEP_DOWN_S, all_have_left())
 

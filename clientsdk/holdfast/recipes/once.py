@@ -130,7 +130,7 @@ class Once(RecipeLock):
             await self.record_success()
         return await super().leave(lost_for_certain=lost_for_certain)
 
-    def block_ends(self, error: type[BaseException] | None) -> None:
+    def _block_ends(self, error: type[BaseException] | None) -> None:
         # SystemExit(0) is no success: many handlers of SIGTERM raise it in the middle of a job.
         self.succeeded = error is None
 
