@@ -192,8 +192,11 @@ class _Context:
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         return (("authorization", f"Bearer {self._key}"),)
 
+    def set_trailing_metadata(self, trailing: object) -> None:
+        """Callers read only that of a refusal."""
+
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing: Any = ()) -> None:
-        self.refusal = trailing[0][1] if trailing else b""
+        self.refusal = dict(trailing).get("grpc-status-details-bin", b"")
         raise grpc.aio.AbortError(details)
 
 
