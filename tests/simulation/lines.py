@@ -18,7 +18,7 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast_router.grpc.calls import Calls
 from holdfast_router.grpc.locks import LockService
 from holdfast_router.grpc.server import CALLS_MAX
-from holdfast_router.grpc.statuses import duration_of
+from holdfast_router.grpc.statuses import DETAILS, duration_of
 from holdfast_router.grpc.translation import MODES_BACK
 from holdfast_router.http.connection import Exchange
 from holdfast_router.operations.request_limits import CallLimit
@@ -178,6 +178,7 @@ class _Context:
     def __init__(self, key: str, message: object) -> None:
         self._key = key
         self._message = message
+        self._trailing: object = ()
         self.refusal = b""
 
     async def read(self) -> object:
@@ -193,10 +194,13 @@ class _Context:
         return (("authorization", f"Bearer {self._key}"),)
 
     def set_trailing_metadata(self, trailing: object) -> None:
-        """Callers read only that of a refusal."""
+        self._trailing = trailing
+
+    def trailing_metadata(self) -> object:
+        return self._trailing
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing: Any = ()) -> None:
-        self.refusal = dict(trailing).get("grpc-status-details-bin", b"")
+        self.refusal = dict(trailing).get(DETAILS, b"")
         raise grpc.aio.AbortError(details)
 
 
