@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
-from tests.simulation.plan import FAULT_KINDS, OPERATIONS_MIN, make_plan
+from tests.simulation.plan import FAULT_KINDS, OPERATIONS_MIN, RECIPE_STEPS, make_plan
 from tests.simulation.run import Verdict, run
 
 FAULTS_MIN = 5
@@ -68,6 +68,28 @@ STATES = (
     "torn tail cut",
     "upgraded",
     "waiter granted",
+    # Of the recipes.
+    "Claim lost in its block",
+    "Leadership lost in its block",
+    "LockSet lost in its block",
+    "claimed by a prefix",
+    "claimed from a list",
+    "gate refused a token",
+    "job skipped",
+    "job skipped while it runs",
+    "job started again",
+    "leader observed",
+    "locks of several groups held together",
+    "nothing to claim",
+    "offer of unknown outcome",
+    "offer refused",
+    "offered again while claimed",
+    "recipe cancelled",
+    "tree lock waits for another name",
+    "tree locks held side by side",
+    "value proclaimed",
+    "work done",
+    *(f"{recipe} checked after the faults" for recipe in RECIPE_STEPS),
 )
 """What a set of runs has to reach, besides every kind of fault."""
 

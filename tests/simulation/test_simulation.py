@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.core import lease, session
 from tests.simulation import progress
-from tests.simulation.plan import Plan, make_plan
+from tests.simulation.plan import RECIPE_STEPS, Plan, make_plan
 from tests.simulation.run import run
 from tests.simulation.search import first_failure
 from tests.simulation.shrink import shrink
@@ -21,6 +21,8 @@ SLICES = 4
 SEEDS_PER_SLICE = 1
 SHORT = 5
 """A seed whose run takes half as long as most."""
+WITH_RECIPES = (38, 41, 67)
+"""Together they have all recipes."""
 
 
 @pytest.mark.parametrize("number", range(SLICES))
@@ -30,12 +32,18 @@ def test_every_promise_is_kept(number: int) -> None:
     assert first_failure(seeds) is None
 
 
-def test_one_seed_gives_one_trace_byte_for_byte_whatever_the_hash_seed() -> None:
+def test_the_recipes_keep_their_promises() -> None:
+    assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
+    assert first_failure(WITH_RECIPES) is None
+
+
+@pytest.mark.parametrize("seed", [SHORT, *(pytest.param(seed, marks=pytest.mark.long) for seed in WITH_RECIPES)])
+def test_one_seed_gives_one_trace_byte_for_byte_whatever_the_hash_seed(seed: int) -> None:
     traces = set()
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(
-            [sys.executable, "-m", "tests.simulation", "replay", str(SHORT)],
+            [sys.executable, "-m", "tests.simulation", "replay", str(seed)],
             env=environment,
             capture_output=True,
             check=True,

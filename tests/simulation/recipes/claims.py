@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 
 import holdfast
+from holdfast.recipes.claims import BACKOFF_MS_MAX
 from tests.simulation.plan import ORDERS, Plan, Step
 from tests.simulation.recipes.program import LOOK_S, SOON_S, Program, Recipe
 from tests.simulation.watch import Ask, Watch
@@ -132,6 +133,7 @@ class Claims(Recipe):
             order.done_called, order.done_token = called, token
 
     async def when_calm(self, program: Program) -> None:
+        await asyncio.sleep(BACKOFF_MS_MAX / 1000)  # for so long a client may keep work that it has left undone
         while self._waiting:
             await self._feed(program)
             self.reached("worker served after the faults")
