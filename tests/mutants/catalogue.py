@@ -15,11 +15,13 @@ from . import (
     machine,
     node,
     programs,
+    recipes,
     router,
     sdk,
     shares,
     storage,
     tenants,
+    usage,
     waiting,
     watches,
 )
@@ -45,6 +47,8 @@ MUTANTS: tuple[Mutant, ...] = (
     *tenants.MUTANTS,
     *waiting.MUTANTS,
     *watches.MUTANTS,
+    *recipes.MUTANTS,
+    *usage.MUTANTS,
 )
 
 

@@ -94,8 +94,8 @@ def _command(catcher: Catcher, name: str, verdict: Path) -> tuple[list[str], dic
     # What an outer pytest has set would be taken for settings of the inner one.
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
     if not isinstance(catcher, Selection):
-        command = [sys.executable, "-m", "tests.mutants.searching", name, str(catcher.seeds_max), str(verdict)]
-        return command, environment
+        seeds = str(catcher.first), str(catcher.seeds_max)
+        return [sys.executable, "-m", "tests.mutants.searching", name, *seeds, str(verdict)], environment
     command = [
         sys.executable, "-m", "pytest", "-q", "-p", "tests.mutants.plugin", "-p", "no:cacheprovider",
         f"--timeout={TEST_S_MAX}", "-m", "not long", f"--mutant={name}", f"--verdict={verdict}",

@@ -36,6 +36,12 @@ class Promise(enum.StrEnum):
     DURABLE = "what was synced is found again, and nothing is made up"
     WHOLE_SNAPSHOTS = "a snapshot counts when it is whole, or not at all"
     ELECTED = "one leader in a term, and one that has all that was committed"
+    WINDOW = "a job that is due runs, and once in its window"
+    WORK = "offered work stays until it is done, and no longer"
+    ALL = "lock_all holds all of its names, and never deadlocks"
+    LEADER = "an election has one leader, with the value that it proclaimed"
+    TREE = "a tree lock excludes those above and below it"
+    GATE = "a gate passes no token lower than one that has passed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +62,10 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class Simulation:
-    """The deterministic simulator of the whole system, over seeds from 0 on until one shows a violation."""
+    """The deterministic simulator of the whole system, over seeds from ``first`` on until one shows a violation."""
 
     seeds_max: int = 30
+    first: int = 0
 
 
 Catcher = Selection | Simulation

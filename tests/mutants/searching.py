@@ -1,4 +1,4 @@
-"""A mutant put before the simulator: ``python -m tests.mutants.searching NAME SEEDS_MAX VERDICT``."""
+"""A mutant put before the simulator: ``python -m tests.mutants.searching NAME FIRST SEEDS_MAX VERDICT``."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from tests.mutants.catalogue import mutant
 from tests.simulation.search import first_failure
 
 
-def search(name: str, seeds_max: int) -> dict[str, object]:
+def search(name: str, first: int, seeds_max: int) -> dict[str, object]:
     """What the plugin writes for tests: ``ran`` is seeds, ``failed`` the one that showed a violation."""
-    found = first_failure(range(seeds_max), mutant(name).apply)
+    found = first_failure(range(first, first + seeds_max), mutant(name).apply)
     if found is None:
         return {"ran": seeds_max, "failed": "", "why": "", "mistakes": []}
     clean = first_failure([found.seed], None)
@@ -22,4 +22,4 @@ def search(name: str, seeds_max: int) -> dict[str, object]:
 
 
 if __name__ == "__main__":
-    Path(sys.argv[3]).write_text(json.dumps(search(sys.argv[1], int(sys.argv[2]))))
+    Path(sys.argv[4]).write_text(json.dumps(search(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))))

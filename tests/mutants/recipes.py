@@ -1,0 +1,170 @@
+"""Bugs of the recipes. The simulator is asked first, from a seed on that is known to show the bug."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from holdfast import client
+from holdfast.core.call import Answer, Call
+from holdfast.core.channel import Batch
+from holdfast.core.lock import HELD, Hold
+from holdfast.protocol.frames import Kind, Mode, Options, Reason, Status
+from holdfast.recipes import claims, gate, lock_set, once
+from holdfast.recipes.base import RecipeLock, WaitLimit, names_of
+from holdfast.recipes.claims import Claim
+from holdfast.recipes.election import Election, Leader, Leadership, Observing
+from holdfast.recipes.lock_set import LockSet
+from holdfast.recipes.once import Once
+from holdfast.recipes.parallel import Attempt, Parallel, ask_each
+
+from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
+
+_MARK, _LEAVE, _WAIT_IN_ALL, _TAKE_BACK = Once._mark, Once.leave, Claim._wait_in_all, Batch.take_back
+_CANDIDATES, _NEXT = Election.candidates, Observing.__anext__
+
+
+def _nothing(*_: object) -> None:
+    """In the place of a step that is forgotten."""
+
+
+async def _skipped(*_: object) -> None:
+    """Likewise."""
+
+
+async def _trusts_its_look(self: Once, window_ms: int) -> None:
+    await _MARK(self, window_ms)
+
+
+async def _records_failures(self: Once, *, lost_for_certain: bool = False) -> object:
+    self.succeeded = True
+    return await _LEAVE(self, lost_for_certain=lost_for_certain)
+
+
+def _stays_in_one_window(self: Once) -> None:
+    self._window_ms = self._every_ms
+
+
+def _withdraws_without_a_token(core: Any, waiter: Any, kind: int, name: str, token: int) -> Call:
+    return Call(core, waiter, kind, name)
+
+
+async def _waits_in_one_group(self: Claim, parallel: Parallel, requests: list[Any], limit: WaitLimit) -> None:
+    await _WAIT_IN_ALL(self, parallel, requests[:1], limit)
+
+
+async def _marks_expire(link: Any, kind: Kind, names: list[str], **more: Any) -> list[Answer]:
+    return await ask_each(link, kind, names, **more | {"ttl_ms": 250})
+
+
+def _keeps_the_prefix(self: Batch, at: int) -> None:
+    name = self.names[at]
+    _TAKE_BACK(self, at)
+    self.names[at] = name
+
+
+def _forgets_attempts(attempts: list[Attempt], kept: int) -> None:
+    del attempts[kept:]
+
+
+def _hears_of_one_name(self: LockSet, reason: Reason, text: str) -> None:
+    if self._hold.state is not HELD:
+        RecipeLock.hold_lost(self, reason, text)
+
+
+async def _campaigns_once(self: Leadership, limit: WaitLimit) -> None:
+    await self._take_by_name(limit)
+
+
+async def _tells_of_new_terms_only(self: Observing) -> Leader | None:
+    before = self._leader
+    while (leader := await _NEXT(self)) and before and leader.token == before.token:
+        pass
+    return leader
+
+
+async def _lists_the_latest_first(self: Election) -> list[bytes]:
+    return (await _CANDIDATES(self))[::-1]
+
+
+async def _takes_any_answer(*arguments: Any, **more: Any) -> list[Answer]:
+    return [(int(Status.OK), token, detail) for _, token, detail in await ask_each(*arguments, **more)]
+
+
+def _shared_hold(self: RecipeLock, name: str, wait_ms: int) -> Hold:
+    self._options = replace(self._options or Options(), mode=int(Mode.SHARED))
+    return RecipeLock._new_hold(self, name, wait_ms)
+
+
+def _without_tree(name: str, options: Options | None) -> Options | None:
+    return options
+
+
+def _mutant(name: str, breaks: Promise, apply: Apply, seed: int) -> Mutant:
+    tests = _TESTS[name.partition(":")[0]]
+    return Mutant(
+        name, breaks, apply, (Simulation(SEEDS_MAX, first=seed), Selection((f"tests/recipes/{tests}", _FAILURES)))
+    )
+
+
+SEEDS_MAX = 100
+"""Enough to find most of the bugs again when a change of the code has changed the runs."""
+_FAILURES = "tests/recipes/test_failures.py"
+_TESTS = {
+    "once": "test_once.py", "claim": "test_claims.py", "lock_all": "test_lock_set.py", "election": "test_election.py",
+    "tree": "test_trees_and_gates.py", "gate": "test_trees_and_gates.py",
+}  # fmt: skip
+
+MUTANTS = (
+    _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(Once, "_mark", _trusts_its_look), 30),
+    _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "ask_each", _marks_expire), 30),
+    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "record_success", _skipped), 30),
+    _mutant("once: a failure counts as success", Promise.WINDOW, patch(Once, "leave", _records_failures), 30),
+    _mutant("once: the window never moves on", Promise.WINDOW, patch(Once, "_find_window", _stays_in_one_window), 30),
+    _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(Once, "_new_hold", _shared_hold), 30),
+    _mutant("once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(Once, "abandon", _nothing), 30),
+    _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", Claim.release), 61),
+    _mutant("claim: done ends a newer offer", Promise.WORK, patch(claims, "Call", _withdraws_without_a_token), 61),
+    _mutant("claim: offers expire", Promise.WORK, patch(claims, "ask_each", _marks_expire), 61),
+    _mutant("claim: waits in one group", Promise.FREE, patch(Claim, "_wait_in_all", _waits_in_one_group), 67),
+    _mutant("claim: other grants are kept", Promise.NOTHING_LEFT, patch(Claim, "_give_back_others", _nothing), 61),
+    Mutant(
+        "claim: unsent, it spoils its batch",
+        Promise.NOTHING_LEFT,
+        patch(Batch, "take_back", _keeps_the_prefix),
+        (Selection((_FAILURES,)),),
+    ),
+    _mutant("lock_all: names are not sorted", Promise.ALL, patch(client, "sorted_names", names_of), 41),
+    _mutant(
+        "lock_all: a name is left out", Promise.ALL, patch(client, "sorted_names", lambda names: sorted(names)[:3]), 41
+    ),
+    _mutant("lock_all: higher names are kept", Promise.ALL, patch(lock_set, "_give_back", _forgets_attempts), 41),
+    _mutant(
+        "lock_all: held while its first name is",
+        Promise.TOLD,
+        patches(patch(LockSet, "hold_lost", _hears_of_one_name), patch(LockSet, "remaining", RecipeLock.remaining)),
+        41,
+    ),
+    _mutant(
+        "lock_all: one name is released", Promise.NOTHING_LEFT, patch(LockSet, "_release_others", lambda _: []), 41
+    ),
+    _mutant("election: leaders share the lock", Promise.LEADER, patch(Leadership, "_new_hold", _shared_hold), 67),
+    _mutant("election: an outage ends a campaign", Promise.LEADER, patch(Leadership, "_obtain", _campaigns_once), 103),
+    _mutant("election: a new value is not sent", Promise.LEADER, patch(Leadership, "proclaim", _skipped), 67),
+    _mutant(
+        "election: observers miss values",
+        Promise.TOLD_OF_CHANGES,
+        patch(Observing, "__anext__", _tells_of_new_terms_only),
+        67,
+    ),
+    _mutant(
+        "election: candidates are reversed",
+        Promise.IN_ORDER,
+        patch(Election, "candidates", _lists_the_latest_first),
+        67,
+    ),
+    _mutant("tree: sent as an ordinary lock", Promise.TREE, patch(client, "tree_options_of", _without_tree), 38),
+    _mutant("gate: a refusal is ignored", Promise.GATE, patch(gate, "ask_each", _takes_any_answer), 34),
+    _mutant("gate: forgets too soon", Promise.GATE, patch(gate, "ask_each", _marks_expire), 34),
+)
