@@ -234,6 +234,12 @@ def test_offers_fill_a_quota_and_can_still_be_worked_off(holdfast_cluster: Local
         assert 4 < done <= 8  # more than the share that the group had at first
 
 
+@pytest.mark.long
+def test_one_call_nearly_fills_the_free_plan(holdfast_cluster: LocalCluster) -> None:
+    with fresh_tenant(holdfast_cluster, plan="free"), holdfast.sync.connect() as client:
+        assert client.offer(*(f"o/{number}" for number in range(900))) == 900
+
+
 async def test_a_claim_that_is_given_up_before_it_leaves_harms_nothing_in_its_batch() -> None:
     async with holdfast.connect() as client:
         held = await client.lock_all(f"held/{number}" for number in range(20)).acquire()

@@ -13,7 +13,7 @@ from holdfast.core.lock import HELD, Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import Waiter, settle
 from holdfast.core.trace import TraceContext
-from holdfast.errors import HoldfastError, Throttled, after_a_change
+from holdfast.errors import HoldfastError, QuotaExceeded, Throttled, after_a_change
 from holdfast.protocol.frames import Kind, Options, Reason, Status
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
 
@@ -133,6 +133,8 @@ async def ask_each(
         nonlocal gives_up_ms
         calls = [(name, Pending(parallel)) for name in batch]
         throttled: Throttled | None = None
+        exceeded: QuotaExceeded | None = None
+        before = len(answers)
         try:
             for name, call in calls:
                 CoordinatingCall(core, call, int(kind), name, token, options, None, ttl_ms, lease, parallel.trace)
@@ -143,9 +145,14 @@ async def ask_each(
                     gives_up_ms = core.clock() + THROTTLED_MS_MAX
                 except Throttled as error:
                     throttled = error
+                except QuotaExceeded as error:
+                    exceeded = error
         finally:
             for _, call in calls:
                 settle(call)  # so that it is not tried again
+        # The wait for the rate may have left no time for a quota share to arrive. So ask again while that helps.
+        if exceeded is not None and len(answers) == before:
+            raise exceeded
         if throttled is not None:
             if core.clock() + throttled.retry_after_ms > gives_up_ms:
                 raise throttled
