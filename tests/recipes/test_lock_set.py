@@ -12,7 +12,7 @@ import holdfast.admin
 import holdfast.sync
 from holdfast import Client
 from holdfast.protocol.frames import Kind
-from holdfast.recipes.lock_set import LOCK_SET_NAMES_MAX
+from holdfast.recipes.lock_set import CONTENDED_MS, LOCK_SET_NAMES_MAX
 from holdfast.testing import Simulation
 
 from .wire import Wire, in_use
@@ -43,6 +43,25 @@ async def test_it_waits_with_lower_names_only_and_replaces_a_lost_one(
     await stolen.release()
     async with await waiting as held:
         assert await held.owned()
+
+
+async def test_a_contended_set_takes_two_round_trips(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
+    names = sorted(wire.names_in(1, 5))
+
+    async def acquires_by_batch() -> list[int]:
+        wire.batches.clear()
+        async with client.lock_all(names):
+            return [batch.count(Kind.ACQUIRE) for batch in wire.batches if Kind.ACQUIRE in batch]
+
+    for expected in ([5, 1, 4], [1, 4]):
+        async with other.lock_all(names):
+            waiting = asyncio.create_task(acquires_by_batch())
+            await sim.advance()
+        assert await waiting == expected
+    await sim.advance(CONTENDED_MS / 1000)
+    assert await acquires_by_batch() == [5]
 
 
 async def test_overlapping_sets_neither_deadlock_nor_overlap(sim: Simulation) -> None:
