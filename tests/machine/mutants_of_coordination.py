@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.frames import Answers, MarkKind, OperationBatch
-from holdfast_shard.machine import LockMachine, marks, snapshot, tree
+from holdfast.protocol.frames import Answers, MarkKind, Stamped
+from holdfast_shard.machine import marks, snapshot, tree
 from holdfast_shard.machine.account import Account
 from holdfast_shard.machine.claims import Claims
 from holdfast_shard.machine.lock_table import LockTable
@@ -197,13 +197,13 @@ def hold_attributed_to_who_released(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def repeated_write_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockMachine._operate
+    real = Operations.apply
 
-    def operate(self: LockMachine, client: Client, batch: OperationBatch, slots: memoryview) -> Answers:
-        client.tenant.account.writes += sum(seq in client.answers for seq in batch.seqs)
-        return real(self, client, batch, slots)
+    def operate(self: Operations, client: Client, stamped: Stamped) -> Answers:
+        client.tenant.account.writes += sum(seq in client.answers for seq in stamped.batch.seqs)
+        return real(self, client, stamped)
 
-    monkeypatch.setattr(LockMachine, "_operate", operate)
+    monkeypatch.setattr(Operations, "apply", operate)
 
 
 @MUTANTS.add

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from holdfast.protocol.frames import Options
-from holdfast_shard.machine import base, locks, snapshot
+from holdfast_shard.machine import base, operations, snapshot
 from holdfast_shard.machine.base import BaseMachine, Entry, parse_entry
 from holdfast_shard.machine.expiry import Expiry
 from holdfast_shard.machine.lock_table import LockTable
@@ -133,13 +133,13 @@ def answers_not_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def late_acquire_after_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = locks._raise_watermark
+    real = operations._raise_watermark
 
     def raise_watermark(client: Client, watermark: int) -> None:
         real(client, watermark)
         client.watermark = 1
 
-    monkeypatch.setattr(locks, "_raise_watermark", raise_watermark)
+    monkeypatch.setattr(operations, "_raise_watermark", raise_watermark)
 
 
 @MUTANTS.add

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from holdfast.protocol.frames import Answers, OperationBatch
+from holdfast.protocol.frames import Answers, Stamped
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.base import BaseMachine
-from holdfast_shard.machine.operations import QUEUED
+from holdfast_shard.machine.operations import QUEUED, Operations
 from holdfast_shard.machine.rows import Client
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
@@ -55,9 +55,9 @@ def _clock_moves_back(self: BaseMachine, elapsed_ms: int) -> int:
     return self.base_ms + elapsed_ms
 
 
-def _repeats_what_waits(self: LockMachine, client: Client, section: OperationBatch, slots: memoryview) -> Answers:
+def _repeats_what_waits(self: Operations, client: Client, stamped: Stamped) -> Answers:
     """The answer of an acquire that waits is not kept: a second copy is carried out again."""
-    answers = _OPERATE(self, client, section, slots)
+    answers = _OPERATE(self, client, stamped)
     for seq in [seq for seq, answer in client.answers.items() if answer[0] == QUEUED]:
         del client.answers[seq]
     return answers
@@ -74,7 +74,7 @@ _APPLY, _OUTER_APPLY, _RESTORE, _OPERATE = (
     BaseMachine._apply,
     BaseMachine.apply,
     LockMachine.restore,
-    LockMachine._operate,
+    Operations.apply,
 )
 
 MUTANTS = (
@@ -104,7 +104,7 @@ MUTANTS = (
         patch(BaseMachine, "reading_ms", _clock_moves_back), (_MACHINE, Simulation()),
     ),
     Mutant(
-        "pending acquire answered by a retry", Promise.ONCE, patch(LockMachine, "_operate", _repeats_what_waits),
+        "pending acquire answered by a retry", Promise.ONCE, patch(Operations, "apply", _repeats_what_waits),
         (_MACHINE, Simulation()),
     ),
     Mutant(

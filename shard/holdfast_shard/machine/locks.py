@@ -9,9 +9,7 @@ from typing import Any
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
-    EACH_CALLER,
     Answers,
-    Attributed,
     Event,
     Kind,
     LockView,
@@ -25,8 +23,6 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST
 from holdfast.protocol.limits import (
-    ANSWERS_PER_CLIENT_MAX,
-    CALLER_CHARS_MAX,
     CLAIM_NAMES_PER_BATCH_MAX,
     OPERATIONS_PER_BATCH_MAX,
     SLOTS,
@@ -34,14 +30,14 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.usage import GroupUsage
 
 from . import snapshot
-from .account import REFUSED_BY_LIMIT, Account
+from .account import Account
 from .base import BaseMachine, ReadBudget, all_answered, whole
 from .claims import Claims
 from .expiry import Expiry
 from .inspection import Inspection, Place
 from .lock_table import LockTable, Observer
 from .marks import Marks
-from .operations import NAMED, PLAIN_OPTIONS, Operations, invalid, refused
+from .operations import PLAIN_OPTIONS, Operations, refused
 from .quota_shares import Amounts, Usage
 from .rows import Answer, Client, Tenant
 from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
@@ -87,9 +83,9 @@ class LockMachine(BaseMachine):
 
     def _take_handlers(self) -> None:
         """Those of the present level."""
-        self._handlers = Operations(self._lock_table).handlers
+        self._operations = Operations(self._lock_table, bytes(self._owned))
         if self.level >= COORDINATING:
-            self._handlers |= {**Marks(self._lock_table).handlers, int(Kind.CLAIM): self._claims.claim}
+            self._operations.handlers |= {**Marks(self._lock_table).handlers, int(Kind.CLAIM): self._claims.claim}
 
     # BaseMachine.
 
@@ -137,60 +133,8 @@ class LockMachine(BaseMachine):
         client = self._lock_table.client(stamped.tenant, batch.client)
         if client is None:
             return all_answered(count, Status.UNREGISTERED)
-        if self._lock_table.keeper is not None:
-            self._lock_table.touch_client(client)
-        client.seen = self.clock_ms
-        if batch.watermark > client.watermark:
-            _raise_watermark(client, batch.watermark)
-        caller = stamped.caller if isinstance(stamped, Attributed) else ""
-        if caller != client.caller:
-            client.caller = caller[:CALLER_CHARS_MAX]
-        self._lock_table.caller = client.caller
         self._claims.names_left = CLAIM_NAMES_PER_BATCH_MAX
-        return self._operate(client, batch, memoryview(stamped.slots).cast("H"))
-
-    def _operate(self, client: Client, batch: OperationBatch, slots: memoryview) -> Answers:
-        """The inner loop: one turn for each operation."""
-        handlers, relays, applied = self._handlers, client.caller == EACH_CALLER, 0
-        owned, answered, watermark = self._owned, client.answers, client.watermark
-        ceiling = watermark + ANSWERS_PER_CLIENT_MAX
-        options = batch.options
-        statuses = bytearray()
-        tokens: list[int] = []
-        deadlines: list[int] = []
-        details: dict[int, Any] = {}
-        columns = zip(
-            batch.kinds, batch.seqs, batch.names, batch.leases, batch.tokens, batch.ttls, batch.waits,
-            strict=True,
-        )  # fmt: skip
-        for position, (kind, seq, name, lease, token, ttl, wait) in enumerate(columns):
-            answer: Answer
-            if seq in answered:
-                answer = answered[seq]
-            elif not watermark <= seq < ceiling:
-                answer = refused(Status.STALE if seq < watermark else Status.TOO_FAR)
-            else:
-                slot = slots[position]
-                handler = handlers.get(kind)
-                if handler is None:
-                    answer = invalid(f"kind {kind} is no operation of a client")
-                elif kind in NAMED and (slot >= SLOTS or not owned[slot]):
-                    answer = refused(Status.MOVED)
-                else:
-                    given = options.get(position, PLAIN_OPTIONS) if options else PLAIN_OPTIONS
-                    if relays:
-                        self._lock_table.caller = given.change[:CALLER_CHARS_MAX].decode(errors="replace")
-                    answer = answered[seq] = handler(client, seq, slot, name, lease, token, ttl, wait, given)
-                    applied += 1
-                    if answer[0] in REFUSED_BY_LIMIT:
-                        client.tenant.account.refusals[REFUSED_BY_LIMIT[answer[0]]] += 1
-            statuses.append(answer[0])
-            tokens.append(answer[1])
-            deadlines.append(answer[2])
-            if answer[3] is not None:
-                details[position] = answer[3]
-        client.tenant.account.writes += applied
-        return Answers(bytes(statuses), tokens, deadlines, details)
+        return self._operations.apply(client, stamped)
 
     def _newcomer(self, tenant: int, batch: OperationBatch) -> Answers:
         """Batches without a client number register, nothing else; a repeated one is an idle row that runs out."""
@@ -366,13 +310,3 @@ def _recalling(locks: list[Place]) -> Stamped:
     return Stamped(
         0, slots, OperationBatch(0, 0, bytes([Kind.RECALL]) * count, none, names, none, tenants, none, none, {})
     )
-
-
-def _raise_watermark(client: Client, watermark: int) -> None:
-    answers = client.answers
-    if watermark - client.watermark <= len(answers):
-        for seq in range(client.watermark, watermark):
-            answers.pop(seq, None)
-    else:
-        client.answers = {seq: answer for seq, answer in answers.items() if seq >= watermark}
-    client.watermark = watermark

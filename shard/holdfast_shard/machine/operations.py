@@ -6,15 +6,29 @@ Acquire comes first: granted at once, queued, busy or refused; and stealing (``d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from holdfast.protocol.errors import InvalidName
-from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Mode, Options, Reason, Status
+from holdfast.protocol.frames import (
+    BELIEVED,
+    EACH_CALLER,
+    LEFT,
+    Answers,
+    Attributed,
+    Kind,
+    Mode,
+    Options,
+    Reason,
+    Stamped,
+    Status,
+)
 from holdfast.protocol.levels import COORDINATING, DELEGATING
 from holdfast.protocol.limits import (
+    ANSWERS_PER_CLIENT_MAX,
     CACHE_TTL_MS_MAX,
+    CALLER_CHARS_MAX,
     DELEGATED_HOLDS_MAX,
     DELEGATED_TOKENS_MAX,
     DELEGATED_TTL_MS_MAX,
@@ -28,13 +42,14 @@ from holdfast.protocol.limits import (
     REENTRANCY_MAX,
     REQUEST_ID_BYTES,
     SESSION_ID_BYTES,
+    SLOTS,
     TTL_MS_MAX,
     TTL_MS_MIN,
     WAIT_MS_MAX,
 )
 from holdfast.protocol.names import check_name, check_tree_name
 
-from .account import TRIED
+from .account import REFUSED_BY_LIMIT, TRIED
 from .lock_table import LockTable
 from .rows import (
     CACHE,
@@ -506,7 +521,9 @@ def _check_options(options: Options, session: Session | None, ttl: int, tenant: 
     return wrong_texts(options, tenant)
 
 
-NAMED = frozenset(
+_ACQUIRE: Final = int(Kind.ACQUIRE)
+_RELEASE: Final = int(Kind.RELEASE)
+NAMED: Final = frozenset(
     int(kind)
     for kind in (
         Kind.ACQUIRE, Kind.RELEASE, Kind.FORCE, Kind.RENEW, Kind.SETTLE, Kind.MARK, Kind.WITHDRAW, Kind.UNMARK,
@@ -517,13 +534,16 @@ NAMED = frozenset(
 
 
 class Operations:
-    __slots__ = ("_lock_table", "handlers")
+    __slots__ = ("_acquire", "_lock_table", "_owned", "handlers")
 
-    def __init__(self, lock_table: LockTable) -> None:
+    def __init__(self, lock_table: LockTable, owned: bytes) -> None:
+        """``owned``: by slot, whether this group has it."""
         self._lock_table = lock_table
+        self._owned = owned
+        self._acquire = Acquire(lock_table)
         self.handlers: dict[int, Handler] = {
             int(Kind.OPEN): self._open,
-            int(Kind.ACQUIRE): Acquire(lock_table),
+            int(Kind.ACQUIRE): self._acquire,
             int(Kind.RELEASE): self._release,
             int(Kind.KEEPALIVE): self._keepalive,
             int(Kind.CANCEL): self._cancel,
@@ -535,6 +555,64 @@ class Operations:
             self.handlers[int(Kind.SETTLE)] = self._settle
         if lock_table.level >= COORDINATING:
             self.handlers[int(Kind.PROCLAIM)] = self._proclaim
+
+    def apply(self, client: Client, stamped: Stamped) -> Answers:
+        """Apply each operation of a whole batch once. This is the inner loop of a node, so it is compiled."""
+        lock_table, batch, slots = self._lock_table, stamped.batch, stamped.slots
+        if lock_table.keeper is not None:
+            lock_table.touch_client(client)
+        client.seen = lock_table.clock
+        if batch.watermark > client.watermark:
+            _raise_watermark(client, batch.watermark)
+        caller = stamped.caller if isinstance(stamped, Attributed) else ""
+        if caller != client.caller:
+            client.caller = caller[:CALLER_CHARS_MAX]
+        lock_table.caller = client.caller
+        relays, applied = client.caller == EACH_CALLER, 0
+        answered, watermark = client.answers, client.watermark
+        ceiling = watermark + ANSWERS_PER_CLIENT_MAX
+        kinds, options = batch.kinds, batch.options
+        names, leases, asked, ttls, waits = batch.names, batch.leases, batch.tokens, batch.ttls, batch.waits
+        statuses: list[int] = []
+        tokens: list[int] = []
+        deadlines: list[int] = []
+        details: dict[int, Any] = {}
+        for at, seq in enumerate(batch.seqs):
+            answer: Answer
+            if seq in answered:
+                answer = answered[seq]
+            elif not watermark <= seq < ceiling:
+                answer = refused(Status.STALE if seq < watermark else Status.TOO_FAR)
+            else:
+                kind, slot = kinds[at], slots[2 * at] | slots[2 * at + 1] << 8
+                handler = self.handlers.get(kind)
+                if handler is None:
+                    answer = invalid(f"kind {kind} is no operation of a client")
+                elif (slot >= SLOTS or not self._owned[slot]) and kind in NAMED:
+                    answer = refused(Status.MOVED)
+                else:
+                    given = options.get(at, PLAIN_OPTIONS) if options else PLAIN_OPTIONS
+                    if relays:
+                        lock_table.caller = given.change[:CALLER_CHARS_MAX].decode("utf-8", "replace")
+                    name, lease, token, ttl, wait = names[at], leases[at], asked[at], ttls[at], waits[at]
+                    # Compiled code calls these two directly, which saves boxing their arguments and answers.
+                    if kind == _ACQUIRE:
+                        answer = self._acquire.__call__(client, seq, slot, name, lease, token, ttl, wait, given)
+                    elif kind == _RELEASE:
+                        answer = self._release(client, seq, slot, name, lease, token, ttl, wait, given)
+                    else:
+                        answer = handler(client, seq, slot, name, lease, token, ttl, wait, given)
+                    answered[seq] = answer
+                    applied += 1
+                    if answer[0] in REFUSED_BY_LIMIT:
+                        client.tenant.account.refusals[REFUSED_BY_LIMIT[answer[0]]] += 1
+            statuses.append(answer[0])
+            tokens.append(answer[1])
+            deadlines.append(answer[2])
+            if answer[3] is not None:
+                details[at] = answer[3]
+        client.tenant.account.writes += applied
+        return Answers(bytes(statuses), tokens, deadlines, details)
 
     # Leases.
 
@@ -921,6 +999,16 @@ class Operations:
                 if hold.lease is lease and (hold.seq == seq or (given is not None and hold.token == given[1])):
                     return hold
         return lease.find_seq(seq)
+
+
+def _raise_watermark(client: Client, watermark: int) -> None:
+    answers = client.answers
+    if watermark - client.watermark <= len(answers):
+        for seq in range(client.watermark, watermark):
+            answers.pop(seq, None)
+    else:
+        client.answers = {seq: answer for seq, answer in answers.items() if seq >= watermark}
+    client.watermark = watermark
 
 
 _BY_NOBODY: Final = (0, 0)
