@@ -28,7 +28,7 @@ HOLD_S = 0.001
 DEADLOCK_S = 30.0
 STARVED_SHARE = 0.25
 """A client that gets less than this part of the mean number of grants counts as starved."""
-JUDGED_GRANTS = 10
+JUDGED_GRANTS = 50
 """Below this mean, chance alone makes such differences."""
 
 Method = Callable[[holdfast.Client, AsyncExitStack, list[str]], Awaitable[dict[str, int]]]

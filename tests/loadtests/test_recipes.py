@@ -54,11 +54,11 @@ def test_repeated_and_forgotten_orders_are_found() -> None:
 
 
 def test_overlaps_old_tokens_and_starvation_are_found() -> None:
-    greedy = [Grant(at, at, at + 0.5, {"a": at}) for at in range(39)]
+    greedy = [Grant(at, at, at + 0.5, {"a": at}) for at in range(99)]
     assert lock_sets.judge([greedy, [Grant(0, 3.1, 3.2, {"a": 3, "b": 1})]]) == [
         "a had two holders",
         "a had token 3 after 3",
-        "a client starved: 1 grants, where the mean is 20",
+        "a client starved: 1 grants, where the mean is 50",
     ]
 
 
