@@ -389,7 +389,7 @@ class Totals(Struct, array_like=True, gc=False):
     ends: list[int]
     """Ended holds by :class:`Reason`."""
     refusals: list[int]
-    """Refusals by the group's share of held locks, waiters and sessions."""
+    """By the quotas ``held``, ``waiters``, ``sessions``, ``waiters_per_lock``, ``ttl_ms`` and ``metadata_bytes``."""
 
 
 class LockPage(Struct, array_like=True, gc=False):
