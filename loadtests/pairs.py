@@ -38,7 +38,7 @@ from .cpu import cpu_s
 PACKAGES = ("holdfast", "holdfast_router", "holdfast_shard")
 TURN_S = 0.3
 """Well below the election timeout: a cluster that is stopped for so long keeps its leaders."""
-WARM_UP_TURNS = 2
+WARM_UP_S = 0.6
 ROUNDS_MIN = 5
 STARTS_MAX = 20
 END_S = 30.0
@@ -65,6 +65,7 @@ class Side(msgspec.Struct):
     """``children_per_second`` of the SDK, if not its default."""
     level: int = 0
     """Of the cluster; 0 for the build's newest."""
+    turn_s: float = TURN_S
     metrics_every_s: float = NEVER_S
     export_s: float = 0.0
     """CPU time of one export of metrics by all processes."""
@@ -104,6 +105,7 @@ class Program:
 
     def __init__(self, side: Side) -> None:
         self.options: dict[str, Any] = {}
+        self._turn_s = side.turn_s
         self._names = itertools.count()
         self._every = round(1 / side.sampled) if side.sampled else 0
         if side.sampled:
@@ -142,7 +144,7 @@ class Program:
 
     async def _cycle(self, client: holdfast.Client, callers: int) -> list[float]:
         acquires: list[float] = []
-        ends = time.monotonic() + TURN_S
+        ends = time.monotonic() + self._turn_s
 
         async def cycle(number: int, asked: float) -> None:
             lock = client.lock(f"bench/{number}", ttl=30)
@@ -299,14 +301,14 @@ def one_round(sides: list[Side], concurrency: list[int], pairs: int) -> dict[tup
     """By callers and figure, what each side came to."""
     # The program exports the spans of the measured turns within them, and no others.
     burst, flush = (["burst"], ["flush"]) if sides[0].sampled else ([], [])
-    measured = []
+    measured, warm_up = [], round(WARM_UP_S / sides[0].turn_s)
     with contextlib.ExitStack() as stack:
         builds = [stack.enter_context(contextlib.closing(Build(side))) for side in sides]
         kinds = [build.answer().strip() for build in builds]
         if len(set(kinds)) > 1:
             sys.exit(f"{sides[0].path} is {kinds[0]} and {sides[1].path} is {kinds[1]}: compile both or neither")
         for callers in concurrency:
-            for order, build in itertools.product(burst + [str(callers)] * WARM_UP_TURNS + flush, builds):
+            for order, build in itertools.product(burst + [str(callers)] * warm_up + flush, builds):
                 build.turn(order)
             began_ns = time.time_ns()
             turns = [[build.turn(order) for build in builds] for order in [str(callers)] * pairs + flush]
@@ -353,6 +355,7 @@ def main() -> None:
     parser.add_argument("--concurrency", nargs="+", type=int, default=[1, 8, 64, 1024], help="locks cycled at once")
     parser.add_argument("--rounds", type=int, default=10, help="each with new clusters")
     parser.add_argument("--pairs", type=int, default=8, help="of turns, in each round and for each concurrency")
+    parser.add_argument("--turn", type=float, default=TURN_S, help="seconds; short turns share noise more evenly")
     parser.add_argument("--telemetry", type=float, default=0.0, metavar="RATIO", help="on in NEW, sampling this part")
     parser.add_argument(
         "--width",
@@ -364,8 +367,8 @@ def main() -> None:
     parser.add_argument("--children", type=float, metavar="N", help="children_per_second of NEW's SDK")
     parser.add_argument("--level", type=int, default=0, help="of NEW's cluster, if not its newest")
     options = parser.parse_args()
-    if not (0 <= options.telemetry <= 1 and options.width > 0):
-        parser.error("--telemetry is 0 to 1, and --width above 0")
+    if not (0 <= options.telemetry <= 1 and options.width > 0 and 0 < options.turn <= TURN_S):
+        parser.error(f"--telemetry is 0 to 1, --width above 0, and --turn above 0 and {TURN_S} at most")
     if options.rounds < ROUNDS_MIN or min(options.pairs, *options.concurrency) < 1:
         parser.error(f"--rounds is {ROUNDS_MIN} or more, --pairs and --concurrency are 1 or more")
     for path, package in itertools.product((options.old, options.new), PACKAGES):
@@ -373,9 +376,14 @@ def main() -> None:
         if not any(os.path.isdir(f"{folder}/{package}") for folder in path.split(os.pathsep)):
             parser.error(f"{path} has no package {package}; make one with pip install --no-deps --target")
     ends = time.monotonic() + 60 * options.minutes
-    old = Side(options.old, options.telemetry)
+    old = Side(options.old, options.telemetry, turn_s=options.turn)
     new = Side(
-        options.new, options.telemetry, telemetry=options.telemetry > 0, children=options.children, level=options.level
+        options.new,
+        options.telemetry,
+        telemetry=options.telemetry > 0,
+        children=options.children,
+        level=options.level,
+        turn_s=options.turn,
     )
     if new.telemetry:
         new.export_s = export_cost_s(new)

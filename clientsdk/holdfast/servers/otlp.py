@@ -139,7 +139,7 @@ class Otlp:
             self._timer.cancel()
         self._collect()
         ends = time.monotonic() + CLOSE_S
-        for thread in (self._sender, self._spans and _started(self._spans.shutdown)):
+        for thread in (self._sender, None if self._spans is None else _started(self._spans.shutdown)):
             if thread is not None:
                 await asyncio.to_thread(thread.join, max(ends - time.monotonic(), 0.0))
 
