@@ -133,7 +133,7 @@ MUTANTS = (
         "claim: unsent, it spoils its batch",
         Promise.NOTHING_LEFT,
         patch(Batch, "take_back", _keeps_the_prefix),
-        (Selection((_FAILURES,)),),
+        (Selection(("tests/recipes/test_cluster.py",)),),
     ),
     _mutant("lock_all: names are not sorted", Promise.ALL, patch(client, "sorted_names", names_of), 41),
     _mutant(
