@@ -202,10 +202,10 @@ class Holder(Told, frozen=True, kw_only=True):
     why: Annotated[str, Meta(description="How it was acquired: free, queued or stolen.")]
     leaving: Annotated[str, Meta(description="Why it is being taken away; empty when it is not.")]
     count: int
-    delegated: Annotated[bool, Meta(description="An agent has it that has not said who uses it, if anybody does.")]
-    tree: Annotated[bool, Meta(description="It also excludes the tree locks above and below its name.")]
-    key: Annotated[str, Meta(description="Id of the API key that acquired it; empty when it is not known.")]
-    address: Annotated[str, Meta(description="From where it was acquired; empty when it is not known.")]
+    delegated: Annotated[bool, Meta(description="An agent has it that has not said who uses it, if anybody.")] = False
+    tree: Annotated[bool, Meta(description="It also excludes the tree locks above and below its name.")] = False
+    key: Annotated[str, Meta(description="Id of the API key that acquired it; empty when it is not known.")] = ""
+    address: Annotated[str, Meta(description="From where it was acquired; empty when it is not known.")] = ""
 
 
 class Mark(Told, frozen=True, kw_only=True):
@@ -226,7 +226,7 @@ class LockState(Told, frozen=True, kw_only=True):
     capacity: Annotated[int, Meta(description="Of the semaphore while it is one, else 0.")]
     closed_ms: Annotated[int, Meta(description="What is left of a lock delay.")]
     holders: list[Holder]
-    marks: list[Mark]
+    marks: list[Mark] = []
 
 
 class LockList(Told, frozen=True, kw_only=True):
