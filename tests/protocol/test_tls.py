@@ -93,7 +93,7 @@ async def test_both_sides_see_the_others_name_and_what_is_sent_at_once_arrives(m
             assert len(await heard.get()) == 100_000
             accepted = await server.accepted.get()
         assert router_name(CLUSTER) in names_shown(accepted.transport)
-        assert names_shown(connection.transport) == {node_name(1, CLUSTER)}
+        assert names_shown(connection.transport) == {node_name(1, CLUSTER), "node.holdfast"}
         connection.abort()
         accepted.abort()
 

@@ -68,7 +68,7 @@ def section(head: str) -> str:
     ("head", "numbers", "count"),
     [
         ("Kinds of messages", Msg, 14),
-        ("Operations", Kind, 16),
+        ("Operations", Kind, 24),
         ("Answers", Status, len(Status)),
         ("Refusals", Code, 15),
     ],
@@ -81,7 +81,7 @@ def test_the_numbers_of_the_page(head: str, numbers: type[enum.IntEnum], count: 
 
 def test_the_fields_of_the_page() -> None:
     rows = re.findall(r"^\| `(\w+)` \|.*\| `\[(.*)\]` \|$", section("Views"), re.MULTILINE)
-    assert len(rows) == 8
+    assert len(rows) == 12
     for name, fields in rows:
         assert tuple(fields.split(", ")) == getattr(frames, name).__struct_fields__
     options = re.findall(r"`(\w+)`", "".join(re.findall(r"^\| (`.*?) \|", section("Options"), re.MULTILINE)))
