@@ -128,6 +128,8 @@ async def ask_each(
     core.check_open()
     for name in names:
         core.check_permission(kind, name, options)
+    answers: dict[str, Answer] = {}
+    gives_up_ms = -inf
 
     async def ask_batch(batch: Sequence[str]) -> None:
         nonlocal gives_up_ms
@@ -158,8 +160,6 @@ async def ask_each(
                 raise throttled
             await link.pause(throttled.retry_after_ms / 1000)
 
-    answers: dict[str, Answer] = {}
-    gives_up_ms = -inf
     try:
         for at in range(0, len(names), OPERATIONS_PER_BATCH_MAX):
             while batch := [name for name in names[at : at + OPERATIONS_PER_BATCH_MAX] if name not in answers]:
