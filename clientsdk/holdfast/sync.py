@@ -502,12 +502,11 @@ class _Work(_Recipe):
         finally:
             super().__exit__(kind, error, traceback)
 
-    def done(self) -> None:
-        """Record that the work is finished, and release the lock."""
+    def _done(self, **how: bool) -> None:
         place = self
         try:
             place = self._mine()
-            place._run(place._lock.done())
+            place._run(place._lock.done(**how))
         except BaseException:
             self._take_back(place)
             raise
@@ -524,6 +523,10 @@ class Once(_Work):
     def window(self) -> float:
         """The Unix time at which this run's window began."""
         return self._mine()._lock.window
+
+    def done(self) -> None:
+        """Record the run as a success, and release the lock."""
+        self._done()
 
     def __call__(self, work: Callable[P, T]) -> Callable[P, T | None]:  # type: ignore[override]  # it may be skipped
         """As a decorator: a call that is not due does nothing and returns None."""
@@ -553,6 +556,10 @@ class Claim(_Work):
     def name(self) -> str:
         """The name that was claimed."""
         return self._mine()._lock.name
+
+    def done(self, *, wait: bool = True) -> None:
+        """Withdraw the offer and release the name. With ``wait=False`` a failure is only logged."""
+        self._done(wait=wait)
 
 
 class LockSet(_Recipe):

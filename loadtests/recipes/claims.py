@@ -72,13 +72,18 @@ async def delete_returning(worker: Worker, prefix: str) -> None:
         worker.finish(order)
 
 
-async def claim_offers(worker: Worker, prefix: str) -> None:
+async def claim_offers(worker: Worker, prefix: str, *, wait: bool = True) -> None:
     while True:
         async with worker.client.claim_any(prefix=prefix) as claim:
             order = int(claim.name.removeprefix(prefix))
             worker.begin(order)
-            await claim.done()
+            await claim.done(wait=wait)
         worker.finish(order)
+
+
+async def claim_and_go_on(worker: Worker, prefix: str) -> None:
+    """The round ends when the last order is done here, one round trip before the cluster has that on disk."""
+    await claim_offers(worker, prefix, wait=False)
 
 
 async def try_names(worker: Worker, prefix: str) -> None:
@@ -113,12 +118,18 @@ class Method(NamedTuple):
     prefix: str = ""
     """Empty for PostgreSQL."""
 
+    @property
+    def has_offers(self) -> bool:
+        return self.work in (claim_offers, claim_and_go_on)
+
 
 METHODS = (
     Method("PostgreSQL: SELECT, DELETE", select_then_delete),
     Method("claim_any, `orders/`", claim_offers, "orders/"),
     Method("PostgreSQL: DELETE RETURNING", delete_returning),
     Method("claim_any, `{orders}/`", claim_offers, "{orders}/"),
+    Method("claim_any, `orders/`, done(wait=False)", claim_and_go_on, "orders/"),
+    Method("claim_any, `{orders}/`, done(wait=False)", claim_and_go_on, "{orders}/"),
     Method(f"try_any, {NAMES_PER_TRY} names", try_names, "orders/"),
 )
 
@@ -162,7 +173,7 @@ class Backlog:
         if method.prefix:
             workers.cancel()
         broken = judge([order for handled in workers.results() for order in handled], len(states))
-        if method.work is claim_offers and (left := uvloop.run(self._offers_left(prefix))):
+        if method.has_offers and (left := uvloop.run(self._offers_left(prefix))):
             broken.append(f"{left} orders are still offered")
         return Round(*figures, broken)
 
@@ -176,7 +187,7 @@ class Backlog:
 
     async def _fill(self, method: Method, prefix: str) -> None:
         async with AsyncExitStack() as stack:
-            if method.work is claim_offers:
+            if method.has_offers:
                 client = await stack.enter_async_context(connect_to(self._cluster))
                 await client.offer(*self._names(prefix))
             elif not method.prefix:

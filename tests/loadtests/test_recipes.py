@@ -27,7 +27,9 @@ def test_only_the_method_that_leaves_its_offers_is_blamed(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done = Claim.done
-    monkeypatch.setattr(Claim, "done", lambda claim: claim.release() if "{" in claim.name else done(claim))
+    monkeypatch.setattr(
+        Claim, "done", lambda claim, wait: claim.release() if wait and "{" in claim.name else done(claim)
+    )
     report = claims.measure(cluster, orders=12, workers=4, processes=[2], repetitions=1)
     assert report.tables[0].row_count == len(claims.METHODS)
     assert {line.partition(": ")[0] for line in report.broken} == {"claim_any, `{orders}/`"}

@@ -35,6 +35,40 @@ async def test_an_order_costs_one_claim_and_one_batch_to_finish(client: Client, 
     assert [info async for info in other.list()] == []
 
 
+async def test_done_without_waiting_shares_its_batch_with_the_next_claim(
+    client: Client, other: Client, wire: Wire
+) -> None:
+    await other.offer(*(f"orders/{number}" for number in range(60)))
+    for _ in range(60):
+        async with client.claim_any(prefix="orders/") as order:
+            await order.done(wait=False)
+            assert not order.held
+    await client.close()
+    assert 40 <= wire.batches.count([Kind.WITHDRAW, Kind.RELEASE, Kind.CLAIM]) < 59, "some go to other groups"
+    assert [info async for info in other.list()] == []
+
+
+async def test_done_without_waiting_logs_that_the_order_comes_back(
+    sim: Simulation, client: Client, other: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    await other.offer("orders/1")
+    async with client.claim_any(prefix="orders/", ttl=5) as order:
+        await sim.cut_off(client)
+        await order.done(wait=False)
+    await sim.advance(60)
+    assert "'orders/1' was done, but may come back" in caplog.text
+    assert await finish_one(other) == "orders/1"
+
+
+def test_a_thread_that_closes_after_done_without_waiting_leaves_no_offer(holdfast_tenant: object) -> None:
+    with holdfast.sync.connect() as client:
+        client.offer("orders/1")
+        with client.claim_any(prefix="orders/") as order:
+            order.done(wait=False)
+    with holdfast.sync.connect() as client:
+        assert client.withdraw("orders/1") == 0
+
+
 @pytest.mark.parametrize(("prefix", "claims"), [("orders/", 6), ("{orders}/", 1)])
 async def test_an_idle_worker_does_not_poll_and_keeps_one_name(
     sim: Simulation, client: Client, other: Client, wire: Wire, prefix: str, claims: int

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from holdfast.arguments import prefix_of
 from holdfast.connector import Connector
-from holdfast.core.call import Call
+from holdfast.core.call import Answer, Call, Nobody
 from holdfast.core.claim import ClaimHold
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
@@ -48,6 +48,8 @@ EMPTY_MS: Final = 100.0
 SLOW_MS: Final = 1000.0
 """A group that has not answered a try after this time does not hold up the next one."""
 SLOW_SKIPPED_MS: Final = 5000.0
+SAME_GROUP_SHARE: Final = 0.9
+"""So many claims after a ``done(wait=False)`` join its batch. The others keep the other groups from starving."""
 BACKOFF_MS: Final = 100.0
 BACKOFF_MS_MAX: Final = 5000.0
 """Work that a client leaves unfinished again stays closed for a time that doubles from the first to the second."""
@@ -62,6 +64,23 @@ class History:
         """By prefix and group: until when a try is not worth its round trip."""
         self.backoffs_ms: dict[str, float] = {}
         """By name: its backoff if it is left unfinished once more."""
+        self.finishing: GroupClient | None = None
+        """The group for which a ``done(wait=False)`` has just been queued."""
+
+
+class _Unawaited(Nobody):
+    """The waiter of a withdrawal that its worker does not wait for."""
+
+    def __init__(self, link: Connector, name: str) -> None:
+        self._link = link
+        self._name = name
+
+    def set_result(self, result: Answer, /) -> None:
+        if result[0] not in (Status.OK, Status.CHANGED):
+            self._link.log(logging.WARNING, "%r was lost before it was done; it comes back", self._name)
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._link.log(logging.WARNING, "%r was done, but may come back: %s", self._name, exception)
 
 
 class _NoListener:
@@ -157,6 +176,9 @@ class Claim(RecipeLock):
         core = self._link.core
         requests = _requests_for(core, self._choice)
         core.rng.shuffle(requests)
+        finishing, self._history.finishing = self._history.finishing, None
+        if finishing is not None and core.rng.random() < SAME_GROUP_SHARE:
+            requests.sort(key=lambda request: request.group is not finishing)
         promising = [request for request in requests if not self._is_skipped(request.group)]
         try:
             if limit.only_tries:
@@ -250,11 +272,13 @@ class Claim(RecipeLock):
         if self._choice.prefix:
             self._history.skipped[self._choice.prefix, group.number] = self._link.core.clock() + for_ms
 
-    async def done(self) -> None:
+    async def done(self, *, wait: bool = True) -> None:
         """The work is finished: withdraw its offer and release the name, in one round trip.
 
         An offer that was repeated after this claim stays. Raises :class:`LockLost` if the name was lost before; then
         the work comes back. After ``OutcomeUnknown`` or ``Unavailable`` it may come back.
+
+        ``wait=False`` returns at once, so that the next claim shares the round trip. A failure is then only logged.
         """
         mine = self._mine()
         if not mine._is_valid:
@@ -262,6 +286,13 @@ class Claim(RecipeLock):
             return
         name, token = mine._hold.name, mine._hold.token
         self._history.backoffs_ms.pop(name, None)
+        if not wait:
+            Call(self._link.core, _Unawaited(self._link, name), int(Kind.WITHDRAW), name, token)
+            self._history.finishing = mine._hold.group
+            mine._hold.release(None)
+            mine._note_release()
+            self._tidy()
+            return
         withdrawal = Pending(Parallel(self._link))
         Call(self._link.core, withdrawal, int(Kind.WITHDRAW), name, token)
         with contextlib.suppress(OutcomeUnknown, Rejected):
@@ -294,10 +325,13 @@ class Claim(RecipeLock):
         link.core.after(delay_ms, hold.give_up)
         self._hold = self._new_hold(hold.name, self._wait_ms)
         self._hold.token = hold.token
+        self._note_release()
+
+    def _note_release(self) -> None:
         if self._lost is not None:
             self._lost.set(Reason.RELEASED)
-        if link.reporter is not None:
-            link.reporter.lost(Reason.RELEASED, None)
+        if self._link.reporter is not None:
+            self._link.reporter.lost(Reason.RELEASED, None)
 
 
 def _failure_of(attempt: Attempt) -> BaseException:
