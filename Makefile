@@ -33,7 +33,7 @@ COMPILED := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
 	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Not compiled, so it takes more CPU. Is there a C compiler? $(BIN)/pip wheel -v --no-deps -w dist . tells."
 	@mv .venv/compiling $@  # as old as the sources that were read: what changed meanwhile is newer
 
-.PHONY: help install up test browser monitoring stores elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+.PHONY: help install up test browser monitoring stores slow elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
 help:  ## What there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -61,6 +61,9 @@ monitoring: .venv/installed .venv/validators-installed  ## Prometheus watches a 
 
 stores: .venv/installed  ## Stop a lock holder 200 times before real stores (needs minio on PATH); the test kit under xdist
 	$(BIN)/python -m pytest -m long tests/fencing tests/kit
+
+slow: .venv/installed  ## Tests with real clusters that mostly wait: restarts, upgrades, older releases
+	$(BIN)/python -m pytest -n 3 -m long tests/integration tests/recipes tests/released tests/loadtests tests/agent/test_telemetry.py
 
 elsewhere: .venv/installed  ## Install the wheel and from git in fresh environments, and use them there
 	$(BIN)/python -m pytest -n 2 --dist loadfile tests/installation
