@@ -65,8 +65,8 @@ _WATCHING, _LOOK = node.Watches._watching, node.Watches._look
 # The SDK.
 
 
-def _finds_what_was_told_since(self: sdk._Part, views: list[LockView]) -> None:
-    for view in views:
+def _finds_what_was_told_since(self: sdk._Part, reading: sdk._Reading, views: list[LockView]) -> None:
+    for view in [*reading.held_back.values(), *views]:
         self._see(view)
 
 

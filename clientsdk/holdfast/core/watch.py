@@ -162,6 +162,9 @@ class _Part:
         for view in said.views:
             if self._reading is not None:
                 self._pushed.add(view.name)
+                if not self._reading.cursor:
+                    self._reading.held_back[view.name] = view
+                    continue
             self._see(view)
 
     def refused(self, request: int, refused: Refusal) -> None:
@@ -198,14 +201,14 @@ class _Part:
 
     def read_one(self, reading: _Reading, view: LockView) -> None:
         if reading is self._reading:
-            self._found([view])
+            self._found(reading, [view])
             self._reading = None
 
     def read_page(self, reading: _Reading, page: LockPage) -> None:
         if reading is not self._reading:
             return
         reading.seen.update(view.name for view in page.locks)
-        self._found(page.locks)
+        self._found(reading, page.locks)
         reading.cursor = page.cursor
         if page.cursor:
             self._issue(reading)
@@ -215,7 +218,10 @@ class _Part:
                 self._see(LockView(name, 0, 0, []))
             self._reading = None
 
-    def _found(self, views: list[LockView]) -> None:
+    def _found(self, reading: _Reading, views: list[LockView]) -> None:
+        held_back, reading.held_back = reading.held_back, {}
+        for view in held_back.values():
+            self._see(view)
         for view in views:
             if view.name not in self._pushed:
                 self._see(view)
@@ -261,6 +267,9 @@ class _Reading:
         self.cursor = cursor
         """Of the next page; None for a single name."""
         self.seen: set[str] = set()
+        self.held_back: dict[str, LockView] = {}
+        """The latest of what came before the first answer. Until then this router may be behind the one that we had,
+        and the watcher would go back in time."""
 
     def done(self) -> bool:
         return False

@@ -112,3 +112,15 @@ def test_only_the_latest_reading_counts(core: Core) -> None:
     core.answer(1, held("a", 5))
     core.answer(0, held("a", 4))
     assert taken(watch) == {"a": [5]}
+
+
+def test_a_router_that_is_behind_does_not_take_the_watcher_back(core: Core) -> None:
+    watch = begun(core, "a", prefix=False)
+    core.answer(0, held("a", 5))
+    assert taken(watch) == {"a": [5]}
+    core.tell(fresh=True)
+    core.tell(held("a", 4))
+    assert taken(watch) == {}
+    core.tell(held("a", 6))
+    core.answer(1, held("a", 6))
+    assert taken(watch) == {"a": [6]}
