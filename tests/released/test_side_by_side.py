@@ -93,8 +93,12 @@ class Servers:
         return fetch_status(parse_url(url), key)
 
     def _is_well(self) -> bool:
+        """Each router connects to a restarted node at a time of its own."""
+        return all(self._is_well_at(router) for router in self._routers)
+
+    def _is_well_at(self, router: str) -> bool:
         try:
-            status = self.status()
+            status = fetch_status(parse_url(self.url_of(router)), self.environment["HOLDFAST_OPERATOR_KEY"])
         except Exception:  # noqa: BLE001 - a router that is not there yet
             return False
         assert not status.diverged()
