@@ -5,14 +5,14 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast_shard.machine.rows import Bucket, Key, Timers
+from holdfast_shard.machine.rows import Key, Timed, Timers
 
 
-class Item:
+class Item(Timed):
     def __init__(self, number: int, due: int) -> None:
         self.number = number
         self.due = due
-        self.bucket: Bucket | None = None
+        self.bucket = None
 
     def due_key(self) -> Key:
         return (self.due, 0, 0, self.number, 0, "")

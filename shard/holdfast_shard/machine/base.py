@@ -11,8 +11,10 @@ from __future__ import annotations
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from hashlib import blake2b
+
+import msgspec
 
 from holdfast.protocol import levels
 from holdfast.protocol.frames import (
@@ -34,6 +36,7 @@ CONTROL_VERSION = 2
 """As a plain entry, and behind the group requests what the leader says of the group itself."""
 _HEAD = struct.Struct("<BQQI")
 _LENGTH = struct.Struct("<I")
+_POSITION = struct.Struct("<QQ")
 _CONTROL = struct.Struct("<HQ")
 CHECKPOINT_STRIDES = (16, 256, 4096, 65536)
 """Busy replicas are never seen at the same index. They do share the last multiple of one of these, at any load."""
@@ -96,12 +99,11 @@ def parse_entry(payload: bytes) -> Entry | None:
     return (term, elapsed_ms, group_requests, control) if at == len(payload) else None
 
 
-@dataclass(slots=True)
-class EntryResult:
+class EntryResult(msgspec.Struct):
     """What an entry did. ``answers`` has one encoded ``list[Answers]`` for each group request, in order."""
 
-    answers: list[bytes] = field(default_factory=list)
-    events: list[Event] = field(default_factory=list)
+    answers: list[bytes] = []
+    events: list[Event] = []
     refused: bool = False
     """The stamp was of another term, or the bytes were no entry: nothing was changed."""
 
@@ -204,7 +206,7 @@ class BaseMachine(ABC):
             self.term, self.base_ms = term, self.clock_ms
         result = EntryResult(refused=payload is not None) if parsed is None else self._apply(term, *parsed)
         digest = blake2b(self.digest, digest_size=16)
-        digest.update(index.to_bytes(8, "little") + term.to_bytes(8, "little"))
+        digest.update(_POSITION.pack(index, term))
         if payload is not None:
             digest.update(payload)
         if parsed is not None and parsed[3] is not None:

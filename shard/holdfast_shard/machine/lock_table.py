@@ -39,9 +39,10 @@ from .rows import (
     token_of,
 )
 
-EXPIRED, RELEASED, TIMED_OUT, REFUSED = (
-    int(reason) for reason in (Reason.EXPIRED, Reason.RELEASED, Reason.TIMED_OUT, Reason.REFUSED)
-)
+EXPIRED: Final = int(Reason.EXPIRED)
+RELEASED: Final = int(Reason.RELEASED)
+TIMED_OUT: Final = int(Reason.TIMED_OUT)
+REFUSED: Final = int(Reason.REFUSED)
 
 Table = dict[int, dict[str, Lock]]
 """Tenant number -> name -> row."""
@@ -609,7 +610,7 @@ class LockTable(ClientTable):
         if not hold.seq and isinstance(lease, Session) and hold.token in lease.origins:
             del self.handed_over[(lock.tenant.number, *lease.origins[hold.token])]
         lease.detach(hold)
-        if not lease.session or (lease.dead and lease.size() == 0):
+        if not isinstance(lease, Session) or (lease.dead and lease.size() == 0):
             self.remove_lease(lease)
 
     def _note_end(self, hold: Hold, reason: int, text: str) -> None:

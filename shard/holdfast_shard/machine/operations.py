@@ -37,6 +37,7 @@ from holdfast.protocol.limits import (
     LOCK_DELAY_MS_MAX,
     LOCKS_PER_SESSION_MAX,
     METADATA_BYTES_MAX,
+    NAME_BYTES_MAX,
     PERMITS_MAX,
     REASON_BYTES_MAX,
     REENTRANCY_MAX,
@@ -50,7 +51,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.names import check_name, check_tree_name
 
 from .account import REFUSED_BY_LIMIT, TRIED
-from .lock_table import LockTable
+from .lock_table import RELEASED, LockTable
 from .rows import (
     CACHE,
     EXCLUSIVE,
@@ -82,7 +83,10 @@ from this entry's reading. A refusal changes nothing."""
 PLAIN_OPTIONS: Final = Options()
 TREE: Final = int(Mode.TREE)
 TREE_SHARED: Final = int(Mode.TREE_SHARED)
-OK, QUEUED, BUSY, CHANGED = int(Status.OK), int(Status.QUEUED), int(Status.BUSY), int(Status.CHANGED)
+OK: Final = int(Status.OK)
+QUEUED: Final = int(Status.QUEUED)
+BUSY: Final = int(Status.BUSY)
+CHANGED: Final = int(Status.CHANGED)
 DONE: Final[Answer] = (OK, 0, 0, None)
 NOT_HELD: Final[Answer] = (int(Status.NOT_HELD), 0, 0, None)
 CANCELLED: Final[Answer] = (int(Status.CANCELLED), 0, 0, None)
@@ -100,6 +104,8 @@ def invalid(what: str) -> Answer:
 
 def wrong_name(name: str) -> Answer | None:
     """Asked only where no row has the name: rows have good names alone."""
+    if 0 < len(name) * 4 <= NAME_BYTES_MAX and name.isprintable():
+        return None  # most names, without a call out of compiled code
     try:
         check_name(name)
     except InvalidName as error:
@@ -173,7 +179,7 @@ class Acquire:
         wrong = self.check(client, session, seq, ttl, wait, options)
         if wrong is not None:
             return wrong
-        if options.session and session is None:
+        if options is not PLAIN_OPTIONS and options.session and session is None:
             # On behalf of a session that another client may have opened: what is got is handed over to it later.
             part = lock_table.session(client.tenant, options.session)
             if part is None or part.revoked:
@@ -376,7 +382,7 @@ class Acquire:
     ) -> Answer:
         lock_table = self._lock_table
         tenant = client.tenant
-        mode = options.mode
+        mode = EXCLUSIVE if options is PLAIN_OPTIONS else options.mode
         if tenant.held >= tenant.held_max and mode != CACHE:
             return self._out_of_share(tenant)
         lease: Lease
@@ -604,7 +610,7 @@ class Operations:
                         answer = handler(client, seq, slot, name, lease, token, ttl, wait, given)
                     answered[seq] = answer
                     applied += 1
-                    if answer[0] in REFUSED_BY_LIMIT:
+                    if answer[0] != OK and answer[0] in REFUSED_BY_LIMIT:
                         client.tenant.account.refusals[REFUSED_BY_LIMIT[answer[0]]] += 1
             statuses.append(answer[0])
             tokens.append(answer[1])
@@ -847,7 +853,7 @@ class Operations:
         if hold.lease.client is not client or not hold.seq:
             # Also what was handed over to a session: whoever opened it may act for many.
             lock_table.lose(hold, Reason.RELEASED)
-        lock_table.free(hold, Reason.RELEASED)
+        lock_table.free(hold, RELEASED)
         lock_table.pass_on(lock)
         return DONE
 
@@ -1005,7 +1011,8 @@ def _raise_watermark(client: Client, watermark: int) -> None:
     answers = client.answers
     if watermark - client.watermark <= len(answers):
         for seq in range(client.watermark, watermark):
-            answers.pop(seq, None)
+            if seq in answers:  # compiled code would look up pop by its name
+                del answers[seq]
     else:
         client.answers = {seq: answer for seq, answer in answers.items() if seq >= watermark}
     client.watermark = watermark

@@ -5,11 +5,12 @@ What runs out stands among the timers, which are for any kind of row.
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from bisect import bisect_left
 from collections import OrderedDict
 from heapq import heappop, heappush
 from operator import attrgetter, itemgetter
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from holdfast.protocol.frames import GONE, MarkKind, Mode, QuotaShare
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
@@ -31,10 +32,15 @@ SCANNED_MAX: Final = 64
 """Items of the next bucket that are looked at one by one to say when the first of them is due."""
 
 
-class Timed(Protocol):
+class Timed:
+    """A base class, because compiled code looks up the attributes of a protocol by name."""
+
+    __slots__ = ("bucket",)
+
     bucket: Bucket | None
     """Belongs to :class:`Timers`; None when the item is not timed."""
 
+    @abstractmethod
     def due_key(self) -> Key: ...
 
 
@@ -193,14 +199,19 @@ POOLS: Final = SLOTS
 """The slot of the rows at which claims wait. No name has it."""
 OFFER: Final = int(MarkKind.OFFER)
 
-EXCLUSIVE, SHARED, PERMITS, CACHE = (int(mode) for mode in (Mode.EXCLUSIVE, Mode.SHARED, Mode.PERMITS, Mode.CACHE))
+EXCLUSIVE: Final = int(Mode.EXCLUSIVE)
+SHARED: Final = int(Mode.SHARED)
+PERMITS: Final = int(Mode.PERMITS)
+CACHE: Final = int(Mode.CACHE)
 
 OF_HELD, OF_WAITERS, OF_SESSIONS = 0, 1, 2
 """What a tenant has shares of."""
 
 token_of = attrgetter("token")
 
-FREE, QUEUED, STOLEN = 0, 1, 2
+FREE: Final = 0
+QUEUED: Final = 1
+STOLEN: Final = 2
 """How a hold was had (``Hold.why``)."""
 
 TOLD: Final = 2
@@ -210,12 +221,12 @@ TOLD: Final = 2
 has been told, or can believe no more."""
 
 
-class Tenant:
+class Tenant(Timed):
     """Exact counts of one tenant in this group, and its quota share: nothing until it is told. What is over is not
     counted, also before its row is gone; cache holds never are. Marks count as held."""
 
     __slots__ = (
-        "account", "awaited", "bucket", "clients", "delegated", "held", "held_max", "last_client", "last_order",
+        "account", "awaited", "clients", "delegated", "held", "held_max", "last_client", "last_order",
         "last_token", "marks", "metadata_max", "number", "offered", "pools", "refused", "seen", "sessions",
         "sessions_max", "tree", "ttl_max", "version", "waiters", "waiters_max", "waiters_per_lock", "wanted",
     )  # fmt: skip
@@ -234,7 +245,7 @@ class Tenant:
         lock delay is shorter than that."""
         self.seen = 0
         """Of one that is gone: when it was told so, or had clients last."""
-        self.bucket: Bucket | None = None
+        self.bucket = None
         """Timed only when it is gone."""
         self.version = 0
         self.held_max = self.waiters_max = self.sessions_max = 0
@@ -295,11 +306,11 @@ class Tenant:
         )  # fmt: skip
 
 
-class Client:
+class Client(Timed):
     """Known by its tenant and its number. Invariant: ``answers`` holds exactly the answered operations from
     ``watermark`` on; at most 4,096."""
 
-    __slots__ = ("answers", "bucket", "caller", "ended", "leases", "number", "seen", "tenant", "watermark")
+    __slots__ = ("answers", "caller", "ended", "leases", "number", "seen", "tenant", "watermark")
 
     def __init__(self, number: int, tenant: Tenant, seen: int) -> None:
         self.number = number
@@ -313,19 +324,19 @@ class Client:
         """When it last sent an operation or lost its last lease."""
         self.caller = ""
         """Of its last batch, so that its holds share one string. Not part of the state."""
-        self.bucket: Bucket | None = None
+        self.bucket = None
 
     def due_key(self) -> Key:
         return (self.seen + CLIENT_IDLE_MS, KIND_CLIENT, self.tenant.number, self.number, 0, "")
 
 
-class Lease:
+class Lease(Timed):
     """A plain lease: that of one lock, numbered by its acquire's seq. It goes with the hold or the waiter it has.
 
     Most leases are plain and live for one hold, so what only a session needs is a constant here.
     """
 
-    __slots__ = ("bucket", "change", "client", "dead", "deadline", "number", "only")
+    __slots__ = ("change", "client", "dead", "deadline", "number", "only")
 
     session = b""
     revoked = 0
@@ -341,7 +352,7 @@ class Lease:
         self.dead = 0
         """Reason once it has ended. Invariant: a dead lease gets nothing and extends nothing."""
         self.only: Hold | Waiter | None = None
-        self.bucket: Bucket | None = None
+        self.bucket = None
 
     def due_key(self) -> Key:
         return (self.deadline, KIND_LEASE, self.client.tenant.number, self.client.number, self.number, "")
@@ -434,11 +445,11 @@ class Session(Lease):
         return next((hold for hold in self.held.values() if hold.seq == seq), None)
 
 
-class Lock:
+class Lock(Timed):
     """A name that is held, awaited, closed or marked; other names have no row."""
 
     __slots__ = (
-        "bucket", "capacity", "closed_until", "held", "marks", "name", "queue", "requests", "slot", "tenant", "used",
+        "capacity", "closed_until", "held", "marks", "name", "queue", "requests", "slot", "tenant", "used",
     )  # fmt: skip
 
     def __init__(self, tenant: Tenant, slot: int, name: str) -> None:
@@ -458,7 +469,7 @@ class Lock:
         """Holds and waiters that can be asked for again, by their request ids; None when there was none."""
         self.marks: dict[int, Mark] | None = None
         """By kind; None when it has none."""
-        self.bucket: Bucket | None = None
+        self.bucket = None
 
     def mark(self, kind: int) -> Mark | None:
         return None if self.marks is None else self.marks.get(kind)
@@ -525,10 +536,10 @@ class Lock:
         return (self.closed_until, KIND_CLOSING, self.tenant.number, 0, 0, self.name)
 
 
-class Mark:
+class Mark(Timed):
     """See ``MarkKind``. The value of an offer is the last token that was given before it."""
 
-    __slots__ = ("bucket", "kind", "lock", "order", "until", "value")
+    __slots__ = ("kind", "lock", "order", "until", "value")
 
     def __init__(self, lock: Lock, kind: int, value: int, until: int) -> None:
         self.lock = lock
@@ -538,15 +549,15 @@ class Mark:
         """0: for ever."""
         self.order = 0
         """Of an offer, while it stands in ``Tenant.offered``."""
-        self.bucket: Bucket | None = None
+        self.bucket = None
 
     def due_key(self) -> Key:
         return (self.until, KIND_MARK, self.lock.tenant.number, self.kind, 0, self.lock.name)
 
 
-class Waiter:
+class Waiter(Timed):
     __slots__ = (
-        "asked", "believed", "bucket", "caller", "capacity", "lease", "lock", "lock_delay", "metadata", "mode", "order",
+        "asked", "believed", "caller", "capacity", "lease", "lock", "lock_delay", "metadata", "mode", "order",
         "patient", "permits", "request", "seq", "steals", "until",
     )  # fmt: skip
 
@@ -571,7 +582,7 @@ class Waiter:
         self.caller = ""
         self.order = 0
         """Of a tree lock or a claim."""
-        self.bucket: Bucket | None = None
+        self.bucket = None
 
     def due_key(self) -> Key:
         return (self.until, KIND_WAITER, self.lock.tenant.number, self.lease.client.number, self.seq, "")
@@ -588,9 +599,9 @@ class Revocation:
         self.text = text
 
 
-class Hold:
+class Hold(Timed):
     __slots__ = (
-        "asked", "bucket", "caller", "count", "counted", "flags", "kept", "lease", "lock", "lock_delay", "metadata",
+        "asked", "caller", "count", "counted", "flags", "kept", "lease", "lock", "lock_delay", "metadata",
         "mode", "order", "permits", "request", "revocation", "seq", "since", "token", "why",
     )  # fmt: skip
 
@@ -620,7 +631,7 @@ class Hold:
         self.kept: tuple[int, int] | None = None
         """Of a hold that is ``BELIEVED``: the number of another client that keeps it alive, and the last deadline that
         anybody else was told. From level 3 on."""
-        self.bucket: Bucket | None = None
+        self.bucket = None
         """Timed only while it is being revoked."""
 
     def due_key(self) -> Key:
