@@ -24,7 +24,6 @@ from holdfast.protocol.messages import GroupRole, Msg, NodeRecord, Refusal
 from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.stream import turn_end
 from holdfast.protocol.tls import Certificates, watch_certificates
-from holdfast.servers.durations import Durations
 from holdfast.servers.expiry import certificate_ends
 from holdfast.servers.recent import percentiles_ms, recent_durations
 
@@ -106,8 +105,8 @@ class EngineLoop:
         """When the timer does: not after the next turn is due, but often before."""
         self._synced_at = self._now()
         """When the journal had something to sync last."""
-        self.syncs: Durations | None = None
-        """How long they took, if the node has metrics."""
+        self.syncs: list[float] | None = None
+        """How long they took, until the node's metrics count them; None if it has none."""
         self.recent_syncs = recent_durations()
         self.recent_lateness = recent_durations()
         """How late the timer rang."""
@@ -180,7 +179,7 @@ class EngineLoop:
                 now = self._synced_at = self._now()
                 self.recent_syncs.append(now - began_sync)
                 if self.syncs is not None:
-                    self.syncs.add(now - began_sync)
+                    self.syncs.append(now - began_sync)
                 host.synced(journal.durable, now)
                 host.step(now)
                 if messages := host.take_messages():

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.servers.durations import Durations
 from holdfast.servers.recent import recent_durations
 
 from .compaction import Compaction, SnapshotJob, SnapshotTransfer
@@ -66,8 +65,8 @@ class Applier:
         self._machine = machine
         self._config = config
         self._stopwatch = stopwatch
-        self.runs: Durations | None = None
-        """How long they took, if the node has metrics."""
+        self.runs: list[float] | None = None
+        """How long they took, until the node's metrics count them; None if it has none."""
         self.recent_runs = recent_durations()
 
     def is_spent(self, bytes_left: int, ends: float) -> bool:
@@ -98,7 +97,7 @@ class Applier:
             took_s = self._stopwatch() - began
             self.recent_runs.append(took_s)
             if self.runs is not None:
-                self.runs.add(took_s)
+                self.runs.append(took_s)
         return index < limit
 
 
