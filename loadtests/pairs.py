@@ -89,7 +89,7 @@ class Cluster(LocalCluster):
     def router_arguments(self) -> list[str]:
         if not self._side.telemetry:
             return []
-        from holdfast.servers.settings import TRACES_PER_SECOND  # noqa: PLC0415 - see above
+        from holdfast.protocol.limits import TRACES_PER_SECOND  # noqa: PLC0415 - see above
 
         return ["--trace-rate", str(TRACES_PER_SECOND // SIDES)]
 
@@ -134,12 +134,11 @@ class Program:
         return []
 
     async def _use_up_burst(self, client: holdfast.Client) -> None:
-        """A router that has rested traces more than its rate, for longer than a round lasts."""
-        from holdfast.servers.settings import TRACES_PER_SECOND  # noqa: PLC0415 - not in older builds
-        from holdfast.servers.telemetry import BURST_S  # noqa: PLC0415
+        """SDKs and routers that have rested trace more than their rate, for longer than a round lasts."""
+        from holdfast.protocol.limits import TRACE_BURST_S, TRACES_PER_SECOND  # noqa: PLC0415 - not in older builds
 
         with self._sampled():
-            for _ in range(int(BURST_S * TRACES_PER_SECOND / SIDES)):
+            for _ in range(int(TRACE_BURST_S * TRACES_PER_SECOND / SIDES)):
                 await client.get("bench/burst")
 
     async def _cycle(self, client: holdfast.Client, callers: int) -> list[float]:

@@ -353,8 +353,8 @@ class Lock(Shared[_Task]):
                 await waiter
             else:
                 self._granted_ms = None
-                self._granted_ms = await self._link.reporter.acquire(hold, waiter, listener)
-                self._link.reporter.acquires["ok"] += 1.0
+                self._granted_ms = await self._link.reporter.sampler.acquire(hold, waiter, listener)
+                self._link.reporter.acquired.count += 1
         except BaseException as error:
             hold.give_up()
             if self._link.reporter is not None:
@@ -400,7 +400,7 @@ class Lock(Shared[_Task]):
         if self._link.reporter is None:
             hold.release(waiter)
         else:
-            waiter = self._link.reporter.release(hold, waiter, self._granted_ms)
+            waiter = self._link.reporter.sampler.release(hold, waiter, self._granted_ms)
         if self._lost is not None:
             self._lost.set(Reason.RELEASED)
         await waiter
@@ -531,7 +531,7 @@ class Lock(Shared[_Task]):
             if self._link.reporter is None:
                 hold.release(waiter)
             else:
-                waiter = self._link.reporter.release(hold, waiter, self._granted_ms)
+                waiter = self._link.reporter.sampler.release(hold, waiter, self._granted_ms)
             if self._lost is not None:
                 self._lost.set(Reason.RELEASED)
             try:

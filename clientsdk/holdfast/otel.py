@@ -13,26 +13,18 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from math import inf
-from random import Random
 from threading import get_ident
-from time import monotonic, time_ns
+from time import time_ns
 from typing import Any, Final
 from weakref import WeakKeyDictionary
+
+import msgspec
 
 try:
     from opentelemetry import metrics, trace
     from opentelemetry.context import Context, attach, detach, get_current
     from opentelemetry.metrics import Histogram, MeterProvider, Observation
-    from opentelemetry.trace import (
-        INVALID_SPAN_CONTEXT,
-        Span,
-        SpanContext,
-        SpanKind,
-        StatusCode,
-        TraceFlags,
-        TracerProvider,
-    )
+    from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError("holdfast.otel needs OpenTelemetry: pip install 'holdfast-locks[otel]'") from missing
 
@@ -40,20 +32,23 @@ from holdfast.core.lock import Hold, Listener
 from holdfast.core.trace import TraceContext
 from holdfast.errors import InvalidArgument, LockTimeout
 from holdfast.protocol.frames import Reason
+from holdfast.protocol.limits import TRACES_PER_SECOND
 from holdfast.protocol.tracing import TRACESTATE_CHARS_MAX, Hop, format_traceparent
+from holdfast.sampling import IF_NOTABLE, Budget, Sample, Sampler, Total
 
 __all__ = ["Telemetry"]
 
 SCOPE: Final = "holdfast"
 BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30,
                    60, 300, 3600)  # fmt: skip
+SLOW_NS: Final = 100_000_000
+"""A call below a sampled span that takes so long gets a span, whatever the rate."""
 PENDING_MAX: Final = 10_000
 """Spans and records that wait for the next call of a thread. Beyond, the oldest are dropped."""
 
-_SPAN: Final = next(iter(trace.set_span_in_context(trace.INVALID_SPAN, Context())))
+_NO_SPAN: Final = trace.set_span_in_context(trace.INVALID_SPAN, Context())
+_SPAN: Final = next(iter(_NO_SPAN))
 """The key of the current span in a context. ``get_current_span`` costs far more than looking it up."""
-_SAMPLED: Final = TraceFlags.SAMPLED
-_random: Final = Random().random  # noqa: S311 - no secret; and the program's own sequence stays as it was seeded
 _reporting: Final[set[int]] = set()
 """Threads that are in a provider. A signal handler that entered it again would wait for a mutex of its own thread."""
 
@@ -65,14 +60,15 @@ class Telemetry:
 
     ``roots_per_second``: about how many calls outside any span are offered to the sampler as new traces.
     ``records_per_second``: about how many acquires and their holds are timed.
-    ``children_per_second``: about how many calls below a sampled span get a span. Each may be 0 or ``math.inf``.
+    ``children_per_second``: how many calls below a sampled span get a span, besides those that are slow or fail.
+    Each may be 0 or ``math.inf``.
     """
 
     tracer_provider: TracerProvider | None = None
     meter_provider: MeterProvider | None = None
-    roots_per_second: float = 20
-    records_per_second: float = 20
-    children_per_second: float = inf
+    roots_per_second: float = TRACES_PER_SECOND
+    records_per_second: float = 10
+    children_per_second: float = TRACES_PER_SECOND
 
     def __post_init__(self) -> None:
         for name in ("roots_per_second", "records_per_second", "children_per_second"):
@@ -137,24 +133,17 @@ def end_span(span: Span, end_ns: int, error: BaseException | None, token: int = 
     span.end(end_ns)
 
 
-class _Sample:
-    """Picks about ``rate`` events a second, at random: the first ones after a stall would all be slow ones."""
+def _title(operation: str) -> str:
+    return f"holdfast {operation}"
 
-    __slots__ = ("_before", "_began_s", "_rate", "_seen")
 
-    def __init__(self, rate: float) -> None:
-        self._rate = float(rate)
-        self._began_s = 0.0
-        self._seen = 0.0
-        self._before = 0.0
-        """Events a second before ``_began_s``."""
+class _Withheld(msgspec.Struct):
+    """The span of a call beyond the rate. It is made afterwards if the call was slow or failed."""
 
-    def picks(self) -> bool:
-        passed_s = monotonic() - self._began_s
-        if passed_s > 1.0:
-            self._before, self._seen, self._began_s = self._seen / passed_s, 0.0, monotonic()
-        seen = self._seen = self._seen + 1.0
-        return _random() * (seen if seen > self._before else self._before) < self._rate
+    operation: str
+    name: str
+    context: Context
+    start_ns: int
 
 
 class _Instruments:
@@ -163,8 +152,8 @@ class _Instruments:
     def __init__(self, provider: MeterProvider) -> None:
         meter = provider.get_meter(SCOPE)
 
-        def counter(name: str, unit: str, label: str, description: str) -> defaultdict[str, float]:
-            totals: defaultdict[str, float] = defaultdict(float)
+        def counter(name: str, unit: str, label: str, description: str) -> defaultdict[str, Total]:
+            totals: defaultdict[str, Total] = defaultdict(Total)
             meter.create_observable_counter(
                 f"holdfast.client.{name}", [lambda options: _observed(totals, label)], unit, description
             )
@@ -182,11 +171,11 @@ class _Instruments:
         self.wait = histogram("wait.duration", "How long acquires took; a sample")
         self.hold = histogram("hold.duration", "How long locks were held; a sample")
         # An alert on an increase misses the first loss of a series that did not exist before.
-        self.holds["lost"] = 0.0
+        self.holds["lost"] = Total()
 
 
-def _observed(totals: Mapping[str, float], label: str) -> list[Observation]:
-    return [Observation(total, {label: value}) for value, total in dict(totals).items()]
+def _observed(totals: Mapping[str, Total], label: str) -> list[Observation]:
+    return [Observation(total.count, {label: value}) for value, total in dict(totals).items()]
 
 
 _instruments: Final[WeakKeyDictionary[MeterProvider, _Instruments]] = WeakKeyDictionary()
@@ -211,100 +200,29 @@ class Reporter:
         """``defers``: spans end and durations are recorded only in :meth:`flush`."""
         self._tracer = (telemetry.tracer_provider or trace.get_tracer_provider()).get_tracer(SCOPE)
         self._instruments = _instruments_of(telemetry.meter_provider)
-        self._roots = _Sample(telemetry.roots_per_second)
-        self._children = _Sample(telemetry.children_per_second)
-        self._timed = _Sample(telemetry.records_per_second)
-        self.acquires = self._instruments.acquires
-        """By outcome. Locks count their grants here themselves, which saves a call."""
+        self.sampler = Sampler(
+            self,
+            _current,
+            _SPAN,
+            self._instruments.holds["released"],
+            roots=Sample(telemetry.roots_per_second),
+            children=Budget(telemetry.children_per_second),
+            timed=Sample(telemetry.records_per_second),
+        )
+        """Locks acquire and release through it."""
+        self.acquired = self._instruments.acquires["ok"]
+        """Locks count their grants here themselves, which saves a call."""
         self._clock = clock
         self._log = log
         self._defers = defers
         self._has_failed = False
         self.pending: deque[Callable[[], None]] = deque(maxlen=PENDING_MAX)
 
-    def acquire(self, hold: Hold, waiter: Any, listener: Listener) -> Any:
-        """Returns what to await in the place of ``waiter``, like the next two. Its result is the time of the grant if
-        the lock is timed, else None."""
-        is_traced, is_timed = self._traces(), self._timed.picks()
-        if is_traced or is_timed:
-            return self._acquire(hold, waiter, listener, is_traced=is_traced, is_timed=is_timed)
-        hold.acquire(waiter, listener)
-        return waiter
-
-    def release(self, hold: Hold, waiter: Any, granted_ms: float | None) -> Any:
-        is_traced = self._traces()
-        if not is_traced and not granted_ms:
-            hold.release(waiter)
-            self._instruments.holds["released"] += 1.0
-            return waiter
-        span, ended_ms = None, self._clock()
-        if is_traced:
-            span, hold.trace = self._start("release", hold.name)
-        try:
-            hold.release(waiter)
-        finally:
-            hold.trace = None
-        self._instruments.holds["released"] += 1.0
-        if granted_ms:
-            self._record(self._instruments.hold, ended_ms - granted_ms, "released", span)
-        return waiter if span is None else self._until(waiter, span, hold.token)
-
-    def call(self, operation: str, name: str, waiter: Any, send: Callable[[TraceContext | None], object]) -> Any:
-        """Any other call. ``send`` issues it."""
-        span, context = self._start(operation, name) if self._traces() else (None, None)
-        send(context)
-        return waiter if span is None else self._until(waiter, span, 0)
-
-    def not_acquired(self, error: BaseException) -> None:
-        self.acquires[outcome_of(error)] += 1
-
-    def lost(self, reason: Reason, granted_ms: float | None) -> None:
-        """A hold has ended other than through its lock object."""
-        outcome = "released" if reason == Reason.RELEASED else "lost"
-        self._instruments.holds[outcome] += 1
-        if reason != Reason.RELEASED:
-            self._instruments.losses[reason.name.lower()] += 1
-        if granted_ms:
-            self._record(self._instruments.hold, self._clock() - granted_ms, outcome, None)
-
-    def retried(self, reason: str, operations: int) -> None:
-        self._instruments.retries[reason] += operations
-
-    def flush(self) -> None:
-        """Hand over to the providers, which may block."""
-        me = get_ident()
-        if me in _reporting:
-            return
-        try:
-            _reporting.add(me)
-            while self.pending:
-                try:
-                    self.pending.popleft()()
-                except IndexError:
-                    pass  # another thread took the last one
-                except Exception as error:  # noqa: BLE001 - no provider breaks a lock
-                    self._failed(error)
-        finally:
-            _reporting.discard(me)
-
-    def _traces(self) -> bool:
-        """Whether the tracer is asked for a span of this call."""
-        try:
-            outer: Any = _current().get(_SPAN)
-            if outer is not None:
-                parent: SpanContext = outer.get_span_context()
-                if parent is not INVALID_SPAN_CONTEXT:
-                    return parent.trace_flags & _SAMPLED != 0 and self._children.picks()
-        except Exception as error:  # noqa: BLE001 - as above
-            self._failed(error)
-        return self._roots.picks()
-
-    async def _acquire(
-        self, hold: Hold, waiter: Any, listener: Listener, *, is_traced: bool, is_timed: bool
-    ) -> float | None:
+    async def acquire(self, hold: Hold, waiter: Any, listener: Listener, traced: int, is_timed: bool) -> float | None:
+        """One that the sampler has picked, like the next."""
         began_ms, span, outcome = self._clock(), None, "ok"
-        if is_traced:
-            span, hold.trace = self._start("acquire", hold.name)
+        if traced:
+            span, hold.trace = self._start("acquire", hold.name, traced)
         try:
             hold.acquire(waiter, listener)
             await waiter
@@ -319,19 +237,74 @@ class Reporter:
         self._end(span, None, hold.token)
         return ended_ms if is_timed else None
 
-    def _start(self, operation: str, name: str) -> tuple[Span | None, TraceContext | None]:
+    def release(self, hold: Hold, waiter: Any, traced: int, granted_ms: float | None) -> Any:
+        span, ended_ms = None, self._clock()
+        if traced:
+            span, hold.trace = self._start("release", hold.name, traced)
         try:
-            attributes = {"rpc.system.name": "holdfast", "rpc.method": operation}
-            if name:
-                attributes["holdfast.lock.name"] = name
-            title = f"holdfast {operation}"
-            span = self._tracer.start_span(title, kind=SpanKind.CLIENT, attributes=attributes)
-            return span if span.is_recording() else None, context_of(span, "sdk", title, self._clock())
+            hold.release(waiter)
+        finally:
+            hold.trace = None
+        if granted_ms:
+            self._record(self._instruments.hold, ended_ms - granted_ms, "released", span)
+        return waiter if span is None else self._until(waiter, span, hold.token)
+
+    def call(self, operation: str, name: str, waiter: Any, send: Callable[[TraceContext | None], object]) -> Any:
+        """Any other call. ``send`` issues it. Returns what to await in the place of ``waiter``."""
+        traced = self.sampler.traced()
+        span, context = self._start(operation, name, traced) if traced else (None, None)
+        send(context)
+        return waiter if span is None else self._until(waiter, span, 0)
+
+    def not_acquired(self, error: BaseException) -> None:
+        self._instruments.acquires[outcome_of(error)].count += 1
+
+    def lost(self, reason: Reason, granted_ms: float | None) -> None:
+        """A hold has ended other than through its lock object."""
+        outcome = "released" if reason == Reason.RELEASED else "lost"
+        self._instruments.holds[outcome].count += 1
+        if reason != Reason.RELEASED:
+            self._instruments.losses[reason.name.lower()].count += 1
+        if granted_ms:
+            self._record(self._instruments.hold, self._clock() - granted_ms, outcome, None)
+
+    def retried(self, reason: str, operations: int) -> None:
+        self._instruments.retries[reason].count += operations
+
+    def flush(self) -> None:
+        """Hand over to the providers, which may block."""
+        me = get_ident()
+        if me in _reporting:
+            return
+        try:
+            _reporting.add(me)
+            while self.pending:
+                try:
+                    self.pending.popleft()()
+                except IndexError:
+                    pass  # another thread took the last one
+                except Exception as error:  # noqa: BLE001 - no provider breaks a lock
+                    self.failed(error)
+        finally:
+            _reporting.discard(me)
+
+    def _start(self, operation: str, name: str, traced: int) -> tuple[Span | _Withheld | None, TraceContext | None]:
+        if traced == IF_NOTABLE:
+            return _Withheld(operation, name, _current(), time_ns()), None
+        try:
+            span = self._span(operation, name)
+            return span if span.is_recording() else None, context_of(span, "sdk", _title(operation), self._clock())
         except Exception as error:  # noqa: BLE001 - as above
-            self._failed(error)
+            self.failed(error)
             return None, None
 
-    async def _until(self, waiter: Any, span: Span, token: int) -> Any:
+    def _span(self, operation: str, name: str, context: Context | None = None, start_ns: int | None = None) -> Span:
+        attributes = {"rpc.system.name": "holdfast", "rpc.method": operation}
+        if name:
+            attributes["holdfast.lock.name"] = name
+        return self._tracer.start_span(_title(operation), context, SpanKind.CLIENT, attributes, start_time=start_ns)
+
+    async def _until(self, waiter: Any, span: Span | _Withheld, token: int) -> Any:
         try:
             result = await waiter
         except BaseException as error:
@@ -340,13 +313,21 @@ class Reporter:
         self._end(span, None, token)
         return result
 
-    def _end(self, span: Span | None, error: BaseException | None, token: int = 0) -> None:
-        if span is not None:
-            self._report(partial(end_span, span, time_ns(), error, token))
+    def _end(self, span: Span | _Withheld | None, error: BaseException | None, token: int = 0) -> None:
+        if span is None:
+            return
+        end_ns = time_ns()
+        if not isinstance(span, _Withheld):
+            self._report(partial(end_span, span, end_ns, error, token))
+        elif end_ns - span.start_ns >= SLOW_NS or (error is not None and outcome_of(error) == "error"):
+            self._report(partial(self._make_up, span, end_ns, error, token))
 
-    def _record(self, histogram: Histogram, duration_ms: float, outcome: str, span: Span | None) -> None:
+    def _make_up(self, call: _Withheld, end_ns: int, error: BaseException | None, token: int) -> None:
+        end_span(self._span(call.operation, call.name, call.context, call.start_ns), end_ns, error, token)
+
+    def _record(self, histogram: Histogram, duration_ms: float, outcome: str, span: Span | _Withheld | None) -> None:
         # The exemplar is this call's span, not that of the thread that happens to record it.
-        context = trace.set_span_in_context(span or trace.INVALID_SPAN)
+        context = _NO_SPAN if span is None or isinstance(span, _Withheld) else trace.set_span_in_context(span)
         self._report(partial(histogram.record, duration_ms / 1000, {"outcome": outcome}, context))
 
     def _report(self, report: Callable[[], None]) -> None:
@@ -354,7 +335,7 @@ class Reporter:
         if not self._defers:
             self.flush()
 
-    def _failed(self, error: Exception) -> None:
+    def failed(self, error: Exception) -> None:
         if not self._has_failed:
             self._has_failed = True
             self._log(logging.WARNING, "an OpenTelemetry provider failed; further failures are not logged: %r", error)

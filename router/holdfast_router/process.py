@@ -17,7 +17,7 @@ from opentelemetry.metrics import Observation
 from holdfast.extensions import is_extension
 from holdfast.protocol.addresses import join_address
 from holdfast.protocol.frames import encode
-from holdfast.protocol.limits import META_SILENCE_S
+from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg
 from holdfast.protocol.signing import signing_key
 from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
@@ -26,7 +26,6 @@ from holdfast.servers.expiry import certificate_ends
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.metrics import Instruments
 from holdfast.servers.recent import percentiles_ms
-from holdfast.servers.settings import TRACES_PER_SECOND
 
 from .admin.audit import Auditor
 from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter

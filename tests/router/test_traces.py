@@ -12,7 +12,7 @@ import holdfast
 from holdfast.otel import Telemetry
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, LockView, OperationBatch, encode
-from holdfast.protocol.limits import BATCH_BYTES_MAX
+from holdfast.protocol.limits import BATCH_BYTES_MAX, TRACE_BURST_S
 from holdfast.protocol.messages import Msg, Refusal, Request, decode_request
 from holdfast.protocol.tracing import (
     HOP_CHARS_MAX,
@@ -26,7 +26,6 @@ from holdfast.protocol.tracing import (
     format_traceparent,
 )
 from holdfast.servers.spans import Span
-from holdfast.servers.telemetry import BURST_S
 from holdfast_router.dispatch.records import PendingBatch
 from holdfast_router.operations.local_link import ask
 from holdfast_router.traces import tracer as tracing
@@ -164,7 +163,7 @@ def test_what_a_caller_says_is_cut_to_the_limits(monkeypatch):
     assert [(span.service, len(span.name)) for span in beyond.spans[:-1]] == [("sdk", HOP_CHARS_MAX)] * HOPS_MAX
     monkeypatch.setattr(tracing, "monotonic", lambda: 1.0)
     tracer = tracing.Tracer(rate=2)
-    assert sum(len(begun([[0, SAMPLED]], tracer)) for _ in range(100)) == 2 * BURST_S
+    assert sum(len(begun([[0, SAMPLED]], tracer)) for _ in range(100)) == 2 * TRACE_BURST_S
     assert begun([[0, SAMPLED]], tracer, tenant=2)
     assert not begun([[0, SAMPLED]], tracing.Tracer(rate=0))
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator
+from math import inf
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,10 +17,11 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 
 import holdfast
 import holdfast.sync
-from holdfast import otel
+from holdfast import otel, sampling
 from holdfast.otel import Telemetry
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind
+from holdfast.protocol.limits import TRACE_BURST_S
 from holdfast.protocol.messages import Refusal
 from tests.sdk.observed import Observed, Tracing
 from tests.sdk.service import KEY, name_in, until
@@ -29,6 +33,15 @@ async def service() -> AsyncIterator[Tracing]:
     await service.start()
     yield service
     await service.stop()
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Of rates and spans. It stands still until ``ns`` is changed."""
+    clock = SimpleNamespace(ns=time.time_ns())
+    monkeypatch.setattr(otel, "time_ns", lambda: clock.ns)
+    monkeypatch.setattr(sampling, "monotonic", lambda: clock.ns / 1e9)
+    return clock
 
 
 def under_a_parent(*, sampled: bool) -> Any:
@@ -108,9 +121,9 @@ async def test_new_traces_and_records_are_sampled_and_totals_are_exact(service: 
     assert 5 <= seen.points("wait.duration")["ok"].count < 100
 
 
-@pytest.mark.parametrize(("rates", "expected"), [({}, [200]), ({"children_per_second": 5}, range(5, 100))])
-async def test_all_calls_below_a_sampled_span_are_traced_unless_that_is_bounded(
-    service: Tracing, rates: dict[str, float], expected: list[int] | range
+@pytest.mark.parametrize(("rates", "expected"), [({}, [100, 101]), ({"children_per_second": inf}, [200])])
+async def test_calls_below_a_sampled_span_are_traced_up_to_a_rate(
+    service: Tracing, clock: SimpleNamespace, rates: dict[str, float], expected: list[int]
 ) -> None:
     seen = Observed(**rates)
     async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
@@ -119,6 +132,47 @@ async def test_all_calls_below_a_sampled_span_are_traced_unless_that_is_bounded(
             await asyncio.gather(*(lock.acquire() for lock in locks))
     assert len(seen.spans()) in expected
     assert seen.totals("acquires") == {"ok": 200}
+
+
+async def test_beyond_the_rate_slow_and_failed_calls_still_get_a_span(service: Tracing, clock: SimpleNamespace) -> None:
+    seen = Observed(children_per_second=0)
+    async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
+        with under_a_parent(sampled=True):
+            first, second = await client.semaphore("a", 1).acquire(), client.semaphore("a", 1)
+            with pytest.raises(holdfast.CapacityMismatch):
+                await client.semaphore("a", 2).acquire()
+            waiting = asyncio.create_task(second.acquire())
+            assert not await client.semaphore("a", 1).acquire(blocking=False)
+            clock.ns += otel.SLOW_NS
+            await first.release()
+            await waiting
+        failed, slow = seen.spans()
+        assert slow.attributes["holdfast.lock.token"] == second.token
+    assert failed.attributes["error.type"] == "CapacityMismatch"
+    assert (slow.parent.span_id, slow.end_time - slow.start_time) == (8, otel.SLOW_NS)
+    assert service.contexts == []
+
+
+async def test_a_busy_client_keeps_to_its_rates_and_reports_all_again_when_it_is_quiet(
+    service: Tracing, clock: SimpleNamespace
+) -> None:
+    seen = Observed(records_per_second=2, children_per_second=2)
+
+    async def cycle(seconds: int, per_second: int) -> tuple[int, int]:
+        for _ in range(seconds):
+            clock.ns += 1_001_000_000
+            locks = [client.lock(f"n{number}") for number in range(per_second)]
+            with under_a_parent(sampled=True):
+                await asyncio.gather(*(lock.acquire() for lock in locks))
+                await asyncio.gather(*(lock.release() for lock in locks))
+        return len(seen.spans()), seen.points("wait.duration")["ok"].count
+
+    async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
+        spans, records = await cycle(40, 200)
+        assert spans == pytest.approx(2 * (40 + TRACE_BURST_S), abs=2)
+        assert 40 < records < 160
+        spans, records = await cycle(3 * sampling.SKIPS_MAX, 1)
+        assert await cycle(10, 1) == (spans + 20, records + 10)
 
 
 @pytest.mark.parametrize("where", ["on_start", "on_end", "get_tracer"])

@@ -5,8 +5,9 @@ import sys
 
 import pytest
 
+from holdfast.protocol.limits import TRACE_BURST_S
 from holdfast.servers.settings import SettingError, configure
-from holdfast.servers.telemetry import BURST_S, BUSY_TENANTS, TraceBudget, exporting, standard_ratio
+from holdfast.servers.telemetry import BUSY_TENANTS, TraceBudget, exporting, standard_ratio
 
 
 def test_many_greedy_tenants_are_bounded_together_and_leave_room_for_a_quiet_one():
@@ -15,7 +16,7 @@ def test_many_greedy_tenants_are_bounded_together_and_leave_room_for_a_quiet_one
         taken += sum(budget.take(tenant, tenth / 10) for tenant in range(5 * BUSY_TENANTS))
         if tenth >= 50 and not tenth % 10:
             assert budget.take("quiet", tenth / 10)
-    assert 2 * BUSY_TENANTS * 25 < taken <= 2 * BUSY_TENANTS * (30 + BURST_S)
+    assert 2 * BUSY_TENANTS * 25 < taken <= 2 * BUSY_TENANTS * (30 + TRACE_BURST_S)
 
 
 @pytest.mark.parametrize(

@@ -196,3 +196,8 @@ AUDIT_FILTER_CHARS_MAX: Final = 1024
 
 BUSY_RETRY_MS: Final = 1000
 """When to come again, where something is full of what ends nobody knows when."""
+
+TRACES_PER_SECOND: Final = 10
+"""Sampled calls that get spans by default: of one client, and of one tenant in a router or an agent."""
+TRACE_BURST_S: Final = 10.0
+"""Those of so many seconds may come at once."""

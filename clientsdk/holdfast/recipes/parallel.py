@@ -49,7 +49,7 @@ class Parallel:
         except BaseException as error:
             reporter.not_acquired(error)
             raise
-        reporter.acquires["ok"] += 1.0
+        reporter.acquired.count += 1
 
     def wake(self) -> None:
         settle(self._waiter)

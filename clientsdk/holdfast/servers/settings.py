@@ -23,12 +23,11 @@ from holdfast.address import SET_BY_KUBERNETES
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
 from holdfast.protocol.keys import split_key
-from holdfast.protocol.limits import META_SILENCE_S
+from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.redact import REDACTED
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
-TRACES_PER_SECOND: Final = 20
 _NO_SETTING: Final = re.compile(f"PASSED|{SET_BY_KUBERNETES}")
 """What an agent leaves for its next run, too."""
 

@@ -7,13 +7,13 @@ import os
 from collections.abc import Hashable, Mapping
 from typing import TYPE_CHECKING, Final
 
+from holdfast.protocol.limits import TRACE_BURST_S
+
 from .settings import SettingError, ratio
 
 if TYPE_CHECKING:
     from .otlp import Otlp
 
-BURST_S: Final = 5.0
-"""A tenant may use the traces of so many seconds at once."""
 BUSY_TENANTS: Final = 10
 """All tenants together get the traces of so many."""
 BUCKETS_MAX: Final = 10_000
@@ -24,7 +24,8 @@ log = logging.getLogger("holdfast.telemetry")
 def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
     """The export of one process; None unless the setting ``endpoint`` or a standard variable names a collector. Raises
     :class:`SettingError`."""
-    traces, metrics = _url("traces", endpoint), _url("metrics", endpoint)
+    # Routers make the spans of nodes. An idle thread for spans would still slow every system call of a node.
+    traces, metrics = "" if server == "node" else _url("traces", endpoint), _url("metrics", endpoint)
     if not traces and not metrics:
         return None
     try:
@@ -79,7 +80,7 @@ class TraceBudget:
 
     def __init__(self, per_second: float) -> None:
         self._per_second = per_second
-        self._burst = per_second * BURST_S
+        self._burst = per_second * TRACE_BURST_S
         self._buckets: dict[Hashable, tuple[float, float]] = {}
         """Tokens, and when they were counted."""
         self._common = (self._burst * BUSY_TENANTS, 0.0)

@@ -20,7 +20,7 @@ import msgspec
 
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import UNREADABLE, Event, EventKind, Kind, OperationBatch, Reason, Status, decode_batch
-from holdfast.protocol.limits import NAME_BYTES_MAX
+from holdfast.protocol.limits import NAME_BYTES_MAX, TRACES_PER_SECOND
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tracing import (
@@ -37,7 +37,6 @@ from holdfast.protocol.tracing import (
     parse_traceparent,
 )
 from holdfast.servers.durations import Durations, Exemplar
-from holdfast.servers.settings import TRACES_PER_SECOND
 from holdfast.servers.spans import Attributes, Span
 from holdfast.servers.telemetry import TraceBudget
 
