@@ -114,7 +114,7 @@ class Program:
             from . import observed_program  # noqa: PLC0415
 
             self._provider, self._sampled = observed_program.set_up(), observed_program.sampled
-            children = side.children or Telemetry.children_per_second
+            children = Telemetry.children_per_second if side.children is None else side.children
             halved = Telemetry(
                 records_per_second=Telemetry.records_per_second / SIDES, children_per_second=children / SIDES
             )

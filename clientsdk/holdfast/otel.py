@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextvars
 import logging
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -42,7 +42,8 @@ SCOPE: Final = "holdfast"
 BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30,
                    60, 300, 3600)  # fmt: skip
 SLOW_NS: Final = 100_000_000
-"""A call below a sampled span that takes so long gets a span, whatever the rate."""
+NOTABLE_FACTOR: Final = 10
+"""Calls that are so slow, or fail, get spans beyond ``children_per_second``: so many times as many."""
 PENDING_MAX: Final = 10_000
 """Spans and records that wait for the next call of a thread. Beyond, the oldest are dropped."""
 
@@ -60,7 +61,7 @@ class Telemetry:
 
     ``roots_per_second``: about how many calls outside any span are offered to the sampler as new traces.
     ``records_per_second``: about how many acquires and their holds are timed.
-    ``children_per_second``: how many calls below a sampled span get a span, besides those that are slow or fail.
+    ``children_per_second``: how many calls below a sampled span get a span, besides some that are slow or fail.
     Each may be 0 or ``math.inf``.
     """
 
@@ -146,14 +147,20 @@ class _Withheld(msgspec.Struct):
     start_ns: int
 
 
+class _Totals(dict[str, Total]):
+    def __missing__(self, label: str) -> Total:
+        # With a defaultdict, two threads could each get a total of their own.
+        return self.setdefault(label, Total())
+
+
 class _Instruments:
     """Those of all clients of one provider, which would ignore a second instrument of the same name."""
 
     def __init__(self, provider: MeterProvider) -> None:
         meter = provider.get_meter(SCOPE)
 
-        def counter(name: str, unit: str, label: str, description: str) -> defaultdict[str, Total]:
-            totals: defaultdict[str, Total] = defaultdict(Total)
+        def counter(name: str, unit: str, label: str, description: str) -> _Totals:
+            totals = _Totals()
             meter.create_observable_counter(
                 f"holdfast.client.{name}", [lambda options: _observed(totals, label)], unit, description
             )
@@ -175,7 +182,7 @@ class _Instruments:
 
 
 def _observed(totals: Mapping[str, Total], label: str) -> list[Observation]:
-    return [Observation(total.count, {label: value}) for value, total in dict(totals).items()]
+    return [Observation(float(total.count), {label: value}) for value, total in dict(totals).items()]
 
 
 _instruments: Final[WeakKeyDictionary[MeterProvider, _Instruments]] = WeakKeyDictionary()
@@ -212,6 +219,7 @@ class Reporter:
         """Locks acquire and release through it."""
         self.acquired = self._instruments.acquires["ok"]
         """Locks count their grants here themselves, which saves a call."""
+        self._notable = Budget(NOTABLE_FACTOR * telemetry.children_per_second)
         self._clock = clock
         self._log = log
         self._defers = defers
@@ -319,7 +327,9 @@ class Reporter:
         end_ns = time_ns()
         if not isinstance(span, _Withheld):
             self._report(partial(end_span, span, end_ns, error, token))
-        elif end_ns - span.start_ns >= SLOW_NS or (error is not None and outcome_of(error) == "error"):
+            return
+        is_notable = end_ns - span.start_ns >= SLOW_NS or (error is not None and outcome_of(error) == "error")
+        if is_notable and self._notable.take():
             self._report(partial(self._make_up, span, end_ns, error, token))
 
     def _make_up(self, call: _Withheld, end_ns: int, error: BaseException | None, token: int) -> None:

@@ -16,7 +16,8 @@ from .fresh import ROOT, TESTING, Fresh
 ALIKE = (
     *(f"tests/machine/test_{name}.py" for name in ("model", "exactly_once", "by_token_and_session", "restore")),
     *(f"tests/raft/test_{name}.py" for name in ("host", "replication", "random_schedules")),
-    *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects")),
+    *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
+    "tests/agent/test_telemetry.py",
     *(f"tests/router/admission/test_{name}.py" for name in ("bucket", "rate_limiter")),
     *(f"tests/router/test_{name}.py" for name in ("breaker", "dispatch", "fair_queue", "concurrency_limit", "front")),
     *(f"tests/router/test_{name}.py" for name in ("resend_budget", "retry_abuse", "request_checker")),

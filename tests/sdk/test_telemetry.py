@@ -135,7 +135,7 @@ async def test_calls_below_a_sampled_span_are_traced_up_to_a_rate(
 
 
 async def test_beyond_the_rate_slow_and_failed_calls_still_get_a_span(service: Tracing, clock: SimpleNamespace) -> None:
-    seen = Observed(children_per_second=0)
+    seen = Observed(children_per_second=0.025)  # one at once, and three that are slow or fail
     async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
         with under_a_parent(sampled=True):
             first, second = await client.semaphore("a", 1).acquire(), client.semaphore("a", 1)
@@ -146,11 +146,15 @@ async def test_beyond_the_rate_slow_and_failed_calls_still_get_a_span(service: T
             clock.ns += otel.SLOW_NS
             await first.release()
             await waiting
-        failed, slow = seen.spans()
+        _, failed, slow = seen.spans()
         assert slow.attributes["holdfast.lock.token"] == second.token
+        for _ in range(5):
+            with under_a_parent(sampled=True), pytest.raises(holdfast.CapacityMismatch):
+                await client.semaphore("a", 2).acquire()
+        assert len(seen.spans()) == 1 + 3
     assert failed.attributes["error.type"] == "CapacityMismatch"
     assert (slow.parent.span_id, slow.end_time - slow.start_time) == (8, otel.SLOW_NS)
-    assert service.contexts == []
+    assert len(service.contexts) == 1
 
 
 async def test_a_busy_client_keeps_to_its_rates_and_reports_all_again_when_it_is_quiet(
