@@ -347,18 +347,19 @@ class Lock(Shared[_Task]):
         self._released_by_id, self.handed_out = None, False
         waiter = self._link.waiter()
         listener = weakref.proxy(self)  # see __del__
+        reporter = self._link.reporter
         try:
-            if self._link.reporter is None:
+            if reporter is None:
                 hold.acquire(waiter, listener)
                 await waiter
             else:
                 self._granted_ms = None
-                self._granted_ms = await self._link.reporter.sampler.acquire(hold, waiter, listener)
-                self._link.reporter.acquired.count += 1
+                self._granted_ms = await reporter.sampler.acquire(hold, waiter, listener)
+                reporter.acquired.count += 1
         except BaseException as error:
             hold.give_up()
-            if self._link.reporter is not None:
-                self._link.reporter.not_acquired(error)
+            if reporter is not None:
+                reporter.not_acquired(error)
             raise
         if hold.until_ms <= core.clock():
             # Granted, and lost again before this task had its turn.
