@@ -380,7 +380,7 @@ def main() -> None:
         options.new,
         options.telemetry,
         telemetry=options.telemetry > 0,
-        children=options.children,
+        children=options.children and min(options.children, sys.float_info.max),  # JSON has no infinity
         level=options.level,
         turn_s=options.turn,
     )
