@@ -32,6 +32,10 @@ def test_every_promise_is_kept(number: int) -> None:
     assert first_failure(seeds) is None
 
 
+def test_a_repeated_steal_that_meets_a_quota_does_not_claim_that_nothing_happened() -> None:
+    assert first_failure([1750]) is None
+
+
 def test_the_recipes_keep_their_promises() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None

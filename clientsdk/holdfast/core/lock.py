@@ -248,8 +248,8 @@ class Hold(AbstractHold):
         """The group has not said no. Who only tries would take :class:`LockTimeout` for "somebody else has it"."""
         if self.wait_ms or self._takes:
             error = LockTimeout(self.name, self.wait_s)
-            if self.options is not None and self.options.steal and self.options.request:
-                error.definite = False  # another copy of the request may have taken the lock from its holder
+            if self._a_copy_may_have_taken:
+                error.definite = False
             return error
         return Unavailable(f"the service did not say in time whether lock {self.name!r} is free: try again")
 
@@ -299,6 +299,11 @@ class Hold(AbstractHold):
     @property
     def _takes(self) -> bool:
         return self.options is not None and self.options.steal
+
+    @property
+    def _a_copy_may_have_taken(self) -> bool:
+        """Whether another copy of the request may have taken the lock from its holder."""
+        return self.options is not None and self.options.steal and bool(self.options.request)
 
     @property
     def _may_be_carried_out(self) -> bool:
@@ -371,7 +376,10 @@ class Hold(AbstractHold):
         if status == Status.LEASE_ENDED and self.lease is not None:
             self.lease.end(*reason_of(detail))
         if self.state is ASKED and not self._ask_for_a_share(status):
-            self.refuse(refusal(status, detail, self.name, self.wait_s))
+            error = refusal(status, detail, self.name, self.wait_s)
+            if status in (Status.QUOTA_HELD, Status.QUOTA_WAITERS) and self._a_copy_may_have_taken:
+                error.definite = False
+            self.refuse(error)
 
     def _held(self, token: int) -> None:
         lease = self.lease
