@@ -33,7 +33,7 @@ def test_a_round_has_every_figure_of_both_builds():
 
 @pytest.mark.long
 def test_with_telemetry_all_parts_of_one_build_report():
-    found = one_round([Side(SOURCES, 0.5), Side(SOURCES, 0.5, telemetry=True)], [2], 12)
+    found = one_round([Side(SOURCES, 0.5), Side(SOURCES, 0.5, telemetry=True, children=1e9)], [2], 12)
     assert found[2, "traced in the SDK, of 10,000 operations"] == [0, pytest.approx(5000, rel=0.1)]
     off, on = found[2, "traced in servers, a second"]
     assert off == 0 < on
