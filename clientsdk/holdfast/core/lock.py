@@ -24,6 +24,7 @@ from holdfast.errors import (
     HoldfastError,
     LockLost,
     LockTimeout,
+    QuotaExceeded,
     Rejected,
     SessionLost,
     Throttled,
@@ -377,7 +378,7 @@ class Hold(AbstractHold):
             self.lease.end(*reason_of(detail))
         if self.state is ASKED and not self._ask_for_a_share(status):
             error = refusal(status, detail, self.name, self.wait_s)
-            if status in (Status.QUOTA_HELD, Status.QUOTA_WAITERS) and self._a_copy_may_have_taken:
+            if isinstance(error, QuotaExceeded) and self._a_copy_may_have_taken:
                 error.definite = False
             self.refuse(error)
 

@@ -137,3 +137,15 @@ def test_a_session_that_is_closed_while_it_waits_for_a_share_ends(world: World, 
     world.pass_time(LONGEST_MS)
     assert ended.done()
     assert ended.error is None
+
+
+@pytest.mark.parametrize("quota", ["waiters", "waiters_per_lock"])
+@pytest.mark.parametrize(("request_id", "definite"), [(b"", True), (bytes(range(16)), False)])
+def test_a_refused_steal_is_definite_unless_it_may_have_a_copy(world, peer, other, quota, request_id, definite):
+    peer.lock("a", 60_000).acquire()
+    world.settle()
+    allot(world, 2, **{quota: 0})
+    promise = other.lock("a", wait_ms=60_000, steal=True, request=request_id).acquire()
+    world.pass_time(2 * LONGEST_MS)
+    assert isinstance(promise.error, QuotaExceeded)
+    assert promise.error.definite is definite
