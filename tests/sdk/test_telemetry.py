@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from math import inf
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -158,8 +159,9 @@ async def test_beyond_the_rate_slow_and_failed_calls_still_get_a_span(service: T
 
 
 async def test_a_busy_client_keeps_to_its_rates_and_reports_all_again_when_it_is_quiet(
-    service: Tracing, clock: SimpleNamespace
+    service: Tracing, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(sampling, "_random", Random(1).random)
     seen = Observed(records_per_second=2, children_per_second=2)
 
     async def cycle(seconds: int, per_second: int) -> tuple[int, int]:
