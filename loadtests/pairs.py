@@ -89,7 +89,7 @@ class Cluster(LocalCluster):
     def router_arguments(self) -> list[str]:
         if not self._side.telemetry:
             return []
-        from holdfast.protocol.limits import TRACES_PER_SECOND  # noqa: PLC0415 - see above
+        from holdfast.protocol.limits import TRACES_PER_SECOND  # noqa: PLC0415 - not in older builds
 
         return ["--trace-rate", str(TRACES_PER_SECOND // SIDES)]
 
