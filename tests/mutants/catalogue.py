@@ -2,53 +2,19 @@
 
 from __future__ import annotations
 
-from . import (
-    admission,
-    agent,
-    audit,
-    delegated,
-    edges,
-    engine,
-    freeing,
-    fronts,
-    locks,
-    machine,
-    node,
-    programs,
-    recipes,
-    router,
-    sdk,
-    shares,
-    storage,
-    tenants,
-    usage,
-    waiting,
-    watches,
-)
+import importlib
+import pkgutil
+from pathlib import Path
+
 from .mutant import Mutant
 
-MUTANTS: tuple[Mutant, ...] = (
-    *engine.MUTANTS,
-    *audit.MUTANTS,
-    *storage.MUTANTS,
-    *machine.MUTANTS,
-    *locks.MUTANTS,
-    *freeing.MUTANTS,
-    *delegated.MUTANTS,
-    *shares.MUTANTS,
-    *node.MUTANTS,
-    *router.MUTANTS,
-    *admission.MUTANTS,
-    *agent.MUTANTS,
-    *sdk.MUTANTS,
-    *programs.MUTANTS,
-    *edges.MUTANTS,
-    *fronts.MUTANTS,
-    *tenants.MUTANTS,
-    *waiting.MUTANTS,
-    *watches.MUTANTS,
-    *recipes.MUTANTS,
-    *usage.MUTANTS,
+_NOT_MUTANTS = {"__main__", "catalogue", "catching", "mutant", "plugin", "searching", "table", "test_mutants"}
+
+MUTANTS: tuple[Mutant, ...] = tuple(
+    each
+    for module in pkgutil.iter_modules([str(Path(__file__).parent)])
+    if module.name not in _NOT_MUTANTS
+    for each in importlib.import_module(f"{__package__}.{module.name}").MUTANTS
 )
 
 
