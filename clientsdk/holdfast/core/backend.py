@@ -1,0 +1,141 @@
+"""The interface between a lock object and the back end that holds its lock.
+
+There are two back ends, and neither does I/O or reads a clock of its own. :class:`holdfast.core.lock.Hold` talks to a
+router, and :class:`holdfast.core.agent_hold.AgentHold` to the agent of its machine. Both keep these rules:
+
+- A hold leaves HELD only through its owner's release or through ``lose``, which notifies the listener once.
+- A call that takes a waiter may settle it before it returns.
+- An acquire that fails or is given up leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from holdfast.protocol.frames import Options, Reason
+
+from .lock import Listener, SessionOfLocks, State
+from .runtime import Waiter
+from .trace import TraceContext
+
+
+class Backend(Protocol):
+    """The client that a hold belongs to."""
+
+    @property
+    def ready(self) -> bool:
+        """Whether an acquire may be issued now."""
+
+    @property
+    def closing(self) -> bool:
+        """Whether the client refuses new requests."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether the client has ended, or belongs to the parent of this forked process."""
+
+    @property
+    def has_jumped(self) -> bool:
+        """Whether the wall clock has jumped ahead since it was last checked: the machine may have been suspended."""
+
+    @property
+    def tenant(self) -> int: ...
+
+    @property
+    def signing_key(self) -> bytes:
+        """The key that signs LockIDs."""
+
+    def clock(self) -> float:
+        """Return the time in milliseconds, on the clock that leases are measured with."""
+
+    def check_open(self) -> None:
+        """Raise :class:`ClientClosed` if the client refuses new requests."""
+
+    def check_acquire(self, name: str, options: Options | None) -> None:
+        """Raise the error with which the service is already known to refuse this acquire."""
+
+
+class RenewableLease(Protocol):
+    """The lease under which a lock is held."""
+
+    ttl_ms: int
+
+    def renew(self, waiter: Waiter, trace: TraceContext | None = None) -> None:
+        """Renew the lease now. The waiter ends when the service has answered."""
+
+
+class BackendHold(Protocol):
+    """One lock, from its acquire to its release. It can then be acquired again."""
+
+    ttl_ms: int
+    wait_ms: int
+    options: Options | None
+    trace: TraceContext | None
+    """The trace context that is sent with acquires and releases while it is set."""
+
+    @property
+    def core(self) -> Backend: ...
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def session(self) -> SessionOfLocks | None: ...
+
+    @property
+    def renews(self) -> bool:
+        """Whether the lease is renewed without a call from the program."""
+
+    @property
+    def state(self) -> State: ...
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the latest grant, or 0 if the latest acquire has none."""
+
+    @property
+    def reason(self) -> Reason:
+        """The reason why the latest grant was lost, or ``NONE``."""
+
+    @property
+    def text(self) -> str:
+        """The explanation that came with the loss."""
+
+    @property
+    def until_ms(self) -> float:
+        """The time until which the lock is certainly held, or 0 if it is not held."""
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the machine may have been suspended since ``until_ms`` was computed."""
+
+    @property
+    def lease(self) -> RenewableLease | None: ...
+
+    @property
+    def releasing(self) -> Waiter | None:
+        """The waiter of the release that is under way."""
+
+    def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
+        """Request the lock. The waiter ends when it is held, or with the reason why it is not."""
+
+    def listen(self, listener: Listener) -> None:
+        """Replace the listener that was passed to :meth:`acquire`."""
+
+    def limit_silence(self, max_hold_ms: int) -> None:
+        """Set how long an agent renews the lock without a sign of life from this process."""
+
+    def check_clock(self) -> None:
+        """Notice a loss that no timer or message has reported yet."""
+
+    def lose(self, reason: Reason, text: str = "") -> None:
+        """Move from HELD to LOST and notify the listener. Do nothing in any other state."""
+
+    def release(self, waiter: Waiter | None) -> None:
+        """Release a held or lost lock. The waiter ends with the response or the first error; the release goes on."""
+
+    def release_by_token(self, waiter: Waiter) -> None:
+        """Release the lock for a caller that knows its LockID, and notify the listener."""
+
+    def give_up(self) -> None:
+        """Cancel the acquire or release the lock, whichever applies."""
