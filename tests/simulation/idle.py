@@ -42,8 +42,6 @@ class Idle:
     def left(self) -> list[tuple[str, int]]:
         """(name, token) of what an operator breaks now; whoever renews it all the same has only the token."""
         left = [place for place, unused_s in self._left.items() if unused_s >= LEFT_S]
-        for name, token in left:
-            self._watch.excuse(name)(token + 1)  # the operator does not wait for the holder, as with a steal
         for hold in self._logs.holds():
             if (hold.lock.name, hold.token) in left:
                 for ask in self._watch.asks_of(hold.lock.name, hold.metadata.decode()):

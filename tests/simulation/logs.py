@@ -7,15 +7,17 @@ what clients believe, against what they were told, and against the rows before.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (
     EventKind,
+    Kind,
     Mode,
+    Options,
     Reason,
     Status,
     decode_answer_list,
@@ -47,6 +49,33 @@ PASSED_OVER_MAX = 2
 Place = tuple[int, int]
 """(client, seq) of an operation."""
 
+_PLAIN = Options()
+
+
+class Operation(NamedTuple):
+    """One operation of a log entry, with its answer."""
+
+    tenant: int
+    place: Place
+    kind: int
+    name: str
+    lease: int
+    token: int
+    options: Options
+    status: int
+    answered_token: int
+
+
+def _operations_of(frames: list[bytes], result: EntryResult) -> Iterator[Operation]:
+    for frame, encoded in zip(frames, result.answers, strict=True):
+        for stamped, answers in zip(decode_attributed(frame), decode_answer_list(encoded), strict=True):
+            batch = stamped.batch
+            for at, seq in enumerate(batch.seqs):
+                yield Operation(
+                    stamped.tenant, (batch.client, seq), batch.kinds[at], batch.names[at], batch.leases[at],
+                    batch.tokens[at], batch.options.get(at, _PLAIN), answers.statuses[at], answers.tokens[at],
+                )  # fmt: skip
+
 
 @dataclass(slots=True)
 class _Log:
@@ -61,6 +90,9 @@ class _Log:
     """(status, token) of each operation when it was applied first."""
     tokens: dict[str, set[int]] = field(default_factory=dict)
     """Every token that a name ever had."""
+    holds: dict[str, list[range]] = field(default_factory=dict)
+    """The tokens of each present hold of a name."""
+    last_token: int = 0
     places: dict[str, Place] = field(default_factory=dict)
     """Which acquire got the name last."""
     neighbours: int = 0
@@ -214,24 +246,17 @@ class Logs:
         self._turns(group, log, machine, index)
         parsed = parse_entry(payload)
         assert parsed is not None
-        names = {event.name for event in result.events}
-        steals: set[Place] = set()
-        robbed = {event.name for event in result.events if event.reason == Reason.STOLEN}
         for frame in parsed[2]:
             for raw in decode_raw_list(frame):
                 why = self._refused.get(bytes(raw))
                 if why is not None:
                     self._violate("what is rejected never happens", f"group {group}, entry {index}, refused as: {why}")
-            for stamped in decode_attributed(frame):
-                section = stamped.batch
-                names.update(section.names)
-                if stamped.tenant == TENANT:
-                    for at, more in section.options.items():
-                        if more.steal:
-                            steals.add((section.client, section.seqs[at]))
-                            if section.names[at] in robbed:
-                                self._watch.robbers.add(more.metadata.decode())
-        self._once(group, log, index, parsed[2], result)
+        operations = list(_operations_of(parsed[2], result))
+        ours = [each for each in operations if each.tenant == TENANT]
+        names = {event.name for event in result.events} | {each.name for each in operations}
+        steals = {each.place for each in ours if each.options.steal}
+        self._robbers(ours, result)
+        self._once(group, log, index, operations)
         for event in result.events:
             if event.kind == EventKind.GRANTED:
                 world.count("state: waiter granted")
@@ -241,6 +266,7 @@ class Logs:
                 world.count(f"state: {EventKind(event.kind).name.lower()}, {Reason(event.reason).name.lower()}")
                 if event.reason == Reason.EXPIRED and world.network.cuts:
                     world.count("state: expired under a partition")
+        self._taken_at_once(log, machine, ours, result)
         for name in sorted(names - {""}):
             self._name(log, machine, name, steals)
         self._kept(group, machine, index)
@@ -279,21 +305,37 @@ class Logs:
             text = f"group {group}, entry {index}: {log.passed_over} entries have freed another tenant's locks only"
             self._violate("tenants take turns", text)
 
-    def _once(self, group: int, log: _Log, index: int, frames: list[bytes], result: EntryResult) -> None:
-        """Whoever sends an operation again gets the answer that it got first, unless it has taken it back meanwhile."""
-        for frame, encoded in zip(frames, result.answers, strict=True):
-            for stamped, answers in zip(decode_attributed(frame), decode_answer_list(encoded), strict=True):
-                section = stamped.batch
-                for at, seq in enumerate(section.seqs):
-                    answer = (answers.statuses[at], answers.tokens[at])
-                    if not seq or answer[0] == Status.CANCELLED or answer[0] >= Status.UNREGISTERED:
-                        continue
-                    first = log.answers.setdefault((stamped.tenant, section.client, seq), answer)
-                    if first is not answer:
-                        self._world.count("state: operation repeated")
-                    if first != answer:
-                        text = f"group {group}, entry {index}: client {section.client}, {seq}: {first}, then {answer}"
-                        self._violate("an operation happens once", text)
+    def _robbers(self, operations: list[Operation], result: EntryResult) -> None:
+        robbed = {event.name for event in result.events if event.reason == Reason.STOLEN}
+        for each in operations:
+            if each.options.steal and each.name in robbed and each.status in (Status.OK, Status.QUEUED):
+                self._watch.robbers.add(each.options.metadata.decode())
+
+    def _taken_at_once(self, log: _Log, machine: LockMachine, operations: list[Operation], result: EntryResult) -> None:
+        """Record the holds that an operation with ``now`` has ended, including those granted by the same entry."""
+        tenant = machine._lock_table.tenants.get(TENANT)
+        before, log.last_token = log.last_token, tenant.last_token if tenant is not None else 0
+        for name in sorted({each.name for each in operations if each.options.now and each.status == Status.OK}):
+            present = _tokens_of(row_of(machine, name))
+            granted = [each.answered_token for each in operations if each.kind == Kind.ACQUIRE and each.name == name]
+            granted += [event.token for event in result.events if event.name == name]
+            new = [range(token, token + 1) for token in sorted(set(granted)) if token > before]
+            for tokens in (*log.holds.get(name, ()), *new):
+                if not any(kept.start in tokens for kept in present):
+                    self._watch.robberies.add(name, tokens)
+
+    def _once(self, group: int, log: _Log, index: int, operations: list[Operation]) -> None:
+        """Check that a repeated operation gets its first answer, unless the client has cancelled it meanwhile."""
+        for each in operations:
+            (client, seq), answer = each.place, (each.status, each.answered_token)
+            if not seq or each.status == Status.CANCELLED or each.status >= Status.UNREGISTERED:
+                continue
+            first = log.answers.setdefault((each.tenant, client, seq), answer)
+            if first is not answer:
+                self._world.count("state: operation repeated")
+            if first != answer:
+                text = f"group {group}, entry {index}: client {client}, {seq}: {first}, then {answer}"
+                self._violate("an operation happens once", text)
 
     def _clock(self, group: int, log: _Log, machine: LockMachine, index: int, term: int) -> None:
         """No lease ends earlier than its TTL / (1 + drift): group time passes no faster than that."""
@@ -321,6 +363,7 @@ class Logs:
         before = log.queues.get(name, [])
         queue = [] if lock is None or lock.queue is None else list(lock.queue)
         log.queues[name] = queue
+        log.holds[name] = _tokens_of(lock)
         held = None if lock is None else lock.held
         self._watch.delegated.setdefault(name, [None]).append(held.token if isinstance(held, DelegatedHold) else None)
         if lock is None:
@@ -408,6 +451,13 @@ class Logs:
         for item in (*lock.holders, *(lock.queue or {}).values()):
             if self._watch.is_void(lock.name, item.metadata.decode()):
                 self._violate("what is taken back stays away", f"{lock.name}: {item.metadata.decode()}")
+
+
+def _tokens_of(lock: Lock | None) -> list[range]:
+    return [
+        range(hold.token, (hold.last_token if isinstance(hold, DelegatedHold) else hold.token) + 1)
+        for hold in (lock.holders if lock is not None else ())
+    ]
 
 
 def row_of(machine: LockMachine, name: str) -> Lock | None:

@@ -39,7 +39,7 @@ class Process:
         """What it showed then."""
         self._asleep_s = 0.0
         """For how long the machine was suspended, by its own clock."""
-        self._asleep_until = 0.0
+        self.asleep_until = 0.0
         self._frozen_until = self._frozen_s = 0.0
         """For how long its host stopped it, and all its clocks but that of the wall, which was put right."""
         self.wall_offset_s = 0.0
@@ -104,8 +104,8 @@ class Process:
     def suspend(self, seconds: float) -> None:
         """The machine sleeps: one of its clocks stands still."""
         until = self.world.now + seconds
-        self._asleep_s += max(until - max(self.world.now, self._asleep_until), 0.0) * self._rate
-        self._asleep_until = max(self._asleep_until, until)
+        self._asleep_s += max(until - max(self.world.now, self.asleep_until), 0.0) * self._rate
+        self.asleep_until = max(self.asleep_until, until)
         self.pause(seconds)
 
     @property

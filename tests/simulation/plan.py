@@ -96,7 +96,7 @@ class Plan:
 STEPS = {
     "hold": 30, "hold_shared": 12, "permits": 12, "attempt": 10, "block": 6, "renew": 4, "abandon": 4, "cancel": 6,
     "overstay": 3, "session": 8, "steal": 3, "steal_now": 1, "force": 2, "end_session": 2, "look": 6, "absent": 5,
-    "reentrant": 2, "delayed": 2, "release_elsewhere": 3, "dismiss": 3, "together": 6,
+    "reentrant": 2, "delayed": 2, "release_elsewhere": 3, "dismiss": 3, "together": 6, "force_now": 1,
 }  # fmt: skip
 
 CALLER_STEPS = {"take": 30, "abandon": 5, "take_shared": 8, "prolong": 6, "rob": 3, "dismiss": 3, "session": 8}

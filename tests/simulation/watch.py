@@ -12,9 +12,12 @@ from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import unpack_slots
 from tests.simulation.loop import Process
 from tests.simulation.processes import TIMEOUT_S
+from tests.simulation.reports import LossReport
+from tests.simulation.robberies import Robberies
 from tests.simulation.world import Violation, World
 
 if TYPE_CHECKING:
+    import holdfast
     from holdfast_shard.formation import Formation
     from holdfast_shard.machine import LockMachine
     from tests.simulation.lines import Call
@@ -74,6 +77,9 @@ class Ask:
         """Whether nobody else can free it before its holder knows."""
         self.runs_out = False
         """Whether nobody can free it before its lease ends, for the client that had it is gone."""
+        self.has_died = False
+        """Whether its program has ended, although the simulated process that ran it lives on."""
+        self.report: LossReport | None = None
         self._since = watch.world.now
         self._floor = floor
         """Highest token of this name that anybody was told before the call."""
@@ -97,6 +103,11 @@ class Ask:
         if token < self._floor or (token == self._floor and self.terms.mode != "reentrant"):
             watch.violate("tokens rise", f"{self.who} got {token} of {name} after {self._floor} had been granted")
         watch.tops[name] = max(watch.tops[name], token)
+        watch.robberies.granted(name, token, self._since)
+
+    def expect_report(self, lock: holdfast.Lock) -> None:
+        """Check from now on that ``lock`` reports its end. Call it right after the grant."""
+        self.report = LossReport(self._watch, self, lock)
 
     def gone(self) -> None:
         self._returned()
@@ -148,9 +159,7 @@ class Watch:
         """By name, after each entry that touched it: the first token of its delegated hold, if it had one."""
         self.recalled: dict[tuple[str, int], float] = {}
         """By name and first token of a delegated hold: when the entry that recalled it was proposed."""
-        self._excused: Counter[str] = Counter()
-        """Steals with ``now`` under way or of unknown outcome, by name."""
-        self._excused_below: Counter[str] = Counter()
+        self.robberies = Robberies(world)
 
     def violate(self, rule: str, text: str) -> None:
         self.world.violate(Violation(rule, text))
@@ -170,6 +179,8 @@ class Watch:
             for ask in asks:
                 if ask.believed:
                     self._one_holder(ask)
+                elif ask.report is not None:
+                    ask.report.notice_end()
             if len(asks) > 8:
                 self._sweep(asks)
 
@@ -226,21 +237,9 @@ class Watch:
     def top(self, name: str) -> int:
         return self.tops[name]
 
-    def excuse(self, name: str) -> Callable[[int], None]:
-        """A steal with ``now`` begins: it may make two believers, and only tokens protect."""
-        self._excused[name] += 1
-
-        def done(token: int) -> None:
-            self._excused[name] -= 1
-            self._excused_below[name] = max(self._excused_below[name], token)
-
-        return done
-
-    def excused(self, name: str, token: int) -> bool:
-        return self._excused[name] > 0 or token < self._excused_below[name]
-
     def unless_excused(self, name: str, token: int, rule: str, text: str) -> None:
-        if not self.excused(name, token):
+        """Report a violation, unless this grant was taken away with ``now=True``."""
+        if not self.robberies.is_robbed(name, token):
             self.violate(rule, text)
 
     def dismisses(self, name: str) -> Ask | None:
@@ -267,18 +266,17 @@ class Watch:
         for other in others:
             if other is ask or not other.believed or other.lock.token == token:
                 continue
+            if self.robberies.is_robbed(name, token) or self.robberies.is_robbed(name, other.lock.token):
+                self.world.count("state: robbed holder beside the next one")
+                continue
             used += other.terms.permits
             if terms.mode == other.terms.mode == "shared":
                 continue
             if terms.mode == other.terms.mode == "permits":
                 if used > terms.capacity:
-                    self.unless_excused(
-                        name, token, "capacity", f"{used} of {terms.capacity} permits of {name} are believed held"
-                    )
+                    self.violate("capacity", f"{used} of {terms.capacity} permits of {name} are believed held")
                 continue
-            self.unless_excused(
-                name,
-                min(token, other.lock.token),
+            self.violate(
                 "one holder",
                 f"{name} is believed held by {ask.who} (token {token}, {ask.lock.remaining():.3f} s left) and by "
                 f"{other.who} (token {other.lock.token}, {other.lock.remaining():.3f} s left)",

@@ -183,6 +183,7 @@ class SdkWorker:
             ask.gone()
             raise
         ask.granted()
+        ask.expect_report(lock)
         return ask
 
     async def _stay(self, step: Step) -> None:
@@ -247,6 +248,7 @@ class SdkWorker:
         try:
             async with lock:
                 ask.granted()
+                ask.expect_report(lock)
                 await self._stay(step)
         except (LockTimeout, Unavailable):
             ask.taken_back()
@@ -374,7 +376,6 @@ class SdkWorker:
 
     async def _steal(self, step: Step, *, now: bool) -> None:
         watch = self._watch
-        excuse = watch.excuse(step.name) if now else None
         watch.call()
         floor = watch.top(step.name)
         try:
@@ -389,8 +390,7 @@ class SdkWorker:
         if lock.held:
             ask.granted()
             watch.world.count("state: stolen now" if now else "state: stolen")
-            if excuse is not None:
-                excuse(lock.token)
+            ask.expect_report(lock)
         await self._stay(step)
         await self._release(lock)
 
@@ -398,6 +398,13 @@ class SdkWorker:
         self._watch.call()
         await self._client.force_release(step.name, reason="drill")
         self._watch.world.count("state: released by force")
+
+    async def force_now(self, step: Step) -> None:
+        """Free the name without waiting for its holder, and acquire it as any client would."""
+        self._watch.call()
+        await self._client.force_release(step.name, reason="drill", now=True)
+        self._watch.world.count("state: released by force at once")
+        await self.hold(step)
 
     async def end_session(self, step: Step) -> None:
         """A session that somebody else ends."""

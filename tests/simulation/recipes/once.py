@@ -78,7 +78,7 @@ class Jobs(Recipe):
         elif window in job.succeeded:
             acknowledged, token = job.succeeded[window]
             # After a steal with ``now`` two runs may overlap. A later call sees the success even then.
-            if acknowledged < called or not self.watch.excused(name, min(token, ask.lock.token)):
+            if acknowledged < called or not self.watch.robberies.is_robbed(name, min(token, ask.lock.token)):
                 self.watch.violate("a success is not repeated", text)
         job.started.add(window)
 

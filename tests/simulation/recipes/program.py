@@ -107,6 +107,7 @@ class Recipe:
                     terms = Terms("shared" if shared else "exclusive", confirms=levels[watch.group_of(name)] >= 2)
                     asks.append(watch.asks(program.process, part, terms, program.who, floors.get(name, 0)))
                     asks[-1].granted()
+                asks[0].expect_report(lock)
                 await body(*asks)
         except holdfast.HoldfastError as error:
             took_s = self.world.now - began
