@@ -15,6 +15,7 @@ from typing import Any
 import hypothesis
 import pytest
 
+from tests.optional import skip_if_unmet
 from tests.preloaded import Popen
 
 # Read when grpc is loaded. With it, what is forked to become a server starts gRPC's threads anew before that, and now
@@ -33,6 +34,24 @@ hypothesis.settings.load_profile("any speed")
 
 if sys.platform == "linux":
     subprocess.Popen = Popen  # type: ignore[misc]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="fail the tests that would be skipped")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+    skip_if_unmet(item)
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail") and item.config.getoption("--no-skips"):
+        report.outcome, report.longrepr = "failed", f"--no-skips: {report.longrepr[-1]}"
+    return report
 
 
 @pytest.hookimpl(wrapper=True)

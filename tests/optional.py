@@ -1,0 +1,39 @@
+"""Tests that need more than Python and ``make install`` provide. They are skipped where it is missing.
+
+``-m needs`` selects them. With ``--no-skips``, which CI passes once it has installed everything, a skip is a failure.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import shutil
+from collections.abc import Callable
+from functools import cache
+
+import pytest
+
+Probe = Callable[[], str]
+"""Returns what is missing and how to get it, or an empty string."""
+
+
+def needs(*requirements: str | Probe) -> pytest.MarkDecorator:
+    """Mark a test with the programs that it needs on PATH, and with probes for anything else."""
+    return pytest.mark.needs.with_args(*requirements)
+
+
+def module(name: str) -> Probe:
+    """Return a probe for a Python module that ``make optional`` installs."""
+    return lambda: "" if importlib.util.find_spec(name) else f"{name} is not installed: make optional"
+
+
+def skip_if_unmet(item: pytest.Item) -> None:
+    reasons = [_why_unmet(requirement) for mark in item.iter_markers("needs") for requirement in mark.args]
+    if any(reasons):
+        item.add_marker(pytest.mark.skip(reason="; ".join(filter(None, reasons))))
+
+
+@cache
+def _why_unmet(requirement: str | Probe) -> str:
+    if callable(requirement):
+        return requirement()
+    return "" if shutil.which(requirement) else f"{requirement} is not on PATH"
