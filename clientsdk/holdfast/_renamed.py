@@ -12,6 +12,10 @@ from typing import Final
 
 RENAMED: Final = {
     "holdfast.absence": "holdfast.negative_cache",
+    "holdfast.agent.blocking": "holdfast._sync.agent_process",
+    "holdfast.agent.hold": "holdfast.core.agent_hold",
+    "holdfast.agent.origin": "holdfast._transport.origin",
+    "holdfast.agent.refusals": "holdfast.core.agent_refusals",
     "holdfast.cli.administering": "holdfast.cli.admin",
     "holdfast.cli.others": "holdfast.cli.admin",
     "holdfast.core.asking": "holdfast.core.lock",

@@ -66,7 +66,7 @@ class _Holder:
     def __init__(self, url: str, api_key: str, names: Sequence[str], ttl_s: float) -> None:
         # Copies of one process start within milliseconds.
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([__name__, "holdfast.agent.blocking"])
+        context.set_forkserver_preload([__name__, "holdfast._sync.agent_process"])
         self._line, theirs = context.Pipe()
         self.process = context.Process(target=_hold, args=(theirs, url, api_key, names, ttl_s))
         with theirs:

@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from holdfast.agent.refusals import error_of
 from holdfast.clock import boottime_ms
+from holdfast.core.agent_refusals import error_of
 from holdfast.protocol.agent import (
     Acquire,
     AgentMsg,

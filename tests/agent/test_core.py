@@ -10,8 +10,8 @@ import pytest
 from holdfast.agent.core import Agent, Process
 from holdfast.agent.idle import IDLE_MS, RECALLED_MS
 from holdfast.agent.locks import DEFAULTS, DETACHED_MS, Settings, Upstream
-from holdfast.agent.refusals import error_of
 from holdfast.agent.saved import SavedKey, SavedProcess
+from holdfast.core.agent_refusals import error_of
 from holdfast.core.call import Call
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotHeld, Rejected
 from holdfast.protocol.agent import (

@@ -109,7 +109,8 @@ def test_a_router_answers_a_get_that_the_agent_does_not_know(
 ) -> None:
     unknown = max(AgentMsg) + 1
     monkeypatch.setattr(
-        "holdfast.agent.blocking.pack", lambda kind, *rest: pack(unknown if kind == AgentMsg.GET else kind, *rest)
+        "holdfast._transport.agent_socket.pack",
+        lambda kind, *rest: pack(unknown if kind == AgentMsg.GET else kind, *rest),
     )
     assert not client.get("cached/2", cache=True).held
     with client.lock("cached/2"):
@@ -267,7 +268,7 @@ def test_an_agent_that_slept_is_told_of_releases_later(agent: RunningAgent, oper
 def test_who_waits_for_a_lock_goes_on_when_the_agent_slept(
     agent: RunningAgent, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast.agent.blocking.SILENCE_S", 0.1)
+    monkeypatch.setattr("holdfast._transport.agent_socket.SILENCE_S", 0.1)
     had: list[bool] = []
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         with operator.lock("jobs/26"):
@@ -289,7 +290,7 @@ def test_a_grant_that_is_read_late_is_not_believed(
         with operator.lock("late/1", wait=LONG_S):
             return decode_held(body)
 
-    monkeypatch.setattr("holdfast.agent.hold.decode_held", read_late)
+    monkeypatch.setattr("holdfast.core.agent_hold.decode_held", read_late)
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         lock = client.lock("late/1", ttl=0.3)
         try:
@@ -374,7 +375,7 @@ def test_who_waits_when_the_agent_ends_goes_on_with_a_router(
 def test_locks_stay_where_they_are_when_the_agent_comes_back(
     agent: RunningAgent, service: LocalCluster, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast.agent.blocking.RETURN_MS", 100.0)
+    monkeypatch.setattr("holdfast._sync.agent_process.RETURN_MS", 100.0)
     agent.stop()
     with holdfast.sync.connect(f"{url_of(agent)},{service.url}", service.api_key) as client:
         held, shared = client.lock("jobs/20"), client.lock("jobs/21")
@@ -566,7 +567,7 @@ def test_connections_of_threads_that_have_ended_are_closed(
         for thread in threads:
             thread.join(LOST_S)
         held = client.lock("jobs/30").acquire()
-        monkeypatch.setattr("holdfast.agent.blocking.IDLE_MS", 0.0)
+        monkeypatch.setattr("holdfast.core.agent_pool.IDLE_MS", 0.0)
         held.renew()
         assert connections() == 1
         assert held.held

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from holdfast import errors
-from holdfast.agent.refusals import error_of, lock_refusal_of
+from holdfast.core.agent_refusals import error_of, lock_refusal_of
 from holdfast.errors import HoldfastError, LockLost, LockTimeout, QuotaExceeded, SessionLost, Throttled
 from holdfast.protocol import agent, messages
 from holdfast.protocol.agent import (
@@ -58,7 +58,7 @@ def test_an_agent_that_knows_no_trace_context_skips_it(asked: msgspec.Struct) ->
 
 
 def test_the_messages_of_the_page() -> None:
-    rows = re.findall(r"^\| (\d+) \| ([A-Z]+) \| (?:process → agent|→|←) \| (?:`\[(.*?)\]`)?", PAGE, re.MULTILINE)
+    rows = re.findall(r"^\| (\d+) \| ([A-Z_]+) \| (?:process → agent|→|←) \| (?:`\[(.*?)\]`)?", PAGE, re.MULTILINE)
     shown = {int(number): name for number, name, _ in rows}
     assert shown == {int(kind): kind.name for kind in (*list(Msg)[:3], Msg.PING, Msg.PONG, *AgentMsg)}
     for _, name, fields in rows:

@@ -6,11 +6,11 @@ from typing import Any
 
 from holdfast.agent import idle
 from holdfast.agent.core import Agent, Process
-from holdfast.agent.hold import AgentHold
 from holdfast.agent.idle import IdleLocks
 from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.server import ProcessConnection
+from holdfast.core.agent_hold import AgentHold
 from holdfast.core.call import Call, Nobody
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lock import HELD
@@ -26,7 +26,7 @@ _SCHEDULES = Selection(("tests/agent/test_schedules.py",))
 
 _TOLD, _DISCONNECTED, _SAVED = Reply.held, Process.disconnected, Process.save
 _ADOPTED, _ASKS = AdoptedLock.__init__, IdleLocks.asks
-_RESUMED, _BELIEVE, _CONNECTION = Upstream.resume, AgentHold.believe, ProcessConnection.__init__
+_RESUMED, _BELIEVE, _CONNECTION = Upstream.resume, AgentHold.set_deadline, ProcessConnection.__init__
 
 
 def _counts_from_the_answer(self: Reply, token: int, until_ms: float) -> float:
@@ -236,7 +236,8 @@ MUTANTS = (
         patch(Upstream, "knows_free", lambda self, name: self.idle.is_open and name in self.cache._entries), (_READS,),
     ),
     Mutant(
-        "a process that believes a late grant", Promise.ONE_HOLDER, patch(AgentHold, "believe", _counts_from_reading),
+        "a process that believes a late grant", Promise.ONE_HOLDER,
+        patch(AgentHold, "set_deadline", _counts_from_reading),
         (Selection(("tests/agent/test_threads.py::test_a_grant_that_is_read_late_is_not_believed",)),),
     ),
     Mutant(

@@ -10,7 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 import holdfast
-from holdfast.agent.hold import ConnectionLost, NotHeard
+from holdfast.core.agent_pool import ConnectionLost, NotHeard
 from holdfast.core.refusals import refusal
 from holdfast.errors import (
     HoldfastError,

@@ -12,9 +12,9 @@ from msgspec.msgpack import decode
 import holdfast
 from holdfast.address import Address
 from holdfast.agent.core import SWEEP_MS, Agent, Process
-from holdfast.agent.refusals import error_of
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.upstream import TIMEOUT_S, KeyLink
+from holdfast.core.agent_refusals import error_of
 from holdfast.core.lease import _Errand
 from holdfast.errors import (
     AlreadyHeld,

@@ -20,6 +20,7 @@ import msgspec
 from holdfast.address import Address, key_of_file
 from holdfast.clock import boottime_ms
 from holdfast.connector import RETRY_S_MAX
+from holdfast.core.agent_refusals import lock_refusal_of
 from holdfast.errors import (
     BadMessage,
     Forbidden,
@@ -47,7 +48,6 @@ from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit
 from .callers import Caller, CallerEnded, caller_of, pidfd_of
 from .core import SWEEP_MS, Agent, Process
 from .locks import DEFAULTS, Settings
-from .refusals import lock_refusal_of
 from .saved import SavedAgent, SavedCaller, SavedConnection
 from .tunnel import End, Routers
 from .upstream import KeyLink

@@ -41,7 +41,8 @@ class AgentMsg(enum.IntEnum):
     LOOK = 37
     """Process to agent: :class:`Look`. Answered with HELD or REFUSED."""
     LISTEN = 38
-    """Process to agent, empty. Answered with DONE; from then on this connection is told LOST for the whole process."""
+    """Process to agent: :class:`Listen`, or empty. Answered with DONE; from then on this connection receives LOST for
+    the whole process."""
     LOST = 39
     """Agent to process, unasked, under the request number of the LISTEN: :class:`Lost`."""
     CLAIM = 40
@@ -52,6 +53,9 @@ class AgentMsg(enum.IntEnum):
     """Process to agent: a name. Answered with SEEN or REFUSED; "not held" may come from the agent's cache."""
     SEEN = 43
     """Agent to process: :class:`holdfast.protocol.frames.LockView`."""
+    HAND_OVER = 44
+    """Process to agent: ``list[Release]``. The process stops relying on these locks and leaves them to callers that
+    know their LockIDs. Answered with DONE when the service has recorded that, or with REFUSED."""
 
 
 class Acquire(Struct, array_like=True, gc=False):
@@ -105,6 +109,12 @@ class TracedLook(Look, array_like=True, gc=False):
     traced: msgspec.Raw = msgspec.Raw()
 
 
+class Listen(Struct, array_like=True, gc=False):
+    hands_over: bool = False
+    """Whether the process sends HAND_OVER before it exits. Otherwise the agent hands over the locks that are not
+    renewed when the process ends, however it ends."""
+
+
 class Lost(Struct, array_like=True, gc=False):
     name: str
     token: int
@@ -128,12 +138,14 @@ class ClaimedHold(Struct, array_like=True, gc=False):
 
 
 class Claim(Struct, array_like=True, gc=False):
-    """Holds that a process still relies on, after the agent that had them is gone."""
+    """Holds that a process still relies on. A new agent adopts them; the one that has them reports their deadlines."""
 
     instance: str
-    """Of that agent, from its WELCOME."""
+    """The instance of the agent that had them, from its WELCOME."""
     holds: list[ClaimedHold]
     """At most ``CLAIMS_MAX``."""
+    passive: bool = False
+    """Whether a timer sent this and not the program. It is no sign of life then."""
 
 
 class Claimed(Struct, array_like=True, gc=False):
@@ -145,7 +157,7 @@ class Claimed(Struct, array_like=True, gc=False):
 
 
 class LockRefusal(Refusal, array_like=True):
-    """A :class:`Refusal` with all that the SDK's exception says (``holdfast.agent.refusals``)."""
+    """A :class:`Refusal` with all that the SDK's exception says (``holdfast.core.agent_refusals``)."""
 
     exception: str = ""
     """Its name; empty when code and message say it all."""
@@ -158,6 +170,8 @@ decode_held = decoder(Held)
 decode_release = decoder(TracedRelease)
 decode_cancel = decoder(int)
 decode_look = decoder(TracedLook)
+decode_hand_over = decoder(list[Release])
+decode_listen = decoder(Listen)
 decode_lost = decoder(Lost)
 decode_claim = decoder(Claim)
 decode_claimed = decoder(list[Claimed])

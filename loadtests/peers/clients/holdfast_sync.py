@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import holdfast.agent.blocking  # once, and not by each forked process when it connects
+import holdfast._sync.agent_process  # once, and not by each forked process when it connects
 import holdfast.sync
 
 TTL_S = 30.0

@@ -1,0 +1,128 @@
+"""The client of a process whose address names an agent."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from holdfast._transport.agent_threads import AgentLink, Answered
+from holdfast.address import Address
+from holdfast.clock import boottime_ms
+from holdfast.core.agent_pool import ConnectionLost
+from holdfast.core.lock import HELD, LOST
+from holdfast.errors import BadMessage, ClientClosed, HoldfastError, NotHeld, OutcomeUnknown, Unavailable
+from holdfast.info import LockInfo, lock_info
+from holdfast.lock import Lock
+from holdfast.process import ProcessClient, ThreadLink
+from holdfast.protocol.agent import AgentMsg, decode_seen
+from holdfast.protocol.frames import encode
+from holdfast.protocol.lockid import parse_lock_id
+from holdfast.protocol.names import check_name
+
+if TYPE_CHECKING:
+    from holdfast.otel import Telemetry
+
+RETURN_MS: Final = 10_000.0
+"""How often the client checks for an agent while routers serve in its place."""
+
+
+class AgentProcess(ProcessClient):
+    """Holds locks through the agent, or through a router while there is no agent and the address names one."""
+
+    def __init__(
+        self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool
+    ) -> None:
+        self._service = service
+        self._agent: AgentLink | None = None
+        self._return_ms = inf
+        """When to check for an agent again."""
+
+        def make() -> ThreadLink:
+            link = self._agent
+            if link is None or link.core.closed:
+                link = self._agent = AgentLink(address, api_key, timeout_s, service, telemetry)
+            if address.hosts and not link.is_there():
+                self._return_ms = boottime_ms() + RETURN_MS
+                return service.link
+            self._return_ms = inf
+            return link
+
+        super().__init__(make)
+
+    @property
+    def link(self) -> ThreadLink:
+        agent = self._agent
+        if (
+            agent is not None
+            and agent is self._link
+            and not (agent.is_broken if agent.has_routers else agent.core.is_forked)
+        ):
+            return agent
+        if boottime_ms() >= self._return_ms:
+            self._link = None  # Locks that are held through a router stay there.
+        return super().link
+
+    def close(self) -> None:
+        self._return_ms = inf
+        super().close()
+        if self._agent is not None:
+            self._agent.run(self._agent.close())
+
+    def farewell(self) -> None:
+        agent = self._agent  # It may have locks even while routers serve. Their client has a farewell of its own.
+        if agent is not None and not agent.core.closed and agent.core.keeps_alive:
+            agent.run(agent.farewell())
+
+    def look_after(self, link: ThreadLink, lock: Lock, taker: threading.Thread | None) -> None:
+        if not sys.is_finalizing():  # Otherwise the agent sees the end of the process.
+            link.core.after(0.0, partial(self._look_after, link, lock, taker))
+
+    def get_cached(self, name: str) -> LockInfo:
+        """Ask the machine's cache. The process's own cache serves if the agent ends, or is too old to know GET."""
+        check_name(name)
+        link = self.link
+        if isinstance(link, AgentLink):
+            answer = link.run(_get(link, name))
+            if not isinstance(answer, HoldfastError):
+                return lock_info(decode_seen(answer))
+            if not isinstance(answer, BadMessage | ClientClosed | ConnectionLost) and not link.is_broken:
+                # A read changes nothing, whatever has become of it.
+                raise Unavailable(str(answer)) if isinstance(answer, OutcomeUnknown) else answer
+        return self._service.get_cached(name)
+
+    def release(self, lock_id: str) -> bool:
+        link = self._agent
+        if link is None or link.core.closed or not (link.core.held or link.core.lost):
+            return False
+        core = link.core
+        found = parse_lock_id(lock_id, core.tenant, core.signing_key)
+        key = (found.name, found.token)
+        hold = core.held.get(key) or core.lost.get(key)
+        if hold is None:
+            return False
+        if hold.state is HELD:
+            waiter = link.waiter()
+            hold.release_by_token(waiter)
+            link.run(_wait_for(waiter))
+            return True
+        service = self._service
+        if hold.state is LOST and service.run(service.client.check(lock_id)):
+            # The lock is being revoked, and the next holder waits for this release.
+            hold.release(None)
+            # The agent releases a lost lock without waiting for the service. This call waits, unless the lock is free.
+            with contextlib.suppress(NotHeld):
+                service.run(service.client.release(lock_id))
+            return True
+        return False
+
+
+async def _get(link: AgentLink, name: str) -> bytes | HoldfastError:
+    return await link.core.request(AgentMsg.GET, encode(name), boottime_ms(), link.core.timeout_ms)
+
+
+async def _wait_for(waiter: Answered) -> None:
+    await waiter

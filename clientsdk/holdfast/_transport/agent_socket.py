@@ -1,0 +1,110 @@
+"""A blocking connection to the agent."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import select
+import socket
+import struct
+from collections.abc import Callable
+from typing import Final
+
+from holdfast.clock import boottime_ms
+from holdfast.core.agent_refusals import error_of
+from holdfast.core.runtime import REQUEST_MAX
+from holdfast.errors import HoldfastError
+from holdfast.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.stream import Splitter, open_socket, pack
+
+SILENCE_S: Final = 4.0
+"""An agent that owes a response and sends nothing for this long is pinged, and has as long again to answer."""
+
+_RECEIVED_BYTES: Final = 65_536
+_DONTWAIT: Final = int(socket.MSG_DONTWAIT)
+_LOST: Final = int(AgentMsg.LOST)
+_REFUSED: Final = int(Msg.REFUSED)
+
+
+class AgentConnection:
+    """A :class:`holdfast.core.agent_pool.Connection` whose coroutines block the calling thread and never suspend."""
+
+    def __init__(self, path: str, limit_s: float, on_lost: Callable[[Lost], None]) -> None:
+        self._stream = open_socket(path, 0, limit_s)
+        self._stream.setblocking(True)
+        silence = struct.pack("@ll", int(SILENCE_S), int(SILENCE_S % 1 * 1e6))
+        self._stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, silence)
+        self._readable = select.poll()
+        self._readable.register(self._stream, select.POLLIN)
+        self._splitter = Splitter()
+        self._on_lost = on_lost
+        self._number = 0
+        self.has_sent = False
+        self.used_ms = 0.0
+
+    async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
+        self._number = self._number % REQUEST_MAX + 1
+        self.has_sent = False
+        self._send(pack(kind, 0, self._number, body), until_ms)
+        self.has_sent = True
+        answer, is_pinged = None, False
+        if limit_ms > SILENCE_S * 1000:
+            # The usual case, which needs one system call less than the loop below.
+            try:
+                answer = self._receive(self._number, 0)
+            except BlockingIOError:
+                is_pinged = True
+                self._send(pack(Msg.PING, 0, 0, b""), until_ms)
+        while answer is None:
+            left_ms = until_ms - boottime_ms()
+            if self._readable.poll(max(min(left_ms, SILENCE_S * 1000), 0.0)):
+                is_pinged = False
+                answer = self._receive(self._number)
+            elif left_ms <= 0 or is_pinged:
+                raise TimeoutError(errno.ETIMEDOUT, "no answer in time")
+            elif left_ms > SILENCE_S * 1000:
+                is_pinged = True
+                self._send(pack(Msg.PING, 0, 0, b""), until_ms)
+        return error_of(decode_lock_refusal(answer[1])) if answer[0] == _REFUSED else answer[1]
+
+    def _send(self, data: bytes, until_ms: float) -> None:
+        while True:
+            try:
+                data = data[self._stream.send(data, _DONTWAIT) :]
+            except BlockingIOError:
+                writable = select.poll()
+                writable.register(self._stream, select.POLLOUT)
+                if not writable.poll(max(until_ms - boottime_ms(), 0.0)):
+                    raise TimeoutError(errno.ETIMEDOUT, "the agent does not read") from None
+            if not data:
+                return
+
+    def _receive(self, number: int, flags: int = _DONTWAIT) -> tuple[int, bytes] | None:
+        """Read once, and return the response to that request if it came. ``flags`` 0 waits up to ``SILENCE_S``."""
+        data = self._stream.recv(_RECEIVED_BYTES, flags)
+        if not data:
+            raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
+        answer = None
+        for kind, _, request, body in self._splitter.feed(data):
+            if kind == _LOST:
+                self._on_lost(decode_lost(body or b""))
+            elif request == number:
+                answer = kind, body or b""
+        return answer
+
+    def read_losses(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self._receive(0)
+
+    async def listen(self) -> None:
+        while True:
+            self._readable.poll()
+            self._receive(0)
+
+    def interrupt(self) -> None:
+        with contextlib.suppress(OSError):
+            self._stream.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._stream.close()

@@ -1,0 +1,261 @@
+"""The transport to the agent for threads: the calling thread sends each request and waits for the response.
+
+There is no event loop. One thread runs the core's timer while locks are held, and another listens for losses once the
+program has asked for them. Background requests get threads that end with their work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import secrets
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from holdfast.address import Address
+from holdfast.blocking import call_program
+from holdfast.clock import boottime_ms, wall_ms
+from holdfast.connector import log
+from holdfast.core.agent import AgentCore
+from holdfast.core.agent_hold import AgentHold
+from holdfast.core.agent_pool import Connection, Step
+from holdfast.core.client import LOOK_MS
+from holdfast.errors import HoldfastError
+from holdfast.protocol.agent import Lost
+from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.limits import PROTOCOL_VERSION
+from holdfast.protocol.messages import Hello, Role
+from holdfast.protocol.stream import open_socket
+from holdfast.reporting import reporter_of
+from holdfast.threads import Teller, start_thread
+
+from .agent_socket import AgentConnection
+from .origin import PROCESS, this_process
+
+if TYPE_CHECKING:
+    from holdfast.core.call import Answer
+    from holdfast.core.lease import GroupClient
+    from holdfast.otel import Telemetry
+    from holdfast.process import ProcessClient
+
+_THREAD: Final = "holdfast agent"
+_NOTHING: Final = cast(Generator[None, None, None], iter(()))
+"""An iterator that has ended. ``await`` accepts it, and it costs less than a new generator."""
+
+T = TypeVar("T")
+
+
+class Answered:
+    """A waiter that the core settles before it is awaited."""
+
+    _error: BaseException | None = None
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, result: Any, /) -> None:
+        """Do nothing: holds have no results."""
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._error = exception
+
+    def __await__(self) -> Generator[None, None, None]:
+        if self._error is not None:
+            raise self._error
+        return _NOTHING
+
+
+class AgentLink:
+    """A :class:`holdfast.process.ThreadLink` for locks, and its core's :class:`holdfast.core.agent.AgentTransport`.
+
+    ``service`` carries every request that the agent's protocol does not have."""
+
+    hold = AgentHold
+    waiter = Answered
+
+    def __init__(
+        self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool
+    ) -> None:
+        self.path = address.agent
+        self.has_routers = bool(address.hosts)
+        self._service = service
+        self._connecting = threading.RLock()
+        self._timing = threading.Lock()
+        """Held by the thread that runs the timer."""
+        self._alarm = threading.Lock()
+        """Released to wake that thread. Unlike an event, it can be used in a signal handler."""
+        self._queue = Teller(_THREAD)
+        self._news = Teller("holdfast news")
+        self._callbacks = Teller("holdfast callbacks")
+        self._listeners: list[Callable[[bool], object]] = []
+        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
+        this_process()
+        self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
+        self.core.on_connection = self._tell_listeners
+        self.reporter = reporter_of(telemetry, boottime_ms, self.log)
+        if self.reporter is not None:
+            self.core.on_retry = self.reporter.retried
+
+    # The core's transport.
+
+    @staticmethod
+    def start(step: Step, /) -> None:
+        for _ in step.__await__():
+            raise AssertionError("a step blocks, and never suspends")
+
+    def spawn(self, step: Callable[[], Step]) -> None:
+        if not sys.is_finalizing() and start_thread(_THREAD, lambda: self.start(step())) is None:
+            self.enqueue(step)
+
+    def enqueue(self, step: Callable[[], Step]) -> None:
+        self._queue.tell(lambda: self.start(step()))
+
+    def wake(self) -> None:
+        with contextlib.suppress(RuntimeError):  # It has been released already.
+            self._alarm.release()
+        if not self._timing.locked() and not self.core.closed and not sys.is_finalizing():
+            start_thread(_THREAD, self._run_timer)
+
+    def _run_timer(self) -> None:
+        core = self.core
+        # Checked again after the release: wake() starts no thread while this one holds the lock.
+        while core.wake_ms != inf and not core.closed and self._timing.acquire(blocking=False):
+            try:
+                while core.wake_ms != inf and not core.closed:
+                    left_ms = core.wake_ms - boottime_ms()
+                    if left_ms <= 0 or core.has_jumped:
+                        core.advance()
+                    else:  # Not for long, because this timeout does not count a suspension of the machine.
+                        self._alarm.acquire(timeout=min(left_ms, LOOK_MS) / 1000)
+            finally:
+                self._timing.release()
+
+    async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
+        return AgentConnection(self.path, limit_ms / 1000, on_lost)
+
+    async def pause(self, delay_ms: float) -> None:
+        time.sleep(delay_ms / 1000)  # noqa: ASYNC251 - the steps of this transport block
+
+    async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
+        try:
+            return await step() if self._connecting.acquire(timeout=limit_ms / 1000) else None
+        finally:
+            # The result of acquire() is not kept: an interruption before it is stored would leave the lock held.
+            try:
+                self._connecting.release()
+            except RuntimeError:
+                pass  # It was not acquired.
+
+    def is_there(self) -> bool:
+        try:
+            open_socket(self.path, 0, 0.1).close()
+        except OSError as error:
+            if error.errno is None:
+                raise
+            return isinstance(error, BlockingIOError)  # Its backlog is full.
+        return True
+
+    def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
+        if is_final:
+            self.log(logging.ERROR, "the agent refuses this client: %s", error)
+        else:
+            self.log(logging.WARNING, "cannot listen for lost locks: %s", error)
+
+    def log(self, level: int, text: str, *arguments: object) -> None:
+        self._news.tell(partial(log.log, level, text, *arguments))
+
+    # Calls of lock objects.
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Return the result of ``work``, which waits for nothing but the agent."""
+        try:
+            work.send(None)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        raise AssertionError("a call through the agent blocks, and never suspends")
+
+    def shielded(self, waiter: Answered) -> Answered:
+        return waiter
+
+    def current_task(self) -> None:
+        """Return None: threads have no tasks."""
+
+    def advance(self) -> None:
+        self.core.check_clocks()
+
+    def soon(self, callback: Callable[[], object]) -> None:
+        """Call it at once: the caller may wait for the agent."""
+        callback()
+
+    def surely(self, callback: Callable[[], object]) -> None:
+        """Call it now, and again in a background thread if this one is interrupted."""
+        try:
+            callback()
+        except BaseException:
+            self._queue.tell(callback)
+            raise
+
+    def tell(self, callback: Callable[[T], object], what: T) -> None:
+        """Call it in a background thread. It must not block; the program's callbacks go through :meth:`call_back`."""
+        self._news.tell(partial(callback, what))
+
+    def call_back(self, callback: Callable[[T], object], what: T) -> None:
+        self._callbacks.tell(partial(call_program, callback, what))
+
+    def watch(self) -> None:
+        self.core.watch()
+
+    async def ask(
+        self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
+    ) -> Answer:
+        """Send the request to a router."""
+        service = self._service
+        return service.run(service.link.ask(kind, name, token, options, group))
+
+    # Life cycle.
+
+    async def open(self, *, lazy: bool) -> None:
+        """Connect unless ``lazy``, and raise the reason if there is no agent or no service behind it."""
+        if not lazy:
+            pool = self.core.pool
+            pool.idle.append(await pool.connect(boottime_ms() + self.core.timeout_ms))
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the link belongs to another process, or routers have to serve because there is no agent."""
+        core = self.core
+        if not self.has_routers or core.closed:
+            return core.is_forked
+        return not self.is_connected()
+
+    def is_connected(self) -> bool:
+        pool = self.core.pool
+        pool.read_losses()  # This also notices the agent's end.
+        return bool(pool.idle) or self.is_there()
+
+    def listen(self, callback: Callable[[bool], object]) -> None:
+        """Call ``callback(connected)`` whenever the connection to the agent is made or lost."""
+        self._listeners.append(callback)
+        self.core.watch()
+
+    def _tell_listeners(self, connected: bool) -> None:
+        for callback in self._listeners:
+            self.call_back(callback, connected)
+
+    async def farewell(self) -> None:
+        await self.core.farewell()
+
+    async def close(self) -> None:
+        await self.core.close()
+
+    def end(self) -> None:
+        self.core.end()
+
+    def forked(self) -> None:
+        self.core.forked()

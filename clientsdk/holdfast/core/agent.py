@@ -1,0 +1,479 @@
+"""The back end that holds a process's locks through the agent of its machine.
+
+It does no I/O and has no clock of its own. Its steps are coroutines that await nothing but the transport. A transport
+for threads runs a step to its end in the calling thread, and one for asyncio runs it as a task.
+
+The core has no mutex, because a signal handler may use it in the middle of any call. It relies on single operations
+on lists and dictionaries being atomic.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from typing import Final, Protocol
+from weakref import WeakValueDictionary
+
+from holdfast.errors import (
+    ClientClosed,
+    Forbidden,
+    HoldfastError,
+    OutcomeUnknown,
+    Overloaded,
+    Throttled,
+    Unauthenticated,
+    Unavailable,
+)
+from holdfast.protocol.agent import AgentMsg, Claim, Lost, Release, decode_claimed
+from holdfast.protocol.frames import Options, Reason, encode
+
+from .agent_hold import LOOK_LIMIT_MS, AgentHold
+from .agent_pool import READ_MS, RETRY_MS, RETRY_MS_MAX, AgentPool, Connection, Dialer, NotHeard, Releasing, Step
+from .client import LOOK_MS
+from .clocks import JUMP_MS, Clocks
+from .lock import HELD, LOST
+
+CLAIMS_PER_MESSAGE: Final = 500
+"""So many holds fit into one message, whatever their names and metadata."""
+EARLY_MAX: Final = 1_000
+"""The number of losses remembered for locks that are not known yet: another thread may read the grant later."""
+EARLY_MS: Final = 5.0
+"""The timer expires locks up to this much before their deadlines, so that one pass serves many."""
+STALL_MS: Final = 250.0
+"""If the timer is this late, the process was stopped, and may not have read the agent's responses."""
+REPEAT_MS: Final = 1_000.0
+"""The pause before a background request is repeated."""
+REFUSED_MS: Final = 30_000.0
+"""The pause after the agent has refused the API key. It counts such refusals against the user."""
+FAREWELL_MS: Final = 1_000.0
+"""The longest time that an exiting program waits for its agent."""
+
+_NOT_RECEIVED: Final = (OutcomeUnknown, Unavailable, Overloaded, Throttled)
+_CLOSED: Final = "the client was closed, or belongs to the parent process"
+
+
+class AgentTransport(Dialer, Protocol):
+    """What the core needs from the code that does its I/O."""
+
+    def start(self, step: Step, /) -> None:
+        """Run a step for a caller. It may have ended when this returns."""
+
+    def spawn(self, step: Callable[[], Step]) -> None:
+        """Run a step in the background, at once."""
+
+    def enqueue(self, step: Callable[[], Step]) -> None:
+        """Run a step in the background. It may have to wait for those that were enqueued before."""
+
+    def wake(self) -> None:
+        """Call :meth:`AgentCore.advance` at :attr:`AgentCore.wake_ms`, which has just become earlier."""
+
+    def is_there(self) -> bool:
+        """Return whether an agent listens on the socket."""
+
+    def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
+        """Report that the connection on which losses arrive could not be opened."""
+
+
+class ProcessMarker(Protocol):
+    """``marker[0]`` has another value in a forked child."""
+
+    def __getitem__(self, index: int, /) -> int: ...
+
+
+class AgentCore:
+    """A :class:`holdfast.core.backend.Backend`. ``clock`` and ``wall`` return milliseconds."""
+
+    ready = True
+
+    def __init__(
+        self,
+        transport: AgentTransport,
+        hello: bytes,
+        timeout_ms: float,
+        *,
+        clock: Callable[[], float],
+        wall: Callable[[], float],
+        process: ProcessMarker = (0,),
+    ) -> None:
+        self.transport = transport
+        self.start, self.pause = transport.start, transport.pause
+        self.timeout_ms = timeout_ms
+        self.clock = clock
+        self._wall = wall
+        self._process, self._owner = process, process[0]
+        self.pool = AgentPool(transport, clock, hello, self._note_loss, self._reclaim)
+        self.new_id = count(1).__next__
+        self.asked: set[AgentHold] = set()
+        self.held: dict[tuple[str, int], AgentHold] = {}
+        """The holds by name and token, including those that are being released."""
+        self.lost: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
+        """The lost holds, for a release by LockID."""
+        self._early: dict[tuple[str, int], Lost] = {}
+        self.on_retry: Callable[[str, int], None] = lambda reason, operations: None
+        self.on_connection: Callable[[bool], None] = lambda connected: None
+        self.is_watched = False
+        """Whether the program listens for losses."""
+        self._is_listening = False
+        self._listening: Connection | None = None
+        self.wake_ms = inf
+        self._timers: list[tuple[float, int, Callable[[], object]]] = []
+        self._refresh_ms = 0.0
+        """The earliest time of the next refresh; infinite while one is under way."""
+        self._clocks = Clocks(clock, wall)
+        self._checked_ms = clock()
+        self.jumped_ms = 0.0
+        """When the wall clock was last found to have jumped ahead."""
+        self.closing = False
+        self._closed_by_ms = inf
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether this is a child of the client's process, even one that C code has forked."""
+        return self._owner != self._process[0]
+
+    @property
+    def closed(self) -> bool:
+        return self.pool.is_closed or self._owner != self._process[0]
+
+    @property
+    def tenant(self) -> int:
+        return self.pool.tenant
+
+    @property
+    def signing_key(self) -> bytes:
+        return self.pool.signing_key
+
+    def check_open(self) -> None:
+        if self.closing or self.is_forked:
+            raise ClientClosed(_CLOSED)
+
+    def check_acquire(self, name: str, options: Options | None) -> None:
+        """Leave the check to the agent."""
+
+    # Clocks.
+
+    @property
+    def has_jumped(self) -> bool:
+        return self._clocks.has_jumped
+
+    def check_clocks(self) -> None:
+        """Notice a jump of the wall clock, after which every deadline has to be confirmed."""
+        jump_ms, self._checked_ms = self._clocks.look(), self.clock()
+        if jump_ms:
+            self.jumped_ms = self._checked_ms
+            self._wake(self.jumped_ms)
+
+    def is_current(self, asked_ms: float, until_ms: float) -> bool:
+        """Return whether a response to a request of ``asked_ms`` still stands, without any check that costs more."""
+        wall_ms, now_ms = self._wall(), self.clock()
+        return (
+            now_ms < until_ms
+            and now_ms < self.pool.read_ms + READ_MS
+            and wall_ms - now_ms <= self._clocks.ahead_ms + JUMP_MS
+            and asked_ms >= self.jumped_ms
+            and self._owner == self._process[0]
+            and not self.closing
+        )
+
+    # Requests.
+
+    def request(self, kind: int, body: bytes, now_ms: float, limit_ms: float) -> Awaitable[bytes | HoldfastError]:
+        """Send a request, unless the client is closing. See :meth:`AgentPool.request`."""
+        if self.closing or self._owner != self._process[0]:
+            return _closed()
+        if now_ms > self._checked_ms + LOOK_MS:
+            self.check_clocks()
+        return self.pool.request(kind, body, now_ms, limit_ms)
+
+    async def take_back(
+        self, kind: int, body: bytes, limit_ms: float, hold: Releasing | None = None
+    ) -> HoldfastError | None:
+        """Send a RELEASE or a CANCEL. If the agent may not have received it, repeat it in the background: the agent
+        would renew the lock for as long as this process lives."""
+        if self._owner != self._process[0]:
+            return ClientClosed("the client belongs to the parent process")
+        now_ms = self.clock()
+        if self.closing:
+            limit_ms = min(limit_ms, self._closed_by_ms - now_ms)
+        answer = await self.pool.request(kind, body, now_ms, limit_ms, hold)
+        if isinstance(answer, NotHeard):  # The next agent may be there already.
+            answer = await self.pool.request(kind, body, self.clock(), limit_ms, hold)
+        if isinstance(answer, bytes):
+            return None
+        if isinstance(answer, _NOT_RECEIVED):
+            self.transport.enqueue(lambda: self._repeat(kind, body))
+        return answer
+
+    async def cancel(self, number: int) -> None:
+        """Undo the ACQUIRE with this id, whatever has become of it."""
+        await self.take_back(AgentMsg.CANCEL, encode(number), LOOK_LIMIT_MS)
+
+    async def release(self, name: str, token: int) -> None:
+        """Release a lost lock."""
+        await self.take_back(AgentMsg.RELEASE, encode(Release(name, token)), self.timeout_ms)
+
+    def release_later(self, name: str, token: int) -> None:
+        """Release a lock in the background."""
+        if not self.is_forked:
+            self.transport.enqueue(lambda: self._repeat(AgentMsg.RELEASE, encode(Release(name, token))))
+
+    async def _repeat(self, kind: int, body: bytes) -> None:
+        """Send a request until the agent has received it, or has ended and so renews nothing."""
+        while self.transport.is_there():
+            answer = await self.pool.request(kind, body, self.clock(), self.timeout_ms)
+            if not isinstance(answer, _NOT_RECEIVED):
+                return
+            await self.pause(RETRY_MS if isinstance(answer, NotHeard) else REPEAT_MS)
+
+    # Grants and losses.
+
+    def granted(self, hold: AgentHold) -> None:
+        """Keep track of a lock that was granted just now."""
+        self.held[hold.name, hold.token] = hold
+        if self._early and (lost := self._early.pop((hold.name, hold.token), None)) is not None:
+            hold.lose(Reason(lost.reason), lost.text)
+        if self.closing:  # Checked after the hold is listed, so that either this or close() sees it.
+            hold.lose(Reason.RELEASED, "the client was closed")
+            self.release_later(hold.name, hold.token)
+        elif hold.refresh_ms < self.wake_ms or hold.deadline_ms < self.wake_ms:
+            self.schedule(hold)
+
+    def _note_loss(self, lost: Lost) -> None:
+        key = (lost.name, lost.token)
+        if key not in self.held:
+            # Remembered before the second check, so that either this or granted() sees it.
+            self._early[key] = lost
+            if len(self._early) > EARLY_MAX:
+                self._early.pop([*self._early][0], None)  # noqa: RUF015 - another thread may change it during a loop
+        hold = self.held.get(key)
+        if hold is not None:
+            hold.lose(Reason(lost.reason), lost.text)
+
+    def watch(self) -> None:
+        """Report losses from now on when they happen, and not only when the program checks."""
+        if self.closed:
+            return
+        if not self.is_watched:
+            self.is_watched = True
+            now_ms = self.clock()
+            for hold in [*self.held.values()]:
+                if hold.expiry_ms <= now_ms:
+                    hold.expire()
+            self._wake(now_ms)
+        if not self._is_listening:
+            self.transport.spawn(self._listen)
+
+    async def _listen(self) -> None:
+        if self._is_listening:
+            return
+        self._is_listening = True
+        try:
+            while not self.closing:
+                try:
+                    connection = self._listening = await self.pool.connect(self.clock() + self.timeout_ms)
+                except (Unauthenticated, Forbidden) as error:
+                    # Only once: after several wrong keys the agent makes other programs of this user wait, too.
+                    self.transport.cannot_listen(error, is_final=True)
+                    return
+                except HoldfastError as error:
+                    if not self.closing:
+                        self.transport.cannot_listen(error, is_final=False)
+                        await self.pause(REPEAT_MS)
+                    continue
+                self.on_connection(True)
+                with contextlib.suppress(OSError):
+                    if not self.closing:  # Checked last: close() may not have seen this connection.
+                        await connection.listen()
+                connection.close()
+                self.on_connection(False)
+        finally:
+            self._is_listening = False
+
+    # The timer.
+
+    def after(self, delay_ms: float, callback: Callable[[], object]) -> None:
+        """Call back in the background, where the callback may wait for the agent."""
+        due_ms = self.clock() + delay_ms
+        heappush(self._timers, (due_ms, self.new_id(), callback))
+        self._wake(due_ms)
+
+    def schedule(self, hold: AgentHold) -> None:
+        """Wake the timer in time for the hold's next refresh or its expiry."""
+        self._wake(min(hold.refresh_ms, hold.expiry_ms) if self.is_watched else hold.refresh_ms)
+
+    def _wake(self, due_ms: float) -> None:
+        if due_ms < self.wake_ms:
+            try:
+                self.wake_ms = min(max(due_ms, self.clock()), self.wake_ms)
+                self.transport.wake()
+            except BaseException:
+                self.transport.wake()  # After an interruption. Later holds count on the timer being set.
+                raise
+
+    def advance(self) -> None:
+        """Refresh the deadlines that are due, and expire the locks for which that has failed. Never wait."""
+        has_stalled = self.clock() > self.wake_ms + STALL_MS
+        self.check_clocks()
+        self.wake_ms = inf  # Before the holds are read: one that is granted meanwhile sets it itself.
+        now_ms = self.clock()
+        while self._timers and self._timers[0][0] <= now_ms:
+            self.transport.enqueue(partial(_call, heappop(self._timers)[2]))
+        due_ms = self._timers[0][0] if self._timers else inf
+        needs_refresh = False
+        for hold in [*self.held.values()]:
+            if hold.state is not HELD:
+                continue
+            if hold.refreshing_ms != inf:
+                hold.refreshing_ms = now_ms if has_stalled else hold.refreshing_ms
+            elif hold.refresh_ms <= now_ms or (hold.renews and hold.in_doubt):
+                hold.refreshing_ms = now_ms
+            else:
+                due_ms = min(due_ms, hold.refresh_ms)
+            if self.is_watched:
+                if hold.expiry_ms <= now_ms + EARLY_MS:
+                    hold.expire()
+                    continue
+                due_ms = min(due_ms, hold.expiry_ms)
+            needs_refresh |= hold.refreshing_ms != inf
+        if needs_refresh and self._refresh_ms <= now_ms:
+            self._refresh_ms = inf
+            self.transport.spawn(self._refresh)
+        elif needs_refresh:
+            due_ms = min(due_ms, self._refresh_ms)
+        self._wake(due_ms)
+
+    async def _refresh(self) -> None:
+        """Ask for later deadlines. Holds that are halfway to their turn join in, so that few requests serve all."""
+        pause_ms = RETRY_MS_MAX
+        try:
+            now_ms = self.clock()
+            holds = [hold for hold in [*self.held.values()] if hold.wants_refresh(now_ms)]
+            for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
+                claim = _Claim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
+                answer = await self.pool.request(
+                    AgentMsg.CLAIM, lambda: claim.encode(self.pool.instance, passive=True),  # noqa: B023 - used at once
+                    self.clock(), self.timeout_ms,
+                )  # fmt: skip
+                if isinstance(answer, HoldfastError):
+                    if isinstance(answer, NotHeard):
+                        pause_ms = 0.0
+                    elif isinstance(answer, Unauthenticated | Forbidden):
+                        pause_ms = REFUSED_MS
+                    return
+                claim.answered(answer)
+            pause_ms = 0.0
+        finally:
+            self._refresh_ms = self.clock() + pause_ms
+            self._wake(self._refresh_ms)
+
+    async def _reclaim(self, connection: Connection, instance: str, until_ms: float) -> None:
+        """Claim every lock from a new agent, also those whose deadlines have passed: the service decides."""
+        holds = [*self.held.values()]
+        for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
+            claim = _Claim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
+            answer = await connection.exchange(AgentMsg.CLAIM, claim.encode(instance, passive=False), until_ms)
+            if isinstance(answer, HoldfastError):
+                raise answer
+            claim.answered(answer)
+
+    # The end.
+
+    @property
+    def keeps_alive(self) -> bool:
+        """Whether :meth:`farewell` has work to do. The agent releases all other locks when the process ends."""
+        return any(not hold.renews for hold in [*self.held.values()])
+
+    async def farewell(self) -> None:
+        """Hand over the locks that are not renewed, so that a release by LockID frees them at once."""
+        until_ms = self.clock() + min(FAREWELL_MS, self.timeout_ms)
+        left = {key: hold for key, hold in [*self.held.items()] if hold.hand_over()}
+        self.held.update(left)  # A new agent has to adopt these locks before it can hand them over.
+        releases = [Release(*key) for key in left]
+        while releases and (now_ms := self.clock()) < until_ms and self.transport.is_there():
+            body = encode(releases[:CLAIMS_PER_MESSAGE])
+            if not isinstance(await self.request(AgentMsg.HAND_OVER, body, now_ms, until_ms - now_ms), NotHeard):
+                del releases[:CLAIMS_PER_MESSAGE]
+        for key in left:
+            self.held.pop(key, None)
+            self.lost.pop(key, None)
+
+    async def close(self) -> None:
+        """Notify the holders, cancel and release everything within ``timeout``, and disconnect."""
+        if self.closed:
+            return
+        self._closed_by_ms = self.clock() + (self.timeout_ms if self.transport.is_there() else 0.0)
+        self.closing = True
+        held = {**self.held}
+        self._lose_all()
+        self.held.update(held)  # A new agent has to adopt these locks before it can release them.
+        for hold in [*self.asked]:
+            await self.cancel(hold.request_id)
+        for key, hold in self._unreleased():
+            await self.take_back(AgentMsg.RELEASE, encode(Release(*key)), self.timeout_ms, hold)
+            self.held.pop(key, None)
+            self.lost.pop(key, None)
+        self.end()
+
+    def _lose_all(self) -> None:
+        self.closing, self.pool.retries = True, False
+        for hold in [*self.held.values()]:
+            hold.lose(Reason.RELEASED, "the client was closed")
+
+    def _unreleased(self) -> list[tuple[tuple[str, int], AgentHold]]:
+        found = [reference() for reference in self.lost.valuerefs()]
+        return [((hold.name, hold.token), hold) for hold in found if hold is not None and hold.state is LOST]
+
+    def end(self) -> None:
+        """Disconnect without waiting. Locks that :meth:`close` has not released are released in the background."""
+        if self.closed:
+            return
+        self._lose_all()
+        for key, _ in self._unreleased():
+            self.release_later(*key)
+        self.pool.is_closed = True
+        if self._listening is not None:
+            self._listening.interrupt()
+        self.pool.close_idle()
+        self._wake(self.clock())
+
+    def forked(self) -> None:
+        """Close a forked child's copies of the connections, which stay open in its parent."""
+        self.closing = self.pool.is_closed = True
+        self.pool.close_idle()
+
+
+class _Claim:
+    """One CLAIM and its response."""
+
+    def __init__(self, holds: list[AgentHold], clock: Callable[[], float]) -> None:
+        self._holds = holds
+        self._clock = clock
+        self._tokens: list[int] = []
+        self._asked_ms = 0.0
+
+    def encode(self, instance: str, *, passive: bool) -> bytes:
+        # A hold that has been released since it was picked may be in use for another acquire.
+        pairs = [(hold, hold.as_claimed()) for hold in self._holds]
+        pairs = [(hold, claimed) for hold, claimed in pairs if (claimed.name, claimed.token) in hold.core.held]
+        self._holds, self._tokens = [hold for hold, _ in pairs], [claimed.token for _, claimed in pairs]
+        self._asked_ms = self._clock()
+        return encode(Claim(instance, [claimed for _, claimed in pairs], passive))
+
+    def answered(self, body: bytes) -> None:
+        for hold, token, told in zip(self._holds, self._tokens, decode_claimed(body), strict=True):
+            if told.remaining_ms:
+                hold.confirmed(token, self._asked_ms, told.remaining_ms)
+            elif hold.token == token:
+                hold.lose(Reason(told.reason) or Reason.EXPIRED, told.text)
+
+
+async def _call(callback: Callable[[], object]) -> None:
+    callback()
+
+
+async def _closed() -> HoldfastError:
+    return ClientClosed(_CLOSED)

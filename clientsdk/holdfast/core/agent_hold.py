@@ -1,0 +1,427 @@
+"""A lock that the agent of this machine holds for the process.
+
+The agent renews the lease. The process knows only the deadline that the agent reported last, and has to ask for a
+later one. A deadline that has passed therefore means "not known" until the agent has had its chance to answer:
+
+- If the program listens for losses, the client asks in good time and the lock is lost at its deadline.
+- Otherwise the lock is lost only when the program needs to know, and the agent does not answer within ``timeout``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from math import inf
+from typing import Final, Protocol
+from weakref import WeakValueDictionary
+
+from msgspec.structs import astuple
+
+from holdfast.errors import ClientClosed, HoldfastError, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Unavailable
+from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Release, decode_held
+from holdfast.protocol.frames import Options, Reason, encode
+from holdfast.protocol.limits import WAIT_MS_MAX
+
+from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, Releasing, Step
+from .backend import Backend
+from .lease import NO_REASON
+from .lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
+from .runtime import Waiter, fail, settle
+from .trace import TraceContext
+
+REFRESH_AFTER: Final = 1 / 3
+"""The share of the remaining time after which the client's timer asks for a later deadline."""
+REFRESH_MS_MIN: Final = 30.0
+"""The timer does not ask for a later deadline if less than this is left."""
+LOOK_AFTER: Final = 2 / 3
+"""The share of the remaining time after which a program that checks its lock gives the agent a sign of life."""
+LOOK_LIMIT_MS: Final = 250.0
+"""How long a program that checks its lock waits for the agent."""
+LOOK_AGAIN_MS: Final = 1_000.0
+"""The pause after a look that the agent did not answer."""
+UNKNOWN_TO_AGENT: Final = "the agent does not know it"
+
+_ACQUIRE: Final = int(AgentMsg.ACQUIRE)
+_RELEASE: Final = int(AgentMsg.RELEASE)
+
+
+class HoldOwner(Backend, Protocol):
+    """What a hold uses of :class:`holdfast.core.agent.AgentCore`, which documents these members."""
+
+    pool: AgentPool
+    asked: set[AgentHold]
+    held: dict[tuple[str, int], AgentHold]
+    lost: WeakValueDictionary[tuple[str, int], AgentHold]
+    timeout_ms: float
+    jumped_ms: float
+    is_watched: bool
+
+    def start(self, step: Step, /) -> None: ...
+    def pause(self, delay_ms: float, /) -> Awaitable[None]: ...
+    def new_id(self) -> int: ...
+    def on_retry(self, reason: str, operations: int, /) -> None: ...
+    def check_clocks(self) -> None: ...
+    def is_current(self, asked_ms: float, until_ms: float) -> bool: ...
+    def request(self, kind: int, body: bytes, now_ms: float, limit_ms: float) -> Awaitable[bytes | HoldfastError]: ...
+    async def take_back(self, kind: int, body: bytes, limit_ms: float, hold: Releasing) -> HoldfastError | None: ...
+    async def cancel(self, number: int) -> None: ...
+    async def release(self, name: str, token: int) -> None: ...
+    def release_later(self, name: str, token: int) -> None: ...
+    def granted(self, hold: AgentHold) -> None: ...
+    def schedule(self, hold: AgentHold) -> None: ...
+    def after(self, delay_ms: float, callback: Callable[[], object]) -> None: ...
+
+
+class AgentHold:
+    """A :class:`holdfast.core.backend.BackendHold`, and its own lease."""
+
+    __slots__ = (
+        "__weakref__", "_alive_ms", "_asked_ms", "_id", "_is_handed_over", "_listener", "_look_ms", "_max_hold_ms",
+        "_releases_later", "_waiter", "core", "deadline_ms", "is_released", "name", "options", "reason", "refresh_ms",
+        "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms", "wait_ms",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        core: HoldOwner,
+        name: str,
+        ttl_ms: int,
+        wait_ms: int,
+        options: Options | None,
+        session: SessionOfLocks | None,
+        renews: bool,
+    ) -> None:
+        self.core = core
+        self.name = name
+        self.ttl_ms = ttl_ms
+        self.wait_ms = wait_ms
+        self.options = options
+        self.session = session
+        self.renews = renews
+        self.state: State = IDLE
+        self.token = 0
+        self.reason: Reason = NO_REASON
+        self.text = ""
+        self.trace: TraceContext | None = None
+        self.deadline_ms = 0.0
+        """The time until which the process may rely on the lock, as the agent reported last."""
+        self.refresh_ms = inf
+        """When the timer is to ask for a later deadline."""
+        self.refreshing_ms = inf
+        """Since when the timer has been asking without an answer."""
+        self.is_released = False
+        """Whether the agent may have received the release, and granted the lock to another process since."""
+        self._listener: Listener | None = None
+        self._waiter: Waiter | None = None
+        self._max_hold_ms = 0
+        self._id = 0
+        """The id of the latest ACQUIRE."""
+        self._asked_ms = 0.0
+        """When the request was sent that gave ``deadline_ms``."""
+        self._alive_ms = 0.0
+        """When the program last gave the agent a sign of life for this lock."""
+        self._look_ms = 0.0
+        """From this time on, a check by the program gives the agent a sign of life."""
+        self._releases_later = False
+        """Whether the release of this lost lock must not wait for the agent."""
+        self._is_handed_over = False
+
+    # Acquiring.
+
+    def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
+        core = self.core
+        if self.reason:
+            core.lost.pop((self.name, self.token), None)
+            self.reason, self.text = NO_REASON, ""
+            self._releases_later = self._is_handed_over = False
+        self._listener, self.token, self.is_released = listener, 0, False
+        self._id = core.new_id()
+        self.state = ASKED
+        core.asked.add(self)
+        core.start(self._acquire(waiter, self._id, self.trace))
+
+    async def _acquire(self, waiter: Waiter, number: int, trace: TraceContext | None) -> None:
+        """Send the ACQUIRE, and send it again if the agent ends before it answers."""
+        core = self.core
+        began_ms = asked_ms = core.clock()
+        left_ms = self.wait_ms
+        is_left_behind = False  # The request of a killed agent stays in the queue until its lease ends.
+        while self._id == number:
+            request = Acquire(number, self.name, self.ttl_ms, left_ms, self._max_hold_ms, self.options, self.renews)
+            body = encode(request) if trace is None else self._traced(request, trace)
+            answer = await core.request(_ACQUIRE, body, asked_ms, left_ms + core.timeout_ms)
+            if isinstance(answer, bytes):
+                self._granted(waiter, number, asked_ms, answer)
+                return
+            if isinstance(answer, OutcomeUnknown) and not core.closing:
+                is_left_behind |= type(answer) is ConnectionLost
+                await core.cancel(number)
+            if self._id != number:
+                return
+            asked_ms = core.clock()
+            if self.wait_ms < WAIT_MS_MAX:
+                left_ms = max(int(began_ms + self.wait_ms - asked_ms), 0)
+            error = self._final_error(answer, asked_ms - began_ms, left_ms)
+            if error is not None:
+                if is_left_behind:
+                    error.definite = False
+                self._end_acquire()
+                fail(waiter, error)
+                return
+            core.on_retry("unanswered", 1)
+            number = self._id = core.new_id()
+
+    def _final_error(self, error: HoldfastError, elapsed_ms: float, left_ms: int) -> HoldfastError | None:
+        """Return the error that ends the acquire, or None if it is to be sent again."""
+        if self.core.closing:
+            return ClientClosed("the client is closed")
+        if not isinstance(error, OutcomeUnknown):
+            return error
+        if not isinstance(error, ConnectionLost) or (not self.wait_ms and elapsed_ms >= self.core.timeout_ms):
+            return Unavailable(f"lock {self.name!r} could not be acquired; the request is cancelled: {error}")
+        return LockTimeout(self.name, self.wait_ms / 1000) if self.wait_ms and not left_ms else None
+
+    def _granted(self, waiter: Waiter, number: int, asked_ms: float, answer: bytes) -> None:
+        core, held = self.core, decode_held(answer)
+        if self._id != number:  # The acquire was given up, and its CANCEL may have gone to an earlier agent.
+            core.release_later(self.name, held.token)
+            return
+        self.token = held.token
+        self._alive_ms, self._look_ms = asked_ms, asked_ms + held.remaining_ms * LOOK_AFTER
+        self.set_deadline(asked_ms, held.remaining_ms)
+        core.asked.discard(self)
+        self.state = HELD
+        core.granted(self)
+        if not waiter.done():
+            waiter.set_result(None)
+
+    def _end_acquire(self) -> None:
+        self.core.asked.discard(self)
+        self.state, self._listener, self._id = IDLE, None, 0
+
+    def _traced(self, request: Acquire | Release | Look, trace: TraceContext) -> bytes:
+        """Encode the request with the context as a trailing field, which older agents skip."""
+        return encode((*astuple(request), trace.sent(0, self.core.clock())))
+
+    @property
+    def request_id(self) -> int:
+        return self._id
+
+    def limit_silence(self, max_hold_ms: int) -> None:
+        self._max_hold_ms = max_hold_ms
+
+    def listen(self, listener: Listener) -> None:
+        self._listener = listener
+
+    def give_up(self) -> None:
+        # The state changes after each request, so that a call that was interrupted can be repeated.
+        if self.state is ASKED:
+            self.core.start(self.core.cancel(self._id))
+            self._end_acquire()
+        elif self.state is HELD or self.state is RELEASING:
+            self.state, self._listener = RELEASING, None
+            self.core.start(self._release(None, self.token, self.trace))
+        else:
+            self._release_lost()
+
+    # Holding.
+
+    def set_deadline(self, asked_ms: float, remaining_ms: float) -> None:
+        """Record the agent's response to a request that was sent at ``asked_ms``."""
+        self._asked_ms = asked_ms
+        self.deadline_ms = asked_ms + remaining_ms
+        self.refreshing_ms = inf
+        # Agents before 0.5 take the timer's requests for signs of life, so the timer stops at max_hold.
+        is_renewed = self.renews and not 0 < self._max_hold_ms < asked_ms - self._alive_ms
+        is_due = is_renewed and remaining_ms >= REFRESH_MS_MIN
+        self.refresh_ms = asked_ms + remaining_ms * REFRESH_AFTER if is_due else inf
+
+    def confirmed(self, token: int, asked_ms: float, remaining_ms: int) -> None:
+        """Record a later response about the grant. Responses to several threads may overtake each other."""
+        if self.token != token or self.state is not HELD:
+            return
+        deadline_ms = asked_ms + remaining_ms
+        if min(asked_ms, self._asked_ms) >= self.core.jumped_ms:  # Both responses stand.
+            asked_ms, deadline_ms = max(asked_ms, self._asked_ms), max(deadline_ms, self.deadline_ms)
+        elif asked_ms < self._asked_ms:
+            return
+        self.set_deadline(asked_ms, deadline_ms - asked_ms)
+        self.core.schedule(self)
+
+    def wants_refresh(self, now_ms: float) -> bool:
+        """Return whether the timer is asking for a later deadline, or is at least halfway there."""
+        return self.state is HELD and (self.refreshing_ms != inf or 2 * now_ms >= self._asked_ms + self.refresh_ms)
+
+    @property
+    def expiry_ms(self) -> float:
+        """The time at which a program that listens is told that the lock is lost."""
+        if self.refresh_ms == inf or self.refreshing_ms < self.deadline_ms:
+            return self.deadline_ms
+        # The timer has not asked before the deadline, which happens if the process was stopped.
+        return self.refreshing_ms + LOOK_LIMIT_MS
+
+    @property
+    def in_doubt(self) -> bool:
+        return self._asked_ms < self.core.jumped_ms or self.core.has_jumped
+
+    @property
+    def until_ms(self) -> float:
+        core = self.core
+        if self.state is not HELD:
+            return 0.0
+        if core.is_current(self._asked_ms, self._look_ms):
+            return self.deadline_ms
+        if core.closed:
+            return 0.0
+        core.pool.read_losses()
+        now_ms = core.clock()
+        if self.state is HELD and (now_ms >= self._look_ms or self.in_doubt):
+            self._look_ms = now_ms + LOOK_AGAIN_MS
+            core.start(self._look(None, self.token, LOOK_LIMIT_MS))
+        return self.deadline_ms if self.state is HELD else 0.0
+
+    def check_clock(self) -> None:
+        core = self.core
+        if self.state is not HELD or core.is_current(self._asked_ms, self.deadline_ms) or core.closed:
+            return
+        core.pool.read_losses()
+        if self.state is HELD and self.deadline_ms <= core.clock():
+            core.start(self._verify(self.token))
+            if self.deadline_ms <= core.clock():
+                self.expire()
+
+    async def _verify(self, token: int) -> None:
+        """Ask the agent about a lock whose deadline has passed, for as long as the answer may take."""
+        core = self.core
+        until_ms = core.clock() + (core.timeout_ms if self.renews and not core.is_watched else LOOK_LIMIT_MS)
+        while self.state is HELD and self.token == token and self.deadline_ms <= (now_ms := core.clock()) < until_ms:
+            await self._look(None, token, until_ms - now_ms)
+            if self.state is HELD and self.deadline_ms <= core.clock():
+                await core.pause(RETRY_MS)
+
+    async def _look(
+        self, renewal: Waiter | None, token: int, limit_ms: float, trace: TraceContext | None = None
+    ) -> None:
+        """Ask the agent for the deadline, as a sign of life. With a waiter, ask it to renew the lease first."""
+        core = self.core
+        core.check_clocks()
+        asked_ms = core.clock()
+        look = Look(self.name, token, True, self.ttl_ms) if renewal is not None else Look(self.name, token)
+        body = encode(look) if trace is None else self._traced(look, trace)
+        answer = await core.request(AgentMsg.LOOK, body, asked_ms, limit_ms)
+        if isinstance(answer, bytes):
+            remaining_ms = decode_held(answer).remaining_ms
+            if self.token == token:
+                self._alive_ms, self._look_ms = asked_ms, asked_ms + remaining_ms * LOOK_AFTER
+            self.confirmed(token, asked_ms, remaining_ms)
+            settle(renewal)
+            return
+        answer = self._as_loss(answer, token)
+        if isinstance(answer, LockLost) and self.token == token:
+            self.lose(answer.reason, answer.text)
+        fail(renewal, answer)
+
+    def _as_loss(self, error: HoldfastError, token: int) -> HoldfastError:
+        """Translate the agent's "not held" about a lock that the process believes it holds."""
+        return LockLost(self.name, token, Reason.EXPIRED, UNKNOWN_TO_AGENT) if isinstance(error, NotHeld) else error
+
+    @property
+    def lease(self) -> AgentHold | None:
+        return self if self.state is HELD else None
+
+    def renew(self, waiter: Waiter, trace: TraceContext | None = None) -> None:
+        self.core.start(self._look(waiter, self.token, self.core.timeout_ms, trace))
+
+    def as_claimed(self) -> ClaimedHold:
+        options = self.options or Options()
+        return ClaimedHold(
+            self.name, self.token, self.ttl_ms, self._max_hold_ms, options.lock_delay_ms, self.renews, options.metadata,
+            self.is_released,
+        )  # fmt: skip
+
+    # Losing.
+
+    def lose(self, reason: Reason, text: str = "") -> None:
+        if self.state is not HELD:
+            return
+        self.state = LOST
+        self.reason, self.text = reason, text
+        self.core.held.pop((self.name, self.token), None)
+        self.core.lost[self.name, self.token] = self
+        listener, self._listener = self._listener, None
+        if listener is not None:
+            # The caller may be waiting for a response, or be the timer: a release by the listener must not hold it up.
+            before, self._releases_later = self._releases_later, True
+            listener.hold_lost(reason, text)
+            self._releases_later = before
+
+    def expire(self) -> None:
+        """Lose the lock because no later deadline is known."""
+        if self.state is not HELD:
+            return
+        self._releases_later = True
+        release = partial(self.core.release_later, self.name, self.token)
+        self.lose(Reason.EXPIRED, "it could not be renewed in time")
+        if self.renews:
+            # An agent that was only slow would go on renewing it for a program that has given it up.
+            self.core.after(self.options.lock_delay_ms if self.options is not None else 0, release)
+
+    def hand_over(self) -> bool:
+        """Stop relying on the lock without releasing it, if an exiting program leaves it to others. Return whether it
+        does: a daemon thread may still be at work in a block."""
+        if self.renews or self.state is not HELD or getattr(self._listener, "in_block", False):
+            return False
+        self._is_handed_over = True
+        self.lose(Reason.RELEASED, "the program has ended")
+        return True
+
+    # Releasing.
+
+    @property
+    def releasing(self) -> Waiter | None:
+        return self._waiter if self.state is RELEASING else None
+
+    def release(self, waiter: Waiter | None) -> None:
+        if self.state is not HELD:  # Another thread may have lost it since the caller checked.
+            self._release_lost()
+            if waiter is not None:
+                fail(waiter, LockLost(self.name, self.token, self.reason or Reason.RELEASED, self.text))
+            return
+        self.state, self._waiter, self._listener = RELEASING, waiter, None
+        self.core.start(self._release(waiter, self.token, self.trace))
+
+    def release_by_token(self, waiter: Waiter) -> None:
+        if self.state is not HELD:
+            self.release(waiter)
+            return
+        listener = self._listener
+        self.state, self._waiter, self._listener = RELEASING, waiter, None
+        if listener is not None:
+            listener.hold_lost(Reason.RELEASED, "")
+        self.core.start(self._release(waiter, self.token, self.trace))
+
+    async def _release(self, waiter: Waiter | None, token: int, trace: TraceContext | None) -> None:
+        core, release = self.core, Release(self.name, token)
+        body = encode(release) if trace is None else self._traced(release, trace)
+        error = await core.take_back(_RELEASE, body, core.timeout_ms, self)
+        core.held.pop((self.name, token), None)  # Not before: a new agent has to learn that the process has it.
+        if self.token == token and self.state is RELEASING:
+            self.state = IDLE
+        if error is not None:
+            fail(waiter, self._as_loss(error, token))
+        elif waiter is not None and not waiter.done():
+            waiter.set_result(None)
+
+    def _release_lost(self) -> None:
+        """Let the next holder have the lock before the last deadline that this process was given."""
+        core = self.core
+        if self.state is not LOST or core.closing:  # Closing releases every lock itself.
+            return
+        if self._is_handed_over:
+            return
+        if self._releases_later:
+            core.release_later(self.name, self.token)
+        else:
+            core.start(core.release(self.name, self.token))
+        if self.state is LOST:
+            self.state = IDLE

@@ -1,0 +1,243 @@
+"""A process's connections to its agent: how they are opened and reused, and what a failed request means.
+
+This module does no I/O. Its steps are coroutines that await nothing but the transport, so the calling thread can run
+them, and so can an event loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, Protocol
+
+from holdfast.errors import HoldfastError, OutcomeUnknown, Unavailable
+from holdfast.protocol.agent import AgentMsg, Listen, Lost
+from holdfast.protocol.frames import encode
+from holdfast.protocol.messages import Msg, decode_welcome
+
+RETRY_MS: Final = 20.0
+RETRY_MS_MAX: Final = 250.0
+"""The first and the longest pause between two attempts to reach the agent."""
+READ_MS: Final = 1.0
+"""For this long after a read, no connection is checked for unread losses."""
+IDLE_MS: Final = 10_000.0
+"""A connection that was not used for this long is closed, unless it is the last one."""
+_LISTEN: Final = encode(Listen(hands_over=True))
+
+Step = Coroutine[Any, Any, None]
+
+
+class ConnectionLost(OutcomeUnknown):
+    """The agent has ended, closed the connection or fallen silent, and there is time left to repeat the request."""
+
+
+class NotHeard(ConnectionLost):
+    """The agent had ended before the request was sent."""
+
+
+class Connection(Protocol):
+    """A connection to the agent, used for one request at a time.
+
+    It fails with an ``OSError`` that has an ``errno``. One without was raised by a signal handler."""
+
+    has_sent: bool
+    """Whether the latest request was sent completely."""
+    used_ms: float
+    """The time at which the connection was last returned to the pool."""
+
+    async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
+        """Send a request, and return the body of the response or the agent's refusal.
+
+        Raise ``TimeoutError`` at ``until_ms``, or sooner if the agent does not answer a ping. ``limit_ms`` is the time
+        left until then, if the caller knows it."""
+
+    def read_losses(self) -> None:
+        """Process the losses that have arrived, without waiting."""
+
+    async def listen(self) -> None:
+        """Process losses as they arrive, until the connection fails."""
+
+    def interrupt(self) -> None:
+        """Make :meth:`listen` fail."""
+
+    def close(self) -> None: ...
+
+
+class Dialer(Protocol):
+    """What the pool needs from a transport."""
+
+    @property
+    def path(self) -> str:
+        """The path of the agent's socket, for error messages."""
+
+    @property
+    def has_routers(self) -> bool:
+        """Whether routers serve the client while there is no agent, so that it does not wait for one."""
+
+    async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
+        """Open a connection. Raise ``BlockingIOError`` if the agent's backlog is full."""
+
+    async def pause(self, delay_ms: float) -> None: ...
+
+    async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
+        """Run the step when no other one runs. Return None if its turn does not come in time."""
+
+
+class Releasing(Protocol):
+    """A hold whose release is being sent."""
+
+    is_released: bool
+
+
+class AgentPool:
+    """The connections of one process. Any thread may use the pool, and so may a signal handler during a request.
+
+    ``reclaim(connection, instance, until_ms)`` runs before any other request reaches a new run of the agent."""
+
+    def __init__(
+        self,
+        dialer: Dialer,
+        clock: Callable[[], float],
+        hello: bytes,
+        on_lost: Callable[[Lost], None],
+        reclaim: Callable[[Connection, str, float], Step],
+    ) -> None:
+        self._dialer = dialer
+        self._clock = clock
+        self._hello = hello
+        self._on_lost = on_lost
+        self._reclaim = reclaim
+        self.idle: list[Connection] = []
+        """The last one is used next, so the first one has been idle longest."""
+        self.instance = ""
+        """The run of the agent that knows this process's locks."""
+        self.tenant, self.signing_key = 0, b""
+        self.read_ms = 0.0
+        """All losses that were sent before this time have been read."""
+        self.retries = True
+        """Whether :meth:`connect` waits for an agent that is starting."""
+        self.is_closed = False
+
+    async def request(
+        self,
+        kind: int,
+        body: bytes | Callable[[], bytes],
+        now_ms: float,
+        limit_ms: float,
+        hold: Releasing | None = None,
+    ) -> bytes | HoldfastError:
+        """Return the body of the response, or the error. An exception is an interruption, whatever its class.
+
+        A callable ``body`` is called once there is a connection, and so after any reclaim."""
+        until_ms = now_ms + limit_ms
+        try:
+            connection = self.idle.pop()
+        except IndexError:
+            try:
+                connection = await self.connect(until_ms)
+            except HoldfastError as error:
+                return error
+            limit_ms = 0.0
+        if hold is not None:
+            hold.is_released = True  # Only now: a reclaim until here said that the process relies on the lock.
+        try:
+            answer = await connection.exchange(kind, body if isinstance(body, bytes) else body(), until_ms, limit_ms)
+        except OSError as error:
+            connection.close()
+            if error.errno is None:
+                raise
+            if isinstance(error, TimeoutError) and self._clock() >= until_ms:
+                return OutcomeUnknown(f"the agent at {self._dialer.path} did not answer in time")
+            self.close_idle()  # One connection has ended, so most likely all have.
+            if not connection.has_sent and hold is not None:
+                hold.is_released = False
+            lost = ConnectionLost if connection.has_sent else NotHeard
+            return lost(f"the agent at {self._dialer.path} is gone: {error}")
+        except BaseException:
+            connection.close()  # The response may still come.
+            raise
+        self.read_ms = connection.used_ms = self._clock()
+        self.idle.append(connection)
+        if self.is_closed:  # Checked last: another thread may have closed the pool just now.
+            self.close_idle()
+        elif len(self.idle) > 1:
+            self._close_unused()
+        return answer
+
+    def read_losses(self) -> None:
+        """Process the losses that the agent has sent by now."""
+        now_ms = self._clock()
+        if now_ms < self.read_ms + READ_MS:
+            return
+        self.read_ms = now_ms
+        try:
+            connection = self.idle.pop()
+        except IndexError:
+            return
+        try:
+            connection.read_losses()
+        except OSError as error:
+            connection.close()
+            if error.errno is None:
+                raise
+            self.close_idle()
+        else:
+            self.idle.append(connection)
+            if self.is_closed:  # by another thread, which did not see this connection
+                self.close_idle()
+
+    def close_idle(self) -> None:
+        with contextlib.suppress(IndexError):  # Another thread may take the last one.
+            while self.idle:
+                self.idle.pop().close()
+
+    def _close_unused(self) -> None:
+        """Close the connections of threads that have ended."""
+        with contextlib.suppress(IndexError):  # Another thread may take one, or close it.
+            while len(self.idle) > 1 and self.idle[0].used_ms < self.read_ms - IDLE_MS:
+                unused = self.idle.pop(0)
+                with contextlib.suppress(OSError):
+                    unused.read_losses()  # Otherwise the agent concludes that a response was not read.
+                unused.close()
+
+    # Connecting.
+
+    async def connect(self, until_ms: float) -> Connection:
+        """Open a connection. Other callers wait until the agent knows what this process holds."""
+        limit_ms = max(until_ms - self._clock(), 0.0)
+        connection = await self._dialer.exclusively(lambda: self._connect(until_ms), limit_ms)
+        if connection is None:
+            raise Unavailable(f"the agent at {self._dialer.path} does not answer")
+        return connection
+
+    async def _connect(self, until_ms: float) -> Connection:
+        pause_ms = RETRY_MS
+        while True:
+            try:
+                return await self._open(until_ms)
+            except OSError as error:
+                if error.errno is None:
+                    raise
+                is_over = not self.retries or self._clock() + pause_ms >= until_ms
+                if is_over or (self._dialer.has_routers and not isinstance(error, BlockingIOError)):
+                    raise Unavailable(f"no agent answers at {self._dialer.path}: {error}") from None
+            await self._dialer.pause(pause_ms)
+            pause_ms = min(2 * pause_ms, RETRY_MS_MAX)
+
+    async def _open(self, until_ms: float) -> Connection:
+        until_ms = max(until_ms, self._clock() + 1.0)
+        connection = await self._dialer.dial(max(until_ms - self._clock(), 1.0), self._on_lost)
+        try:
+            answer = await connection.exchange(Msg.HELLO, self._hello, until_ms)
+            if isinstance(answer, HoldfastError):
+                raise answer
+            welcome = decode_welcome(answer)
+            await connection.exchange(AgentMsg.LISTEN, _LISTEN, until_ms)
+            self.tenant, self.signing_key = welcome.tenant, welcome.signing_key
+            if self.instance and welcome.identity != self.instance:
+                await self._reclaim(connection, self.instance, until_ms)
+            self.instance = welcome.identity
+        except BaseException:
+            connection.close()
+            raise
+        return connection
