@@ -35,6 +35,8 @@ from holdfast.protocol.agent import (
     decode_cancel,
     decode_claim,
     decode_get,
+    decode_hand_over,
+    decode_listen,
     decode_look,
     decode_release,
 )
@@ -67,14 +69,13 @@ SWEEP_MS: Final = 1_000.0
 _DONE = int(AgentMsg.DONE)
 
 
-class _Claiming(Nobody):
-    """Answers a CLAIM when the service has said something of each lock."""
+class _Gathering(Nobody):
+    """Answers a request when all its parts have ended, with the last error if there was one."""
 
-    def __init__(self, reply: Reply, locks: list[HeldLock | None]) -> None:
+    def __init__(self, reply: Reply, parts: int) -> None:
         self._reply = reply
-        self._locks = locks
         self._error: BaseException | None = None
-        self.left = 1
+        self.left = parts
 
     def set_result(self, result: Any, /) -> None:
         self.left -= 1
@@ -83,12 +84,26 @@ class _Claiming(Nobody):
         if self._error is not None:
             self._reply.set_exception(self._error)
         else:
-            told = [self._told(lock) for lock in self._locks]
-            self._reply.outlet.send(AgentMsg.CLAIMED, 0, self._reply.number, encode(told))
+            self._succeed()
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._error = exception
         self.set_result(None)
+
+    def _succeed(self) -> None:
+        self._reply.set_result(None)
+
+
+class _Claiming(_Gathering):
+    """Answers a CLAIM when the service has said something of each lock."""
+
+    def __init__(self, reply: Reply, locks: list[HeldLock | None]) -> None:
+        super().__init__(reply, 1)
+        self._locks = locks
+
+    def _succeed(self) -> None:
+        told = [self._told(lock) for lock in self._locks]
+        self._reply.outlet.send(AgentMsg.CLAIMED, 0, self._reply.number, encode(told))
 
     def _told(self, lock: HeldLock | None) -> Claimed:
         if lock is None:
@@ -124,6 +139,7 @@ class Process(Holder):
             AgentMsg.LISTEN: self._listen,
             AgentMsg.CLAIM: self._claim,
             AgentMsg.GET: self._get,
+            AgentMsg.HAND_OVER: self._hand_over,
         }
 
     # Connections.
@@ -187,6 +203,7 @@ class Process(Holder):
             [*self._cancelled],
             self.deserted_ms,
             [(outlets.index(outlet), number) for outlet, number in self.listeners.items()],
+            self.hands_over,
         )
 
     def resume(self, saved: SavedProcess, outlets: list[Outlet]) -> None:
@@ -194,7 +211,7 @@ class Process(Holder):
         self.outlets = dict.fromkeys(outlets)
         self.listeners = {outlets[at]: number for at, number in saved.listeners}
         self._cancelled = dict.fromkeys(saved.cancelled)
-        self.deserted_ms = saved.deserted_ms
+        self.deserted_ms, self.hands_over = saved.deserted_ms, saved.hands_over
         for own in saved.own:
             lock = OwnLock.resume(self, own, outlets)
             if lock.token:
@@ -305,7 +322,19 @@ class Process(Holder):
         check_name(name)
         get(name, reply)
 
+    def _hand_over(self, reply: Reply, body: bytes) -> None:
+        asked = decode_hand_over(body)
+        if len(asked) > CLAIMS_MAX:
+            raise TooLarge(f"HAND_OVER must name at most {CLAIMS_MAX} locks, got {len(asked)}")
+        locks = [lock for each in asked if (lock := self.held.pop((each.name, each.token), None)) is not None]
+        gathering = _Gathering(reply, len(locks) + 1)
+        for lock in locks:
+            lock.hand_over(gathering)
+        gathering.set_result(None)
+
     def _listen(self, reply: Reply, body: bytes) -> None:
+        if body:
+            self.hands_over = decode_listen(body).hands_over
         reply.outlet.send(_DONE, 0, reply.number, b"")
         self.listeners[reply.outlet] = reply.number
         for lock in self.held.values():
@@ -328,7 +357,8 @@ class Process(Holder):
         claiming = _Claiming(reply, locks)
         for lock in locks:
             if lock is not None:
-                lock.alive_ms = reply.arrived_ms
+                if not claim.passive:
+                    lock.alive_ms = reply.arrived_ms
                 if lock.until_ms and lock.in_doubt and not lock.is_released:
                     claiming.left += 1
                     lock.renew(claiming, 0)
@@ -337,7 +367,7 @@ class Process(Holder):
     def _claimed(self, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
         key = (claimed.name, claimed.token)
         known = self.held.get(key)
-        if known is not None or claim.instance == self._agent.instance or key in self.upstream.adopted:
+        if known is not None or claim.passive or claim.instance == self._agent.instance or key in self.upstream.adopted:
             return known
         lock = self.held[key] = self.upstream.adopted[key] = AdoptedLock(self, claimed)
         return lock

@@ -12,6 +12,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
 
+from holdfast.core.agent_refusals import lock_refusal_of
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, Nobody
 from holdfast.core.client import ClientCore
 from holdfast.core.delegated import DelegatedHold
@@ -29,7 +30,6 @@ from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
 from holdfast.protocol.messages import Msg, Welcome
 
 from .idle import UNRENEWED_SHARE, IdleLocks
-from .refusals import lock_refusal_of
 from .saved import SavedAdoptedLock, SavedKey, SavedOwnLock, SavedRelease, SavedReply
 from .tracing import OpenSpan
 
@@ -204,6 +204,8 @@ class Holder:
         """By name and token: names of two groups may have the same."""
         self.deserted_ms = inf
         """From then on nothing is renewed, for it has no connection any more."""
+        self.hands_over = False
+        """Whether it sends HAND_OVER before it exits, so that an end without that message is a crash."""
 
 
 class HeldLock:
@@ -257,6 +259,22 @@ class HeldLock:
     def leave(self) -> None:
         """The process goes on holding it through another agent."""
         raise NotImplementedError
+
+    def drop(self) -> bytes:
+        """Stop renewing the lock without releasing it, and return its metadata."""
+        raise NotImplementedError
+
+    def hand_over(self, waiter: Waiter) -> None:
+        """Leave the lock to callers that know its LockID. The waiter ends when their release would free it at once."""
+        if not self.until_ms:
+            self.let_go()
+            waiter.set_result(None)
+            return
+        core, options = self.process.upstream.core, Options(metadata=self.drop())
+        if core.group_of(self.name).level < DELEGATING:
+            waiter.set_result(None)
+        else:  # drop() may send a SETTLE too, which is repeated until it arrives but reports nothing.
+            Call(core, _HandingOver(self, waiter), int(Kind.SETTLE), self.name, self.token, options)
 
     def renewal_changed(self) -> None:
         """``is_silent`` has."""
@@ -340,6 +358,24 @@ class _Renewed:
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._reply.set_exception(exception)
+
+
+class _HandingOver(Nobody):
+    """Waits for the SETTLE that hands a lock over."""
+
+    def __init__(self, lock: HeldLock, waiter: Waiter) -> None:
+        self._lock = lock
+        self._waiter = waiter
+
+    def set_result(self, result: Any, /) -> None:
+        lock = self._lock
+        if result[0] == Status.OK:
+            self._waiter.set_result(None)
+        else:  # It may be being revoked, and then the next holder waits for this release.
+            Call(lock.process.upstream.core, self._waiter, int(Kind.RELEASE), lock.name, lock.token)
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._waiter.set_exception(exception)
 
 
 class OwnLock(HeldLock):
@@ -490,11 +526,18 @@ class OwnLock(HeldLock):
     def abandon(self) -> None:
         options = self.hold.options
         if not self.renews and self.hold.state is HELD:
-            self.hold.leave_to_its_caller()
+            if self.process.hands_over:
+                self.hold.leave_to_its_user()
+            else:
+                self.hand_over(Nobody())
         elif options is not None and options.lock_delay_ms and self.hold.state is HELD:
             self.process.upstream.idle.release_later(self.hold, options.lock_delay_ms)
         elif not self._let_go_here():
             self.hold.give_up()
+
+    def drop(self) -> bytes:
+        self.hold.leave_to_its_caller()
+        return self.hold.metadata
 
     def leave(self) -> None:
         if self.hold.state is HELD:
@@ -658,6 +701,10 @@ class AdoptedLock(HeldLock):
         core = self.process.upstream.core
         if self.is_confirmed and not self._is_over and core.group_of(self.name).level >= DELEGATING:
             Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, lease=LEFT)
+
+    def drop(self) -> bytes:
+        self._end()
+        return self._metadata
 
     def release(self, reply: Reply) -> None:
         if self.until_ms:

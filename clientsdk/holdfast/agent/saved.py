@@ -52,6 +52,7 @@ class SavedProcess(Struct, array_like=True):
     deserted_ms: float
     listeners: list[tuple[int, int]]
     """Connection and request number of each LISTEN."""
+    hands_over: bool = False
 
 
 class SavedConnection(Struct, array_like=True):
