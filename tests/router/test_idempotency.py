@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -94,6 +96,57 @@ async def test_a_refusal_that_changed_something_is_an_answer_and_no_lock_is_stol
         await asyncio.sleep(0)
         assert first_answers.knows(caller(1, "a"))
     assert work.times == 1
+
+
+def large(size: int) -> Work:
+    """Return work whose answer counts as about ``size`` bytes."""
+    return Work(BatchAnswer(results=[BatchResult(status=200, result={"metadata": "m" * (size // 4 - 400)})]))
+
+
+async def kept(first_answers: FirstAnswers, tenant: int, keys: list[str], size: int) -> list[str]:
+    for key in keys:
+        await told(first_answers, caller(tenant, key), "batch", large(size))
+    return [key for key in keys if first_answers.knows(caller(tenant, key))]
+
+
+async def test_large_answers_displace_only_their_tenants_oldest() -> None:
+    first_answers, size = FirstAnswers(), idempotency.KEPT_BYTES_PER_TENANT_MAX // 5
+    assert await kept(first_answers, 2, ["other"], size) == ["other"]
+    assert await kept(first_answers, 1, list("abcde"), size) == list("abcde")
+    assert await kept(first_answers, 1, list("abcdefg"), size) == list("cdefg")
+    assert first_answers.knows(caller(2, "other"))
+
+
+async def test_answer_above_the_size_limit_is_returned_but_displaces_nothing() -> None:
+    first_answers = FirstAnswers()
+    assert await kept(first_answers, 1, ["fits"], idempotency.ANSWER_BYTES_MAX) == ["fits"]
+    assert await kept(first_answers, 1, list("abcd"), idempotency.ANSWER_BYTES_MAX + 1000) == []
+    assert first_answers.knows(caller(1, "fits"))
+
+
+async def test_full_router_takes_memory_from_the_largest_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idempotency, "KEPT_BYTES_MAX", 600_000)
+    first_answers = FirstAnswers()
+    assert await kept(first_answers, 1, list("abcdefg"), 100_000) == list("bcdefg")
+    assert await kept(first_answers, 2, list("uvwxy"), 100_000) == list("wxy")
+    assert [key for key in "abcdefg" if first_answers.knows(caller(1, key))] == list("efg")
+
+
+async def test_kept_error_does_not_keep_its_requests_in_memory() -> None:
+    first_answers, requests = FirstAnswers(), weakref.WeakSet[Work]()
+
+    async def send() -> None:
+        request = Work(steal_in_vain())
+        requests.add(request)
+        with pytest.raises(LockTimeout):
+            await first_answers.once(caller(1, "a"), "acquire", ASKED, request)
+
+    await send()
+    await send()
+    await asyncio.sleep(0)
+    gc.collect()
+    assert first_answers.knows(caller(1, "a"))
+    assert not requests
 
 
 class Granting:

@@ -36,6 +36,14 @@ KEPT_MAX: Final = 100_000
 """Answers kept, of all tenants. A tenant without any may have one more."""
 KEPT_PER_TENANT_MAX: Final = 10_000
 """Answers kept per tenant. A new one replaces the tenant's own oldest."""
+KEPT_BYTES_MAX: Final = 256 << 20
+"""Memory for the answers of all tenants. Beyond, tenants with more than an even share lose their oldest."""
+KEPT_BYTES_PER_TENANT_MAX: Final = 20 << 20
+ANSWER_BYTES_MAX: Final = KEPT_BYTES_PER_TENANT_MAX // 4
+"""A larger answer is not kept, because it would displace too many others."""
+_ENTRY_BYTES: Final = 1024
+_DECODED_FACTOR: Final = 4
+"""An answer counts as its entry and so many times its encoded size, which is about what its objects take."""
 UNDER_WAY_PER_TENANT_MAX: Final = 4_096
 """They have a limit of their own, because they go on when their callers have gone."""
 KEY_PATTERN: Final = r'[!-~]+|"[ -~]*"'
@@ -44,10 +52,13 @@ ABANDONED_S: Final = 5.0
 """How long a request goes on after its last caller has gone: longer than one that does not wait takes."""
 
 
+_Outcome = Struct | HoldfastError
+
+
 class _Entry:
     __slots__ = ("caller", "ended", "fingerprint", "is_told", "leaving", "listeners", "task")
 
-    def __init__(self, caller: Caller, fingerprint: bytes, task: asyncio.Task[Struct]) -> None:
+    def __init__(self, caller: Caller, fingerprint: bytes, task: asyncio.Task[_Outcome]) -> None:
         self.caller = caller
         """The caller of the first copy. Grants belong to it."""
         self.fingerprint = fingerprint
@@ -76,11 +87,13 @@ class First:
 class _OfTenant:
     """Invariant: an entry is in flight, or stands in ``answered``, oldest answer first."""
 
-    __slots__ = ("answered", "under_way")
+    __slots__ = ("answered", "kept_bytes", "under_way")
 
     def __init__(self) -> None:
         self.under_way = 0
-        self.answered: OrderedDict[bytes, None] = OrderedDict()
+        self.answered: OrderedDict[bytes, int] = OrderedDict()
+        """The size of each answer, by request id."""
+        self.kept_bytes = 0
 
 
 class FirstAnswers:
@@ -88,6 +101,7 @@ class FirstAnswers:
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         """In the order in which they came."""
         self._tenants: dict[int, _OfTenant] = {}
+        self._kept_bytes = 0
 
     def knows(self, caller: Caller) -> bool:
         """Whether ``caller.request`` has come before, and is in flight or answered."""
@@ -116,12 +130,14 @@ class FirstAnswers:
             entry.leaving = None
         try:
             answer = await self._answer_of(entry)
+            if isinstance(answer, HoldfastError):
+                raise _copy_of(answer)
         except BaseException:
             self._told(entry, False)
             raise
         return First(answer, caller.arrived_ms - entry.caller.arrived_ms, partial(self._told, entry))
 
-    async def _answer_of(self, entry: _Entry) -> Struct:
+    async def _answer_of(self, entry: _Entry) -> _Outcome:
         try:
             # The first caller may have gone, but later copies still get the answer.
             return await asyncio.shield(entry.task)
@@ -177,17 +193,34 @@ class FirstAnswers:
                 entry.ended = gone[entry.caller.principal.key]
                 entry.task.cancel()
 
-    def _ended(self, request: bytes, mine: _OfTenant, task: asyncio.Task[Struct]) -> None:
+    def _ended(self, request: bytes, mine: _OfTenant, task: asyncio.Task[_Outcome]) -> None:
+        outcome = None if task.cancelled() or task.exception() is not None else task.result()
+        is_kept = outcome is not None and _is_kept(outcome if isinstance(outcome, HoldfastError) else None)
+        size = _size_of(outcome) if is_kept and outcome is not None else 0
         mine.under_way -= 1
-        mine.answered[request] = None
-        if task.cancelled() or not _is_kept(task.exception()):
+        mine.answered[request] = size
+        mine.kept_bytes += size
+        self._kept_bytes += size
+        if not is_kept or size > ANSWER_BYTES_MAX:
             self._forget(request)
+        while mine.kept_bytes > KEPT_BYTES_PER_TENANT_MAX:
+            self._forget(next(iter(mine.answered)))
+        while self._kept_bytes > KEPT_BYTES_MAX:
+            self._forget(next(iter(self._over_its_share(mine).answered)))
+
+    def _over_its_share(self, mine: _OfTenant) -> _OfTenant:
+        """Return a tenant that uses more than an even share of the memory: ``mine`` if it does, or the largest."""
+        if mine.kept_bytes * len(self._tenants) > KEPT_BYTES_MAX:
+            return mine
+        return max(self._tenants.values(), key=lambda tenant: tenant.kept_bytes)
 
     def _forget(self, request: bytes) -> None:
         """One that is answered."""
         tenant = self._entries.pop(request).caller.tenant
         mine = self._tenants[tenant]
-        del mine.answered[request]
+        size = mine.answered.pop(request)
+        mine.kept_bytes -= size
+        self._kept_bytes -= size
         if not mine.answered and not mine.under_way:
             del self._tenants[tenant]
 
@@ -208,15 +241,29 @@ class FirstAnswers:
                 entry.caller.told(False)
 
 
-def _is_kept(error: BaseException | None) -> bool:
+def _is_kept(error: HoldfastError | None) -> bool:
     """An error that changed nothing is not kept, and neither is an unknown outcome: a retry may succeed."""
-    if error is None:
-        return True
-    return isinstance(error, HoldfastError) and not error.definite and problem_of(error).http not in (429, 503, 504)
+    return error is None or (not error.definite and problem_of(error).http not in (429, 503, 504))
 
 
-async def _awaited(carry_out: Callable[[], Awaitable[Struct]]) -> Struct:
-    return await carry_out()
+def _size_of(outcome: _Outcome) -> int:
+    size = len(str(outcome)) if isinstance(outcome, HoldfastError) else len(msgspec.json.encode(outcome))
+    return _ENTRY_BYTES + _DECODED_FACTOR * size
+
+
+async def _awaited(carry_out: Callable[[], Awaitable[Struct]]) -> _Outcome:
+    try:
+        return await carry_out()
+    except HoldfastError as error:
+        return _copy_of(error)
+
+
+def _copy_of(error: HoldfastError) -> HoldfastError:
+    """Copy an error without its traceback, which would keep every request that raised it in memory."""
+    copy = type(error).__new__(type(error))
+    copy.args = error.args
+    copy.__dict__.update(error.__dict__)
+    return copy
 
 
 _KEY: Final = re.compile(KEY_PATTERN)
