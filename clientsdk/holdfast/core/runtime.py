@@ -84,6 +84,8 @@ class Runtime:
         """Hears why operations are sent again, and how many."""
         self.vouched = False
         """Whether sessions said by their ids are our callers' own: of a router's other fronts."""
+        self.unread_bytes = 0
+        """An upper bound of the memory for changes that callers of a router's watches have not read yet."""
         self._requests: dict[int, Receiver] = {}
         self._numbers = count()
         self._flushing = False

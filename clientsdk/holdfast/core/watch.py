@@ -26,6 +26,27 @@ _AGAIN: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP, Code.OVERLOADED, Code
 """Refusals that may be over soon."""
 
 CROWDED_RETRY_MS: Final = 1000
+UNREAD_BYTES_MAX: Final = 64 << 20
+"""Memory in a router for the changes that one tenant's watchers have not read yet."""
+_ROW_BYTES: Final = 320
+
+
+def _size_of(view: LockView) -> int:
+    return _ROW_BYTES + len(view.name) + sum(_ROW_BYTES + len(row.metadata) + len(row.caller) for row in view.holders)
+
+
+def _end_slowest(core: ClientCore) -> None:
+    """Count the unread changes. End the watches that have most of them, until a quarter of the memory is free."""
+    watches = [watch for watch in core.watches if isinstance(watch, Watch)]
+    sizes = {watch: sum(_size_of(view) for view in watch.changed.values()) for watch in watches}
+    core.unread_bytes = sum(sizes.values())
+    for watch in sorted(watches, key=lambda each: -sizes[each]):
+        if 4 * core.unread_bytes <= 3 * UNREAD_BYTES_MAX:
+            return
+        core.unread_bytes -= sizes[watch]
+        watch.changed.clear()
+        text = "this tenant's watchers have too many unread changes: read faster, or watch longer prefixes"
+        watch.end(Overloaded(text, CROWDED_RETRY_MS))
 
 
 def _looks(view: LockView) -> bytes:
@@ -49,7 +70,8 @@ class Watch:
     :meth:`wait` when it is empty."""
 
     def __init__(self, core: ClientCore, target: str, *, prefix: bool, patient: bool = True) -> None:
-        """``patient``: to wait until there is room for it, where there is none."""
+        """``patient``: whether to wait if the service has no room for it. A router's watches do not wait, and their
+        memory is limited."""
         self.core = core
         self.target = target
         self.prefix = prefix
@@ -99,6 +121,10 @@ class Watch:
 
     def note(self, view: LockView) -> None:
         self.changed[view.name] = view
+        if not self.patient:
+            self.core.unread_bytes += _size_of(view)
+            if self.core.unread_bytes > UNREAD_BYTES_MAX:
+                _end_slowest(self.core)
         self._wake()
 
     def _wake(self) -> None:

@@ -9,11 +9,14 @@ from typing import Any, cast
 import msgspec
 import pytest
 
+from holdfast.core import watch as watches
 from holdfast.core.call import Call
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch
+from holdfast.errors import Overloaded
 from holdfast.protocol.frames import HolderView, Kind, LockPage, LockView, Status, encode
 from holdfast.protocol.messages import Watched
+from tests.sdk.world import Promise
 
 
 def held(name: str, token: int) -> LockView:
@@ -28,7 +31,7 @@ class Core:
 
     def __init__(self) -> None:
         self.watches: dict[Watch, None] = {}
-        self.watched_names = 0
+        self.watched_names = self.unread_bytes = 0
         self.connected, self.closing, self.timeout_ms, self.rng = True, False, 5000.0, Random(1)
         self.driver = SimpleNamespace(send=lambda *_: None)
         self.asked: list[tuple[Call, int]] = []
@@ -104,6 +107,19 @@ def test_what_was_told_and_is_not_found_has_become_free(core: Core) -> None:
     core.tell(held("c", 9))
     core.answer(1, LockPage([held("b", 3)], ""))
     assert taken(watch) == {"c": [9], "a": []}
+
+
+def test_router_ends_only_the_watch_whose_changes_pile_up(core: Core, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "UNREAD_BYTES_MAX", 50_000)
+    slow, fast = (Watch(cast(ClientCore, core), "", prefix=True, patient=False) for _ in range(2))
+    for number in range(200):
+        for watch in list(core.watches):
+            watch.note(held(f"name/{number}", 1))
+        assert taken(fast) == {f"name/{number}": [1]}
+        assert slow.lives or number > 50
+    assert (slow.lives, slow.changed, fast.lives) == (False, {}, True)
+    slow.wait(waiter := Promise())
+    assert isinstance(waiter.error, Overloaded)
 
 
 def test_only_the_latest_reading_counts(core: Core) -> None:
