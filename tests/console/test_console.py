@@ -108,6 +108,18 @@ def test_activity_counts_operations_and_what_is_used(served: Served, visitor: Vi
     assert numbers[-1] <= told["now"]
 
 
+def test_activity_shows_no_counts_to_a_key_with_a_prefix(served: Served, visitor: Visitor) -> None:
+    key = served.admin("tenant.create", id="teams")["api_key"]
+    limited = served.admin("key.create", tenant="teams", name="one", role="admin", prefix="one/")["api_key"]
+    served.post("/v1/acquire", key, name="two/a", ttl_ms=60_000)
+    visitor.sign_in(key)
+    until(lambda: visitor.get("/console/activity").json()["samples"])
+    assert visitor.get("/console/activity").json()["used"] == [1, 0, 0]
+    visitor.sign_in(limited)
+    shown = visitor.get("/console/activity").json()
+    assert (shown["used"], shown["samples"], shown["tenant"]["id"]) == (None, [], "teams")
+
+
 def test_a_throttled_tenant_can_look_why(served: Served, visitor: Visitor) -> None:
     key = served.admin("tenant.create", id="throttled", quotas={"rate": 1, "burst": 1})["api_key"]
     visitor.sign_in(key)

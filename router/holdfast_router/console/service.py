@@ -184,15 +184,18 @@ class Console:
         caller, asked = self.caller(request), read_query(request, _OfTenant)
         tenant = self._directory.visible(caller.tenant, asked.tenant)
         activity = self.activity
-        await activity.watch([tenant.number])
+        # The counts cover all names of the tenant, so a key with a prefix gets none of them.
+        sees_all = not caller.principal.prefix
+        if sees_all:
+            await activity.watch([tenant.number])
         found = TenantActivity(
             info_of(tenant),
-            activity.used(tenant.number),
+            activity.used(tenant.number) if sees_all else None,
             EVERY_MS,
             activity.now,
             KEPT,
             self._directory.routers,
-            activity.of(tenant.number),
+            activity.of(tenant.number) if sees_all else [],
         )
         return json_of(found)
 

@@ -122,7 +122,7 @@ function draw(page, scope, loaded, problem) {
     app,
     h("a", { class: "skip", href: "#main", onclick: skip }, "Skip to content"),
     header(page, scope),
-    scope.activity && summary(scope),
+    scope.activity && !me.prefix && summary(scope),
     h(
       "main",
       { id: "main" },

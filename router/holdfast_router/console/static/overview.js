@@ -69,6 +69,7 @@ export const overview = {
         h("p", { class: "hint" }, `Operations are those of this router, one of ${activity.routers}.`),
     );
     const top = panel("Most contended locks", contendedTable(scope, contended, { brief: true }));
-    return [charts, h("div", { class: "panels" }, top, usage && timesPanel(usage))];
+    // The counts cover names of any prefix.
+    return [!scope.me.prefix && charts, h("div", { class: "panels" }, top, usage && timesPanel(usage))];
   },
 };

@@ -46,7 +46,7 @@ export const quotas = {
     // This router's own rate is fresher, but only a part when there are others.
     const rate = routers > 1 && usage?.quotas ? usage.quotas.rate.used : recent(scope.activity).admitted;
     const totals = [
-      row("Operations per second (rate)", rate, limits.rate),
+      row("Operations per second (rate)", scope.me.prefix ? undefined : rate, limits.rate),
       row("Locks held (held)", held, limits.held),
       row("Acquires that wait (waiters)", waiting, limits.waiters),
       row("Sessions, counted in each of their groups (sessions)", sessions, limits.sessions),
@@ -65,7 +65,7 @@ export const quotas = {
     return [
       h("p", { class: "lead" }, `Plan ${tenant.plan}, weight ${tenant.weight}. The operator of the cluster changes quotas.`),
       table("Quotas", [["Quota"], ["Used now", "figure"], ["Limit", "figure"], ["Part", "part"]], totals, ""),
-      h("div", { class: "panels" }, lately, usage && allRefusals(usage)),
+      h("div", { class: "panels" }, !scope.me.prefix && lately, usage && allRefusals(usage)),
     ];
   },
 };
