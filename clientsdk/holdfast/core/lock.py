@@ -24,7 +24,6 @@ from holdfast.errors import (
     HoldfastError,
     LockLost,
     LockTimeout,
-    QuotaExceeded,
     Rejected,
     SessionLost,
     Throttled,
@@ -248,10 +247,7 @@ class Hold(AbstractHold):
     def _out_of_time(self) -> HoldfastError:
         """The group has not said no. Who only tries would take :class:`LockTimeout` for "somebody else has it"."""
         if self.wait_ms or self._takes:
-            error = LockTimeout(self.name, self.wait_s)
-            if self._a_copy_may_have_taken:
-                error.definite = False
-            return error
+            return LockTimeout(self.name, self.wait_s)
         return Unavailable(f"the service did not say in time whether lock {self.name!r} is free: try again")
 
     def _ask_later(self, asking: int) -> None:
@@ -289,7 +285,7 @@ class Hold(AbstractHold):
 
     def _fail(self, error: HoldfastError) -> None:
         """Take it back, and tell the waiter why."""
-        if self._takes and (self._has_taken or self._may_be_carried_out):
+        if self._takes and (self._has_taken or self._may_be_carried_out or self._may_be_of_a_copy):
             error.definite = False
         self._take_back()
         self.state = IDLE
@@ -300,11 +296,6 @@ class Hold(AbstractHold):
     @property
     def _takes(self) -> bool:
         return self.options is not None and self.options.steal
-
-    @property
-    def _a_copy_may_have_taken(self) -> bool:
-        """Whether another copy of the request may have taken the lock from its holder."""
-        return self.options is not None and self.options.steal and bool(self.options.request)
 
     @property
     def _may_be_carried_out(self) -> bool:
@@ -377,10 +368,7 @@ class Hold(AbstractHold):
         if status == Status.LEASE_ENDED and self.lease is not None:
             self.lease.end(*reason_of(detail))
         if self.state is ASKED and not self._ask_for_a_share(status):
-            error = refusal(status, detail, self.name, self.wait_s)
-            if isinstance(error, QuotaExceeded) and self._a_copy_may_have_taken:
-                error.definite = False
-            self.refuse(error)
+            self.refuse(refusal(status, detail, self.name, self.wait_s))
 
     def _held(self, token: int) -> None:
         lease = self.lease

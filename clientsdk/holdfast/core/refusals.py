@@ -12,6 +12,7 @@ from holdfast.errors import (
     HoldfastError,
     InvalidArgument,
     LockTimeout,
+    NotHeld,
     OutcomeUnknown,
     QuotaExceeded,
     Rejected,
@@ -71,6 +72,8 @@ def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> Holdfa
     match status:
         case Status.BUSY | Status.TIMED_OUT:
             return LockTimeout(name, wait_s)
+        case Status.NOT_HELD:
+            return NotHeld(f"this request was already granted lock {name!r}, and that hold has ended")
         case Status.ALREADY_HELD:
             return AlreadyHeld(f"the session holds or awaits {name!r} already; pass reentrant=True to hold it again")
         case Status.CAPACITY_MISMATCH:
