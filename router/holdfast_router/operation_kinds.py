@@ -34,6 +34,8 @@ _KINDS: Final = {
     Kind.UNMARK: _Treatment(needs_meta=True),
     Kind.CLAIM: _Treatment(needs_meta=True, names_prefix=True),
     Kind.PROCLAIM: _Treatment(needs_meta=True),
+    Kind.FINISH: _Treatment(),
+    Kind.SEAL: _Treatment(),
     Kind.GET: _Treatment(),
     Kind.CHECK: _Treatment(),
     Kind.LIST: _Treatment(names_prefix=True, looks_at_many=True),

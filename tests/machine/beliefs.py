@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from holdfast.protocol.frames import BELIEVED, Event, EventKind, HoldsView, Kind, Stamped, Status
+from holdfast.protocol.frames import BELIEVED, BY_HOLDER, Event, EventKind, HoldsView, Kind, Stamped, Status
 from holdfast.protocol.levels import NEWEST
 from tests.machine.reference import Answer, Asked, operations_of
 
@@ -122,7 +122,9 @@ class Beliefs:
         elif asked.kind == Kind.KEEPALIVE and status in (Status.OK, Status.CHANGED) and first:
             if not asked.options.session:  # what was said of a session by its id tells nothing of its holds
                 self._alive(clock, lease, asked, status, deadline)
-        elif asked.kind == Kind.RELEASE:
+        elif asked.kind == Kind.RELEASE and asked.lease == BY_HOLDER and self._level >= 5:
+            self._forget_token(tenant, asked)
+        elif asked.kind in (Kind.RELEASE, Kind.FINISH):
             # Also by somebody else: whoever has the token may let go for the holder, unless an object believes in it.
             self._forget_token(tenant, asked, client)
         elif asked.kind == Kind.SETTLE and status == Status.OK and first:

@@ -217,7 +217,11 @@ class World:
                     caller.leases.append(op.seq)
             case Kind.MARK:
                 op.lease, op.token = step.lease, step.back
-            case Kind.RELEASE | Kind.PROCLAIM:
+            case Kind.SEAL:
+                part = self.reference.session(caller.tenant, op.options.session[:16] if op.options else b"")
+                op.token, op.lease = (part.client.number, part.number + step.back // 2) if part else (0, 0)
+            case Kind.RELEASE | Kind.PROCLAIM | Kind.FINISH:
+                op.lease = step.lease
                 holders = [hold.token for hold in self.reference.holders((caller.tenant, name))]
                 op.token = back_in(holders or tokens if step.back < 2 else tokens, step.back)
             case Kind.RENEW:

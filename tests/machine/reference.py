@@ -14,7 +14,9 @@ import msgspec
 from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
     BELIEVED,
+    BY_HOLDER,
     EACH_CALLER,
+    FOR_OTHER,
     GONE,
     LEFT,
     Attributed,
@@ -118,6 +120,9 @@ class Reference(Book):
             self.stamped_ms = self.clock
         if before < 4 <= self.level:
             self.diaries.clear()
+        if before < 5 <= self.level:
+            for lease in self.leases:
+                lease.forgotten = min([row[0] - 1 for row in lease.lost], default=lease.change) * (not lease.dead)
         if self.level >= 2 and control.stamp > self.stamp:
             self.stamp, self.stamped_ms = control.stamp, self.clock
 
@@ -180,11 +185,12 @@ class Reference(Book):
             Kind.KEEPALIVE: self._keepalive, Kind.CANCEL: self._cancel, Kind.FORCE: self._force, Kind.END: self._end,
             Kind.RENEW: self._renew, Kind.SETTLE: self._settle_hold,
             Kind.MARK: self._mark, Kind.WITHDRAW: self._withdraw, Kind.UNMARK: self._unmark, Kind.CLAIM: self._claim,
-            Kind.PROCLAIM: self._proclaim,
+            Kind.PROCLAIM: self._proclaim, Kind.FINISH: self._finish, Kind.SEAL: self._seal,
         }.get(Kind(asked.kind))  # fmt: skip
-        if operation is None or self.level < (4 if asked.kind >= Kind.MARK else 3 if asked.kind == Kind.SETTLE else 1):
+        since = 5 if asked.kind >= Kind.FINISH else 4 if asked.kind >= Kind.MARK else 3 * (asked.kind == Kind.SETTLE)
+        if operation is None or self.level < since:
             return INVALID
-        named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM)
+        named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM, Kind.SEAL)
         if named and not self.owns((client.tenant, asked.name)):
             return (Status.MOVED, 0, 0, None)
         answer = operation(client, asked)
@@ -224,6 +230,14 @@ class Reference(Book):
         self.leases.append(Lease(client, number, deadline, options.session, asked.ttl, options.metadata))
         return (Status.OK, 0, asked.ttl, None)
 
+    def _seal(self, client: Client, asked: Asked) -> Answer:
+        if len(asked.options.session) != 24:
+            return INVALID
+        part = self.session(client.tenant, asked.options.session[:16])
+        if part is not None and (part.client.number, part.number) == (asked.token, asked.lease):
+            part.incarnation = part.incarnation or asked.options.session[16:]
+        return self._keepalive(client, replace(asked, lease=0, token=0))
+
     def _keepalive(self, client: Client, asked: Asked) -> Answer:
         by_id = asked.options.session
         lease = self.session(client.tenant, by_id) if by_id else self.lease(client, asked.lease)
@@ -242,6 +256,8 @@ class Reference(Book):
             hold.kept = None
         lease.ttl = min(asked.ttl, self.quota_share(client.tenant).ttl_ms)
         lease.deadline = max(lease.deadline, self.clock + lease.ttl)
+        if self.level >= 5:
+            lease.forgotten = max([lease.forgotten, *(row[0] for row in lease.lost if row[0] <= asked.token)])
         if self.level >= 2:
             lease.lost = [row for row in lease.lost if row[0] > asked.token]
         status = Status.OK if asked.token == lease.change else Status.CHANGED
@@ -306,7 +322,7 @@ class Reference(Book):
                 self.remove_lease(lease)
                 session.change += 1
                 return (Status.OK, hold.token, session.deadline - self.clock, None)
-        if lease.session and not (by_id and lease.session == by_id):
+        if lease.session and not (by_id and lease.session == by_id[:16]):
             return INVALID
         if hold.revocation:
             return (Status.CHANGED, 0, hold.revocation[1] - self.clock, [hold.revocation[0], hold.revocation_text])
@@ -331,11 +347,13 @@ class Reference(Book):
         if self.is_over(hold):
             self.release_dead(hold)
             return NOT_HELD
-        if hold.last_token and not hold.revocation and hold.lease.client is not client:
+        for_other = self.level >= 5 and asked.lease == FOR_OTHER
+        is_foreign = for_other or hold.lease.client is not client
+        if hold.last_token and not hold.revocation and is_foreign:
             self.recall(hold)
             return ASK_AGAIN
-        if hold.believed and hold.lease.client is not client:
-            is_keeper = hold.kept is not None and hold.kept[0] == client.number
+        if hold.believed and is_foreign and not (self.level >= 5 and asked.lease == BY_HOLDER):
+            is_keeper = hold.kept is not None and hold.kept[0] == client.number and not for_other
             until = hold.kept[1] if hold.kept is not None and is_keeper else hold.lease.deadline
             if until > self.clock:
                 self.revoke(hold, Reason.RELEASED, "", until)
@@ -492,6 +510,27 @@ class Reference(Book):
             self.marks.remove(offer)
         return DONE
 
+    def _finish(self, client: Client, asked: Asked) -> Answer:
+        name, window = (client.tenant, asked.name), asked.wait
+        if asked.lease not in (MarkKind.WINDOW, MarkKind.OFFER) or not good_name(asked.name):
+            return INVALID
+        if asked.lease == MarkKind.WINDOW and not (0 <= window <= TOKEN_MAX and 0 <= asked.ttl <= MARK_TTL_MS_MAX):
+            return INVALID
+        hold = self._living(name, asked.token)
+        if hold is None:
+            return NOT_HELD
+        if hold.last_token and not hold.revocation:
+            self.recall(hold)
+            return ASK_AGAIN
+        until, mark = self.clock + (asked.ttl or inf), self.mark(name, asked.lease)
+        if asked.lease == MarkKind.OFFER:
+            self._withdraw(client, asked)
+        elif mark is None:
+            self.marks.append(Mark(name, MarkKind.WINDOW, window, until))
+        elif mark.value < window:
+            mark.value, mark.until = window, max(mark.until, until)
+        return self._release(client, replace(asked, lease=0))
+
     def _unmark(self, client: Client, asked: Asked) -> Answer:
         if not good_name(asked.name):
             return INVALID
@@ -569,6 +608,12 @@ class Reference(Book):
         if again is not None:
             return again
         holders, queue = self.holders(name), self.queue(name)
+        if (name, options.request) in self.ended_requests:
+            return NOT_HELD
+        if (name, options.request) in self.robberies:
+            steal = options.steal and all(hold.revocation for hold in holders)
+            options = msgspec.structs.replace(options, steal=steal, now=False)
+            asked = replace(asked, options=options)
         if options.mode >= Mode.TREE:
             if not good_path(asked.name):
                 return INVALID
@@ -647,6 +692,7 @@ class Reference(Book):
         if options.mode != Mode.CACHE and self.held(client.tenant) >= held_max:
             return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
         lease = self._lease_for(client, session, asked)
+        self._note_steal(name, options, robs=False)
         return (Status.OK, self._hold(name, lease, asked, why).token, lease.deadline - self.clock, None)
 
     def _hold(self, name: Name, lease: Lease, asked: Asked, why: str) -> Hold:
@@ -685,6 +731,7 @@ class Reference(Book):
         ahead = 0 if options.steal else len(self.queue(name))
         obstacle = self._obstacle(name, ahead)
         lease = self._lease_for(client, session, asked)
+        self._note_steal(name, options, robs=False)
         # A try waits for cachers alone, and they are gone before this.
         until = self.clock + (wait or 2 * CACHE_TTL_MS_MAX)
         permits = options.permits if options.mode == Mode.PERMITS else 1
@@ -707,16 +754,23 @@ class Reference(Book):
         if not asked.options.now:
             answer = self._queue(name, client, session, asked, asked.wait or WAIT_MS_MAX)
             for hold in holders if answer[0] == Status.QUEUED else []:
+                self._note_steal(name, asked.options, robs=not hold.revocation)
                 self.revoke(hold, Reason.STOLEN, asked.options.reason)
             return answer
         if self.held(client.tenant) - sum(map(self.counts, holders)) >= held_max:
             return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
         for hold in holders:
+            self._note_steal(name, asked.options, robs=True)
             self.break_now(hold, Reason.STOLEN, asked.options.reason)
         self.closed.pop(name, None)
         answer = self._grant(name, client, session, asked, "stolen")
         self.pass_on(name)
         return answer
+
+    def _note_steal(self, name: Name, options: Options, *, robs: bool) -> None:
+        key = (name, options.request)
+        if self.level >= 5 and options.steal and options.request and (robs or key in self.robberies):
+            self.robberies[key] = self.clock
 
 
 def operations_of(section: OperationBatch, caller: str = "") -> list[Asked]:

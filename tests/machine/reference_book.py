@@ -12,7 +12,7 @@ from math import inf
 
 from holdfast.protocol.frames import EventKind, MarkKind, Mode, Reason, Status
 from holdfast.protocol.levels import TOKENS_PER_SECOND_BITS
-from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX
+from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, REQUEST_ID_MS, SETTLE_MS_MAX
 from holdfast_shard.machine.expiry import FREED_PER_TURN
 from tests.machine.reference_rows import Allotted, Client, Diary, Ended, Hold, Lease, Mark, Name, Waiter
 
@@ -57,6 +57,10 @@ class Book:
         self.free_since: dict[Name, int] = {}
         """The turn at which a name was last passed on, or newly offered."""
         self.diaries: dict[int, Diary] = defaultdict(Diary)
+        self.ended_requests: dict[tuple[Name, bytes], int] = {}
+        """When the hold of a request id ended."""
+        self.robberies: dict[tuple[Name, bytes], int] = {}
+        """When a steal that has robbed a holder was last accepted."""
 
     # Questions.
 
@@ -67,7 +71,8 @@ class Book:
         return next((lease for lease in self.leases if lease.client is client and lease.number == number), None)
 
     def session(self, tenant: int, session: bytes) -> Lease | None:
-        return next((lease for lease in self.sessions(tenant) if lease.session == session), None)
+        parts = self.sessions(tenant)
+        return next((lease for lease in parts if session in (lease.session, lease.session + lease.incarnation)), None)
 
     def sessions(self, tenant: int) -> list[Lease]:
         return [lease for lease in self.leases if lease.session and not lease.dead and lease.client.tenant == tenant]
@@ -172,6 +177,9 @@ class Book:
                 for rows in (self.gone, self.allotted, self.tokens, self.client_numbers, self.diaries):
                     rows.pop(tenant, None)
                 self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
+        for times in (self.ended_requests, self.robberies):
+            for key in [key for key, when in times.items() if when + REQUEST_ID_MS <= clock]:
+                del times[key]
         single: list[tuple[tuple[int, int, int, int, int], Hold | Waiter]] = [
             ((waiter.until, 1, waiter.name[0], waiter.lease.client.number, waiter.seq), waiter)
             for waiter in self.waiters
@@ -294,6 +302,8 @@ class Book:
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         lease = hold.lease
         self.holds.remove(hold)
+        if self.level >= 5 and hold.request and reason != Reason.CANCELLED:
+            self.ended_requests[hold.name, hold.request] = self.clock
         if self.level >= 4 and hold.mode != Mode.CACHE:
             self._record(hold, reason, text)
         if hold.lock_delay and reason == Reason.EXPIRED:
@@ -318,6 +328,8 @@ class Book:
             self.lose(hold, reason, text)
             hold.revocation = (int(reason), hold.lease.deadline if until is None else until)
             hold.revocation_text = text
+            if self.level >= 5 and hold.request:
+                self.ended_requests[hold.name, hold.request] = self.clock
 
     def break_now(self, hold: Hold, reason: int, text: str) -> None:
         if hold.revocation is None:

@@ -48,7 +48,7 @@ class Reads:
             case Kind.HOLDS if asked.options.session:
                 view = self._held(self._book.session(tenant, asked.options.session), [])
                 if asked.token == 1:
-                    view[2:5] = [], [], []
+                    view[2:5], view[7] = ([], [], []), None
                 return (Status.OK, 0, 0, view)
         if client is None:
             return (Status.UNREGISTERED, 0, 0, None)
@@ -156,7 +156,7 @@ class Reads:
         book = self._book
         if lease is None:
             reason, text = (int(known[0][2]), known[0][3]) if known else (int(Reason.RELEASED), "")
-            return [0, reason, [], [], [], text, None]
+            return [0, reason, [], [], [], text, None, None]
         held = [
             [
                 hold.name[1],
@@ -177,7 +177,8 @@ class Reads:
             if book.level >= 2 or book.clock - when <= ENDED_REASON_MS
         ]
         opened_by = [lease.client.number, lease.number]
-        return [lease.change, lease.dead or lease.revoked, held, waiting, lost, lease.text, opened_by]
+        forgotten = lease.forgotten if lease.session and book.level >= 5 else None
+        return [lease.change, lease.dead or lease.revoked, held, waiting, lost, lease.text, opened_by, forgotten]
 
     def _ticket(self, client: Client, asked: Asked) -> list[object]:
         book, seq = self._book, asked.token

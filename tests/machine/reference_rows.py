@@ -39,6 +39,8 @@ class Lease:
     text: str = ""
     lost: list[tuple[int, str, int, int]] = field(default_factory=list)
     """(change number, at level 1 when; name, token, reason)."""
+    forgotten: int = 0
+    incarnation: bytes = b""
 
 
 @dataclass(slots=True, eq=False)

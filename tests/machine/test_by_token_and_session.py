@@ -220,7 +220,7 @@ def test_the_same_request_through_another_client_finds_its_hold(cluster: Cluster
     assert (again.status, again.token, again.deadline) == (Status.OK, first.token, 600)
     assert two.acquire("a", request=T).status == Status.BUSY
     assert two.release("a", again.token).status == Status.OK
-    assert two.acquire("a", request=R).token > first.token
+    assert two.acquire("a", request=R).status == Status.NOT_HELD
 
 
 def test_of_two_copies_of_a_request_that_wait_the_later_one_waits_on(
@@ -241,5 +241,5 @@ def test_of_two_copies_of_a_request_that_wait_the_later_one_waits_on(
 def test_what_is_being_taken_away_is_no_answer_to_its_request(one: Client, two: Client) -> None:
     one.acquire("a", request=R)
     two.op(Kind.FORCE, "a")
-    assert two.acquire("a", wait=5000, request=R).status == Status.QUEUED
+    assert two.acquire("a", wait=5000, request=R).status == Status.NOT_HELD
     assert one.acquire("a", request=b"short").status == Status.INVALID

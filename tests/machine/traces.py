@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
-from holdfast.protocol.levels import DELEGATING, NEWEST
+from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST
 from tests.machine.steps import (
     NAMES,
     PATHS,
@@ -34,6 +34,8 @@ from tests.machine.steps import (
 )
 
 REQUESTS = (b"r" * 16, b"q" * 16, b"short")
+SEALED = (SESSIONS[0] + b"1" * 8, SESSIONS[0] + b"2" * 8)
+"""Two incarnations of the first session."""
 LOOKS = (Kind.GET, Kind.CHECK, Kind.LIST, Kind.HOLDS, Kind.TICKETS, Kind.SESSIONS)
 
 
@@ -60,7 +62,7 @@ class Leaning:
 
 def trace(rng: Random, length: int) -> list[Step]:
     leaning = _leaning(rng)
-    steps: list[Step] = [Rise(rng.choice([2, DELEGATING, NEWEST, NEWEST]))] if rng.random() < 0.7 else []
+    steps: list[Step] = [Rise(rng.choice([2, DELEGATING, COORDINATING, NEWEST, NEWEST]))] if rng.random() < 0.7 else []
     if leaning.narrow:
         steps.append(_allot(rng))
     return _filled(rng, leaning, steps, length, [lambda: _do(rng, leaning)] * 22)
@@ -79,12 +81,13 @@ def coordinating_trace(rng: Random, length: int) -> list[Step]:
         *[lambda: _claim(rng, leaning)] * rng.choice([0, 3] if has_trees else [4, 10]),
         *[lambda: _mark(rng, leaning, kinds)] * rng.choice([0, 3] if has_trees else [1, 4, 8]),
         lambda: _proclaim(rng, leaning),
+        *[lambda: _finish(rng, leaning)] * 2,
         *[lambda: _inspect(rng, leaning)] * 2,
         *[lambda: rng.choice([Swap(), Export(0)])] * rng.choice([0, 0, 1]),
     ]
     steps: list[Step] = [_allot(rng)] if leaning.narrow else []
     if rng.random() < 0.2:
-        steps = _filled(rng, leaning, [*steps, Rise(rng.choice([1, 2, DELEGATING, DELEGATING]))], length // 3, makers)
+        steps = _filled(rng, leaning, [*steps, Rise(rng.choice([1, 2, DELEGATING, COORDINATING]))], length // 3, makers)
     steps.append(Rise())
     while len(steps) < length:
         steps += rng.choice([_rival_claims, _marked_twice])(rng, leaning) if rng.random() < 0.6 else []
@@ -234,6 +237,11 @@ def _mark(rng: Random, leaning: Leaning, kinds: list[MarkKind]) -> Do:
     return replace(step, **fields)
 
 
+def _finish(rng: Random, leaning: Leaning) -> Do:
+    kind = rng.choice([MarkKind.WINDOW, MarkKind.OFFER] * 4 + [MarkKind.GATE]).value
+    return replace(_like(rng, leaning, Kind.FINISH), lease=kind, wait=rng.choice([0, 1, 2, 3, -1]))
+
+
 def _proclaim(rng: Random, leaning: Leaning) -> Do:
     return replace(_like(rng, leaning, Kind.PROCLAIM), options=Options(metadata=rng.choice([b"", b"v", b"value"])))
 
@@ -350,6 +358,31 @@ def _kept_by_another(rng: Random, leaning: Leaning) -> list[Step]:
     return [freeing, renewal, *rng.choices(between, k=rng.randrange(4)), Pass(700), Do(Kind.RELEASE, who + 1, name)]
 
 
+def _sealed(rng: Random, leaning: Leaning) -> list[Step]:
+    """A session is sealed, and then used under its own incarnation and under another."""
+    who, name = rng.randrange(3), rng.choice(leaning.names)
+    kinds = rng.choices([Kind.SEAL, Kind.KEEPALIVE, Kind.ACQUIRE, Kind.RENEW, Kind.END], k=4)
+    uses = [Do(kind, who + 1, name, options=Options(session=rng.choice(SEALED))) for kind in kinds]
+    return [Do(Kind.OPEN, who), Do(Kind.SEAL, who, back=_back(rng), options=Options(session=SEALED[0])), *uses]
+
+
+def _late_copies(rng: Random, leaning: Leaning) -> list[Step]:
+    """Copies of one request come while its hold or ticket ends and others take the name."""
+    who, name = rng.randrange(2), rng.choice(leaning.names)
+    options = Options(steal=rng.random() < 0.7, now=rng.random() < 0.3, request=REQUESTS[0])
+    copy = Do(Kind.ACQUIRE, who, name, back=1, wait=rng.choice([0, 200]), options=options)
+    other = Do(Kind.ACQUIRE, 2, name, wait=60_000)
+    between = [
+        other,
+        Do(Kind.RELEASE, 2, name),
+        Do(Kind.CANCEL, who, name),
+        Do(Kind.FORCE, 2, name),
+        Pass(1000),
+        Swap(),
+    ]
+    return [*rng.choices([other], k=rng.randrange(2)), copy, *rng.choices(between, k=rng.randrange(1, 4)), other, copy]
+
+
 def _rival_claims(rng: Random, leaning: Leaning) -> list[Step]:
     """Holders, agents and negative caches have two names, and several claims wait for them."""
     few = replace(leaning, names=rng.sample(leaning.names, 2), waits=[200, 60_000, 60_000])
@@ -367,5 +400,5 @@ def _marked_twice(rng: Random, leaning: Leaning) -> list[Step]:
 
 FRAGMENTS = (
     _early_cancel, _reentry, _robbed_session, _ended_while_it_waits, _back_from_deletion, _delegated, _delegated,
-    _kept_by_another,
+    _kept_by_another, _sealed, _late_copies,
 )  # fmt: skip

@@ -12,7 +12,7 @@ ANOTHERS = Options(session=bytes(16))
 @pytest.mark.parametrize("kind", list(Kind))
 def test_what_gives_back_or_keeps_has_priority_and_nothing_else(kind: Kind) -> None:
     named = {Kind.RELEASE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.HOLDS, Kind.TICKETS, Kind.SETTLE}
-    named.add(Kind.WITHDRAW)
+    named |= {Kind.WITHDRAW, Kind.FINISH}
     assert is_priority(kind, None) == all_priority(bytes([kind]), {}) == (kind in named)
     assert not all_priority(bytes([*PRIORITY, Kind.ACQUIRE]), {})
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol.frames import QuotaShare
-from holdfast.protocol.levels import NEWEST, OLDEST
+from holdfast.protocol.levels import COORDINATING, OLDEST
 from holdfast.protocol.messages import decode_meta
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
 
@@ -33,7 +33,7 @@ def born(kind: str, genesis: Any) -> LockMachine | MetaMachine:
 
 
 @pytest.mark.parametrize("kind", ["locks", "meta"])
-@pytest.mark.parametrize("level", range(OLDEST, NEWEST + 1))
+@pytest.mark.parametrize("level", range(OLDEST, COORDINATING + 1))  # level 5 is recorded at its release
 def test_recorded_logs_have_the_digests_that_they_had(kind: str, level: int) -> None:
     for number, known in enumerate(read(level)[kind]):
         machine, restored = born(kind, known["genesis"]), born(kind, known["genesis"])

@@ -52,6 +52,10 @@ class Kind(enum.IntEnum):
     """Change the metadata of a hold."""
     METER = 21
     """Meta group, from level 4 on: a router's report of what keys did (``holdfast.protocol.usage``)."""
+    FINISH = 22
+    """From level 5 on: record that the work under a hold is done, and release the hold, in one step."""
+    SEAL = 23
+    """From level 5 on: give a session's part the incarnation that later operations name."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -164,6 +168,14 @@ ends it. Without effect at level 1. ``BELIEVED + n``, from level 3 on: likewise,
 LEFT: Final = 2
 """As the lease of a SETTLE: the client lets go of a hold on which somebody relies who takes it over through another
 client. That says SETTLE with ``BELIEVED``."""
+
+BY_HOLDER: Final = 1
+"""As the lease of a RELEASE, from level 5 on: the sender has proof that the holder has stopped. The lock is freed at
+once, even if it is ``BELIEVED`` and belongs to another client."""
+
+FOR_OTHER: Final = 2
+"""As the lease of a RELEASE, from level 5 on: the sender acts for a third party. A ``BELIEVED`` hold is revoked, even
+if it belongs to the sender."""
 
 GONE: Final = 2**53 - 1
 """Version of the last quota share of a tenant, which was deleted."""
@@ -439,6 +451,8 @@ class HoldsView(Struct, array_like=True, gc=False):
     text: str = ""
     opened_by: tuple[int, int] | None = None
     """(client, lease): a session's id can be used again after its end, these cannot. Older nodes do not say them."""
+    forgotten: int | None = None
+    """The change number of the latest loss that ``lost`` no longer lists, or 0. Groups below level 5 do not know it."""
 
 
 WITHOUT_ROWS: Final = 1
@@ -496,8 +510,8 @@ decode_events = decoder(list[Event])
 
 PRIORITY: Final = bytes(
     [
-        Kind.RELEASE, Kind.SETTLE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.WITHDRAW, Kind.HOLDS,
-        Kind.TICKETS,
+        Kind.RELEASE, Kind.SETTLE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.WITHDRAW, Kind.FINISH,
+        Kind.HOLDS, Kind.TICKETS,
     ]
 )  # fmt: skip
 """Kinds of operations that have priority: all but an END that says a session's id, for that is another's; from a router

@@ -15,7 +15,10 @@ DELEGATING: Final = 3
 records apart for each tenant."""
 COORDINATING: Final = 4
 """Marks, claims, tree locks, metadata that changes; who holds, history, and the usage of tenants and keys."""
-NEWEST: Final = COORDINATING
+HARDENED: Final = 5
+"""FINISH, sealed sessions, releases that say on whose behalf they come, remembered request ids, a budget for all work
+of an entry, and labels whose validity does not depend on the interpreter."""
+NEWEST: Final = HARDENED
 
 KNOWN: Final = (OLDEST, NEWEST)
 

@@ -15,7 +15,13 @@ REASON_BYTES_MAX: Final = 256
 LOCK_ID_CHARACTERS_MAX: Final = 1024
 """Longer text is no LockID; those that are made have at most some 750."""
 
+INCARNATION_BYTES: Final = 8
+"""What follows the id of a sealed session, to tell it from other sessions that had or will have the same id."""
 SESSION_ID_BYTES: Final = 16
+REQUEST_ID_MS: Final = 600_000
+"""How long a group remembers a request id after its hold has ended or its steal has taken effect."""
+REQUEST_IDS_MAX: Final = 4096
+"""Request ids that a group remembers for one tenant: this many of steals, and as many of other acquires."""
 REQUEST_ID_BYTES: Final = 16
 
 TTL_MS_MIN: Final = 100

@@ -26,6 +26,7 @@ from holdfast.protocol.frames import (
     TicketRow,
     WaiterView,
 )
+from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import (
     CONTENDED_SHOWN_MAX,
     CONTENTION_MS,
@@ -275,6 +276,8 @@ class Inspection:
         budget.bytes_left -= sum(ROW_BYTES + len(name) for name, _, _ in lost)
         view = _head(lease)
         view.held, view.waiting, view.lost = held, waiting, lost
+        if isinstance(lease, Session) and self._lock_table.level >= HARDENED:
+            view.forgotten = lease.forgotten
         return view
 
     def _ticket(self, client: Client, number: int, seq: int, name: str) -> TicketRow:

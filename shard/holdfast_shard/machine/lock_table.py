@@ -11,11 +11,12 @@ from collections import OrderedDict, deque
 from typing import Final, Protocol
 
 from holdfast.protocol.frames import BELIEVED, Event, EventKind, QuotaShare, Reason
-from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST, TOKENS_PER_SECOND_BITS
-from holdfast.protocol.limits import ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX, SLOTS
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.limits import ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SESSION_ID_BYTES, SETTLE_MS_MAX, SLOTS
 from holdfast.protocol.names import prefixes_of
 
 from .account import Account
+from .request_ids import RequestIds
 from .rows import (
     CACHE,
     EXCLUSIVE,
@@ -39,6 +40,7 @@ from .rows import (
     token_of,
 )
 
+CANCELLED: Final = int(Reason.CANCELLED)
 EXPIRED: Final = int(Reason.EXPIRED)
 RELEASED: Final = int(Reason.RELEASED)
 TIMED_OUT: Final = int(Reason.TIMED_OUT)
@@ -135,8 +137,13 @@ class ClientTable:
         return self.clients[bucket_of(tenant, number)].get((tenant, number))
 
     def session(self, tenant: Tenant, session: bytes) -> Session | None:
-        """The living part of the tenant's session here, whichever client opened it."""
-        return self.sessions.get(tenant.number, {}).get(session)
+        """Find the living part of a session, whichever client opened it.
+
+        ``session`` is its id, followed by its incarnation if the operation is meant for no other session of that id."""
+        part = self.sessions.get(tenant.number, {}).get(session[:SESSION_ID_BYTES])
+        if part is None or session[SESSION_ID_BYTES:] not in (b"", part.incarnation):
+            return None
+        return part
 
     def register(self, tenant: Tenant) -> Client:
         tenant.last_client += 1
@@ -157,6 +164,9 @@ class ClientTable:
         tenant = client.tenant.number
         del self.clients[bucket_of(tenant, client.number)][(tenant, client.number)]
         client.tenant.clients -= 1
+        if not client.tenant.clients:
+            # All records have expired: a client is remembered for at least as long as its requests.
+            client.tenant.request_ids = RequestIds()
 
     def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
         """Why the lease or ticket ``number`` ended otherwise than its owner said."""
@@ -239,6 +249,11 @@ class LockTable(ClientTable):
         if self.level == COORDINATING:
             for tenant in self.tenants.values():
                 tenant.account = Account(tenant.account.holding, self.clock)
+        if self.level == HARDENED:
+            for sessions in self.sessions.values():
+                for lease in sessions.values():
+                    self.touch_lease(lease)
+                    lease.forgotten = lease.lost[0][0] - 1 if lease.lost else lease.change
         if self.level != 2:
             return
         over, self.unfreed = self.unfreed, {}
@@ -594,6 +609,8 @@ class LockTable(ClientTable):
         self.touch_slot(lock.slot)
         self.touch_lease(lease)
         lock.forget_request(hold)
+        if hold.request and reason != CANCELLED:  # no caller has heard of a cancelled hold, so it may try again
+            self._remember_request(hold)
         lock.remove(hold)
         if isinstance(hold, DelegatedHold):
             lock.tenant.delegated.pop(hold, None)
@@ -612,6 +629,11 @@ class LockTable(ClientTable):
         lease.detach(hold)
         if not isinstance(lease, Session) or (lease.dead and lease.size() == 0):
             self.remove_lease(lease)
+
+    def _remember_request(self, hold: Hold) -> None:
+        """Make later copies of the hold's request end as NOT_HELD."""
+        if self.level >= HARDENED:
+            hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.name, self.clock, hold.token)
 
     def _note_end(self, hold: Hold, reason: int, text: str) -> None:
         lease, account = hold.lease, hold.lock.tenant.account
@@ -659,7 +681,7 @@ class LockTable(ClientTable):
             lost = lease.lost
             lost.append((lease.change if self.level >= 2 else self.clock, hold.lock.name, hold.token, reason))
             if len(lost) > REMEMBERED_MAX or (self.level < 2 and lost[0][0] < self.clock - ENDED_REASON_MS):
-                del lost[0]
+                self._forget_losses(lease, 1)
         else:
             self.remember(lease.client, lease.number, reason, text)
         self._tell(lease, EventKind.LOST, hold.seq, hold.lock.name, hold.token, 0, reason, text)
@@ -668,7 +690,12 @@ class LockTable(ClientTable):
         """Its owner knows of all that it lost up to ``change``; its row has been touched."""
         lost = lease.lost
         if lost and lost[0][0] <= change:
-            lease.lost = [row for row in lost if row[0] > change]
+            self._forget_losses(lease, sum(row[0] <= change for row in lost))
+
+    def _forget_losses(self, lease: Session, count: int) -> None:
+        if self.level >= HARDENED:
+            lease.forgotten = max(lease.forgotten, lease.lost[count - 1][0])
+        del lease.lost[:count]
 
     def revoke(self, hold: Hold, reason: int, text: str, until: int = 0) -> None:
         """The hold is not extended any more and ends at the last deadline its holder was told, ``until`` if that was
@@ -680,6 +707,8 @@ class LockTable(ClientTable):
         self.lose(hold, reason, text)
         hold.revocation = Revocation(reason, until or hold.lease.deadline, text)
         self.timers.add(hold, hold.revocation.until)
+        if hold.request:
+            self._remember_request(hold)
 
     def break_now(self, hold: Hold, reason: int, text: str) -> None:
         """The hold ends at once, whatever its holder believes."""

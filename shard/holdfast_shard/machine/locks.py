@@ -85,7 +85,8 @@ class LockMachine(BaseMachine):
         """Those of the present level."""
         self._operations = Operations(self._lock_table, bytes(self._owned))
         if self.level >= COORDINATING:
-            self._operations.handlers |= {**Marks(self._lock_table).handlers, int(Kind.CLAIM): self._claims.claim}
+            marks = Marks(self._lock_table, self._operations.handlers[int(Kind.RELEASE)])
+            self._operations.handlers |= {**marks.handlers, int(Kind.CLAIM): self._claims.claim}
 
     # BaseMachine.
 

@@ -5,24 +5,28 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import Kind, MarkKind, Options, Status
+from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
 from holdfast.protocol.names import prefixes_of
 
 from .lock_table import LockTable
-from .operations import BUSY, CHANGED, DONE, NOT_HELD, OK, Handler, invalid, refused, wrong_name
-from .rows import CACHE, OF_HELD, OFFER, Answer, Client, Mark
+from .operations import ASK_AGAIN, BUSY, CHANGED, DONE, NOT_HELD, OK, Handler, invalid, refused, wrong_name
+from .rows import CACHE, OF_HELD, OFFER, Answer, Client, DelegatedHold, Hold, Lock, Mark
 
 WINDOW: Final = int(MarkKind.WINDOW)
 
 
 class Marks:
-    def __init__(self, lock_table: LockTable) -> None:
+    def __init__(self, lock_table: LockTable, release: Handler) -> None:
         self._lock_table = lock_table
+        self._release = release
         self.handlers: dict[int, Handler] = {
             int(Kind.MARK): self._mark,
             int(Kind.WITHDRAW): self._withdraw,
             int(Kind.UNMARK): self._unmark,
         }
+        if lock_table.level >= HARDENED:
+            self.handlers[int(Kind.FINISH)] = self._finish
 
     def _mark(
         self, client: Client, seq: int, slot: int, name: str, kind: int, value: int, ttl: int, wait: int,
@@ -63,10 +67,8 @@ class Marks:
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
             return wrong_name(name) or NOT_HELD
-        if token:
-            hold = lock.hold_of(token)
-            if hold is None or hold.mode == CACHE or lock_table.is_over(hold):
-                return NOT_HELD
+        if token and self._living_hold(lock, token) is None:
+            return NOT_HELD
         offer = lock.mark(OFFER)
         if offer is None:
             return DONE if token else NOT_HELD
@@ -74,6 +76,43 @@ class Marks:
             return (CHANGED, 0, 0, None)
         lock_table.remove_mark(offer)
         return DONE
+
+    def _finish(
+        self, client: Client, seq: int, slot: int, name: str, kind: int, token: int, ttl: int, window: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Record the window or withdraw the offer, and release the hold. Do neither if the token holds nothing."""
+        lock_table = self._lock_table
+        if kind not in (WINDOW, OFFER):
+            return invalid(f"the kind of mark to finish must be {WINDOW} or {OFFER}, got {kind}")
+        wrong = wrong_name(name) or (_wrong_mark(name, kind, window, ttl) if kind == WINDOW else None)
+        if wrong is not None:
+            return wrong
+        lock = lock_table.find(client.tenant, slot, name)
+        hold = None if lock is None else self._living_hold(lock, token)
+        if hold is None:
+            return NOT_HELD
+        if isinstance(hold, DelegatedHold) and hold.revocation is None:
+            lock_table.recall(hold)
+            return ASK_AGAIN
+        if kind == OFFER:
+            self._withdraw(client, seq, slot, name, 0, token, 0, 0, options)
+        else:
+            self._record_window(hold.lock, window, lock_table.clock + ttl if ttl else 0)
+        return self._release(client, seq, slot, name, 0, token, 0, 0, options)
+
+    def _record_window(self, lock: Lock, window: int, until: int) -> None:
+        """Set or raise the mark whatever the quota: it takes the place of the hold that is being released."""
+        mark = lock.mark(WINDOW)
+        if mark is None:
+            self._lock_table.touch_slot(lock.slot)
+            self._lock_table.add_mark(Mark(lock, WINDOW, window, until))
+        elif window > mark.value:
+            self._lock_table.raise_mark(mark, window, until)
+
+    def _living_hold(self, lock: Lock, token: int) -> Hold | None:
+        hold = lock.hold_of(token)
+        return None if hold is None or hold.mode == CACHE or self._lock_table.is_over(hold) else hold
 
     def _unmark(
         self, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,

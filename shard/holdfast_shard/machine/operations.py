@@ -13,7 +13,9 @@ from msgspec.structs import replace
 from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
     BELIEVED,
+    BY_HOLDER,
     EACH_CALLER,
+    FOR_OTHER,
     LEFT,
     Answers,
     Attributed,
@@ -24,7 +26,7 @@ from holdfast.protocol.frames import (
     Stamped,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING, DELEGATING
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     CACHE_TTL_MS_MAX,
@@ -33,6 +35,7 @@ from holdfast.protocol.limits import (
     DELEGATED_TOKENS_MAX,
     DELEGATED_TTL_MS_MAX,
     HOLDERS_PER_LOCK_MAX,
+    INCARNATION_BYTES,
     LEASES_PER_CLIENT_MAX,
     LOCK_DELAY_MS_MAX,
     LOCKS_PER_SESSION_MAX,
@@ -196,6 +199,14 @@ class Acquire:
             again = self._again(lock, options.request) if lock.requests else None
             if again is not None:
                 return again
+        if options is not PLAIN_OPTIONS and options.request and lock_table.level >= HARDENED:
+            past = client.tenant.request_ids.find(options.request, name, lock_table.clock)
+            if past is not None and past.token:
+                return NOT_HELD
+            if past is not None and past.has_robbed:
+                # It may keep its place behind holders that are already leaving, but it robs no other.
+                steals = options.steal and (lock is None or not _has_holder_to_rob(lock))
+                options = replace(options, steal=steals, now=False)
         # Freeing may have tidied the row away, and a refusal leaves none.
         lock = lock_table.row(client.tenant, slot, name)
         if options is not PLAIN_OPTIONS and options.mode >= TREE:
@@ -345,7 +356,7 @@ class Acquire:
         """The answer when the session, or the one on whose behalf it is asked, holds or awaits the name already."""
         if session is None:
             for hold in lock.holders if options.session else []:
-                if hold.lease.session == options.session and hold.revocation is None:
+                if hold.lease.session == options.session[:SESSION_ID_BYTES] and hold.revocation is None:
                     return refused(Status.ALREADY_HELD, hold.token)
             return None
         holds: Iterable[Hold] = lock.holders
@@ -399,6 +410,7 @@ class Acquire:
             hold.metadata, hold.lock_delay, hold.why = options.metadata, options.lock_delay_ms, why
             hold.request = options.request
             lock.note_request(hold)
+            self._note_steal(lock, options, has_robbed=False)
             if mode == PERMITS:
                 lock.capacity = options.capacity
         if believed:
@@ -454,6 +466,7 @@ class Acquire:
         waiter.steals, waiter.patient, waiter.request = options.steal, wait > 0, options.request
         waiter.believed = believed
         lock_table.enqueue(lock, waiter)
+        self._note_steal(lock, options, has_robbed=False)
         return (QUEUED, 0, lease.deadline - lock_table.clock, obstacle)
 
     def _obstacle(self, lock: Lock) -> list[int]:
@@ -483,6 +496,7 @@ class Acquire:
         if not options.now:
             answer = self.queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, believed)
             if answer[0] == QUEUED:
+                self._note_steal(lock, options, has_robbed=_has_holder_to_rob(lock))
                 for hold in lock.holders:
                     lock_table.revoke(hold, Reason.STOLEN, options.reason)
             return answer
@@ -490,12 +504,22 @@ class Acquire:
             return self._out_of_share(client.tenant)
         if session is not None and session.size() >= LOCKS_PER_SESSION_MAX:
             return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
+        self._note_steal(lock, options, has_robbed=lock.held is not None)
         for hold in list(lock.holders):
             lock_table.break_now(hold, Reason.STOLEN, options.reason)
         lock_table.reopen(lock)
         answer = self._grant_free(lock, client, session, seq, ttl, options, STOLEN, believed)
         lock_table.pass_on(lock)
         return answer
+
+    def _note_steal(self, lock: Lock, options: Options, *, has_robbed: bool) -> None:
+        """Remember a steal that has a request id, so that its copies rob no further holder."""
+        if options.steal and options.request and self._lock_table.level >= HARDENED:
+            lock.tenant.request_ids.note_steal(options.request, lock.name, self._lock_table.clock, has_robbed)
+
+
+def _has_holder_to_rob(lock: Lock) -> bool:
+    return any(hold.revocation is None for hold in lock.holders)
 
 
 def _may_be_delegated(tenant: Tenant, ttl: int, options: Options) -> bool:
@@ -533,7 +557,7 @@ NAMED: Final = frozenset(
     int(kind)
     for kind in (
         Kind.ACQUIRE, Kind.RELEASE, Kind.FORCE, Kind.RENEW, Kind.SETTLE, Kind.MARK, Kind.WITHDRAW, Kind.UNMARK,
-        Kind.PROCLAIM,
+        Kind.PROCLAIM, Kind.FINISH,
     )
 )  # fmt: skip
 """Kinds that need a slot of this group."""
@@ -561,6 +585,8 @@ class Operations:
             self.handlers[int(Kind.SETTLE)] = self._settle
         if lock_table.level >= COORDINATING:
             self.handlers[int(Kind.PROCLAIM)] = self._proclaim
+        if lock_table.level >= HARDENED:
+            self.handlers[int(Kind.SEAL)] = self._seal
 
     def apply(self, client: Client, stamped: Stamped) -> Answers:
         """Apply each operation of a whole batch once. This is the inner loop of a node, so it is compiled."""
@@ -651,6 +677,21 @@ class Operations:
             return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
         lock_table.open_session(client, number, options.session, ttl, options.metadata)
         return (OK, 0, ttl, None)
+
+    def _seal(
+        self, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Give the part that client ``token`` opened as its lease ``number`` an incarnation, and extend it."""
+        if len(options.session) != SESSION_ID_BYTES + INCARNATION_BYTES:
+            return invalid(
+                f"session must have {SESSION_ID_BYTES + INCARNATION_BYTES} bytes, got {len(options.session)}"
+            )
+        part = self._lock_table.session(client.tenant, options.session[:SESSION_ID_BYTES])
+        if part is not None and not part.incarnation and part.client.number == token and part.number == number:
+            self._lock_table.touch_lease(part)
+            part.incarnation = options.session[SESSION_ID_BYTES:]
+        return self._keepalive(client, seq, slot, name, 0, 0, ttl, wait, options)
 
     def _keepalive(
         self,
@@ -837,11 +878,16 @@ class Operations:
         if lock_table.is_over(hold):
             lock_table.release_dead(hold)
             return NOT_HELD
-        if isinstance(hold, DelegatedHold) and hold.lease.client is not client and hold.revocation is None:
+        behalf = number if lock_table.level >= HARDENED else 0
+        is_own = hold.lease.client is client and behalf != FOR_OTHER
+        if isinstance(hold, DelegatedHold) and not is_own and hold.revocation is None:
             # Whether this very token has it is not known, however long its client is silent.
             lock_table.recall(hold)
             return ASK_AGAIN
-        until = _relied_on_until(hold, client)
+        if behalf == FOR_OTHER:
+            until = hold.lease.deadline if hold.flags & BELIEVED else 0
+        else:
+            until = 0 if behalf == BY_HOLDER else _relied_on_until(hold, client)
         if until > lock_table.clock:
             lock_table.revoke(hold, Reason.RELEASED, "", until)
             return (OK, 0, 0, (hold.revocation.until if hold.revocation else lock_table.clock) - lock_table.clock)

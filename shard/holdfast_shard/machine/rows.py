@@ -17,6 +17,7 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_
 from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, SLOTS, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
 
 from .account import Account
+from .request_ids import RequestIds
 from .tree import Tree
 
 Key = tuple[int, int, int, int, int, str]
@@ -227,8 +228,9 @@ class Tenant(Timed):
 
     __slots__ = (
         "account", "awaited", "clients", "delegated", "held", "held_max", "last_client", "last_order",
-        "last_token", "marks", "metadata_max", "number", "offered", "pools", "refused", "seen", "sessions",
-        "sessions_max", "tree", "ttl_max", "version", "waiters", "waiters_max", "waiters_per_lock", "wanted",
+        "last_token", "marks", "metadata_max", "number", "offered", "pools", "refused", "request_ids", "seen",
+        "sessions", "sessions_max", "tree", "ttl_max", "version", "waiters", "waiters_max", "waiters_per_lock",
+        "wanted",
     )  # fmt: skip
 
     def __init__(self, number: int, stamp: int = 0) -> None:
@@ -256,6 +258,7 @@ class Tenant(Timed):
         self.refused = [0, 0, 0]
         """Locks, waiters and sessions that found the share used up, since a leader asked last: no part of the state."""
         self.account = Account()
+        self.request_ids = RequestIds()
         self.last_order = 0
         """Numbers tree locks, waiting claims and free offers in the order in which they came."""
         # Indexes, which follow from the rows. Only ``tree`` and ``offered`` have an order that means something.
@@ -381,7 +384,10 @@ class Lease(Timed):
 class Session(Lease):
     """One lease over any number of holds and waiters; this group's part of it."""
 
-    __slots__ = ("held", "lost", "metadata", "origins", "over", "revoked", "session", "text", "ttl", "waiting")
+    __slots__ = (
+        "forgotten", "held", "incarnation", "lost", "metadata", "origins", "over", "revoked", "session", "text", "ttl",
+        "waiting",
+    )  # fmt: skip
 
     def __init__(self, client: Client, number: int, session: bytes, ttl: int, deadline: int) -> None:
         super().__init__(client, number, deadline)
@@ -397,6 +403,10 @@ class Session(Lease):
         self.lost: list[tuple[int, str, int, int]] = []
         """(change number, name, token, reason) of holds that it lost while it lived, until its owner has said to know
         that change; at level 1 the first is when it was lost, and the loss is kept for 60 s."""
+        self.forgotten = 0
+        """The change number of the latest loss that was removed from ``lost``. From level 5 on."""
+        self.incarnation = b""
+        """Set once, by SEAL."""
         self.origins: dict[int, tuple[int, int]] = {}
         """Token of a hold that was handed over to it -> (client, seq) of the acquire that got it. From level 2 on."""
         self.over: list[Hold | Waiter] | None = None

@@ -1,8 +1,9 @@
 """Snapshots of the lock table: the form of their rows, how they are written while entries are applied, and read.
 
 A snapshot is written piece by piece: globals, 256 buckets of clients with their sessions, 4,096 slots, the pools of
-claims, the history of each tenant. A piece that is about to change meanwhile is encoded first (the table's ``keeper``),
-so that the whole is the state of one index. It is written in chunks of bounded size, for one tag may put any number of
+claims, the history and the request ids of each tenant. A piece that is about to change meanwhile is encoded first (the
+table's ``keeper``), so that the whole is the state of one index.
+It is written in chunks of bounded size, for one tag may put any number of
 names in one slot. Plain leases are written with their lock, sessions apart from their client. Counts, indexes and
 timers are not written: they follow from the rows.
 """
@@ -18,11 +19,12 @@ from typing import Any, Final
 import msgspec
 
 from holdfast.protocol.frames import BELIEVED, UNREADABLE, QuotaShare, Totals, decoder, encode
-from holdfast.protocol.levels import COORDINATING, NEWEST
+from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
 
 from .account import EndedHold
 from .base import NewerRelease
 from .lock_table import CLIENT_BUCKETS, LockTable
+from .request_ids import PastRequest
 from .rows import (
     CACHE,
     EXCLUSIVE,
@@ -43,7 +45,7 @@ from .rows import (
 VERSION: Final = 4
 VERSION_OF_LEVEL_1: Final = 3
 
-GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY = 0, 1, 2, 3, 4
+GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY, REQUEST_IDS = 0, 1, 2, 3, 4, 5
 """Kinds of chunks."""
 
 
@@ -113,6 +115,9 @@ class SessionRow(Row):
     text: str
     metadata: bytes
     lost: list[tuple[int, str, int, int]]
+    # From level 5 on:
+    forgotten: int = 0
+    incarnation: bytes = b""
 
 
 class ClientRow(Row):
@@ -222,6 +227,7 @@ class Export:
         row = (head, lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table))
         self._early.append(encode((GLOBALS, 0, row)))
         self._history = _history_rows(lock_table)
+        self._request_ids = _request_id_rows(lock_table)
         lock_table.keeper = self
 
     def client(self, number: int) -> None:
@@ -237,7 +243,8 @@ class Export:
         if piece < CLIENT_BUCKETS:
             clients = self._lock_table.clients[piece].values()
             self._write(CLIENTS, piece, (_client_row(client) for client in clients))
-            self._write(SESSIONS, piece, (_session_row(lease) for client in clients for lease in _sessions(client)))
+            sessions = (lease for client in clients for lease in _sessions(client))
+            self._write(SESSIONS, piece, (_session_row(lease, self._level) for lease in sessions))
         else:
             slot = piece - CLIENT_BUCKETS
             tables = self._lock_table.tables[slot].values()
@@ -263,6 +270,8 @@ class Export:
                 yield from self._written()
             for tenant, ended in self._history:
                 yield encode((HISTORY, tenant, ended))
+            for tenant, records in self._request_ids:
+                yield encode((REQUEST_IDS, tenant, records))
         finally:
             if self._lock_table.keeper is self:
                 self._lock_table.keeper = None
@@ -286,6 +295,11 @@ def _history_rows(lock_table: LockTable) -> list[tuple[int, list[EndedHold]]]:
     """By tenant. The records never change, so copies of the lists can be encoded later."""
     tenants = sorted(lock_table.tenants.items())
     return [(number, tenant.account.ended_holds()) for number, tenant in tenants if tenant.account.history]
+
+
+def _request_id_rows(lock_table: LockTable) -> list[tuple[int, list[PastRequest]]]:
+    rows = ((number, tenant.request_ids.records()) for number, tenant in sorted(lock_table.tenants.items()))
+    return [(number, records) for number, records in rows if records]
 
 
 def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
@@ -327,11 +341,12 @@ def _sessions(client: Client) -> Iterator[Session]:
     return (lease for lease in client.leases.values() if isinstance(lease, Session))
 
 
-def _session_row(lease: Session) -> SessionRow:
-    return SessionRow(
+def _session_row(lease: Session, level: int) -> _Fields:
+    row = (
         lease.client.tenant.number, lease.client.number, lease.number, lease.session, lease.ttl, lease.deadline,
         lease.change, lease.dead, lease.revoked, lease.text, lease.metadata, lease.lost,
     )  # fmt: skip
+    return (*row, lease.forgotten, lease.incarnation) if level >= HARDENED else row
 
 
 def _lock_row(lock: Lock, level: int) -> _Fields:
@@ -392,12 +407,14 @@ def canonical(lock_table: LockTable) -> Iterator[bytes]:
             row = _client_row(client)
             row.answers.sort()
             yield encode(row)
-            yield from (encode(_session_row(lease)) for lease in sorted(_sessions(client), key=_number_of))
+            for lease in sorted(_sessions(client), key=_number_of):
+                yield encode(_session_row(lease, lock_table.level))
     for table in lock_table.tables:
         for _, names in sorted(table.items()):
             for _, lock in sorted(names.items()):
                 yield encode(_lock_row(lock, lock_table.level))
     yield from map(encode, _history_rows(lock_table))
+    yield from map(encode, _request_id_rows(lock_table))
 
 
 _decode_piece = decoder(tuple[int, int, msgspec.Raw])
@@ -408,6 +425,7 @@ _decode_clients = decoder(list[ClientRow])
 _decode_sessions = decoder(list[SessionRow])
 _decode_locks = decoder(list[LockRow])
 _decode_history = decoder(list[EndedHold])
+_decode_request_ids = decoder(list[PastRequest])
 
 
 def read(chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
@@ -443,6 +461,7 @@ class _Import:
         self._clients: list[ClientRow] = []
         self._sessions: list[SessionRow] = []
         self._history: dict[int, list[EndedHold]] = {}
+        self._request_ids: dict[int, list[PastRequest]] = {}
         self._ordered: list[Hold | Waiter | Mark] = []
         """Tree locks and free offers: their indexes are filled in the order of their numbers."""
 
@@ -462,6 +481,8 @@ class _Import:
                 self._locks += [(number, row) for row in _decode_locks(rows)]
             elif kind == HISTORY:
                 self._history[number] = _decode_history(rows)
+            elif kind == REQUEST_IDS:
+                self._request_ids[number] = _decode_request_ids(rows)
             else:
                 raise ValueError(f"pieces of kind {kind} of a snapshot are not known here")
         if found is None:
@@ -482,6 +503,9 @@ class _Import:
                 item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE)
         for tenant in found.tenants:
             self._account(tenant)
+        for number, records in self._request_ids.items():
+            for past in records:
+                self._lock_table.tenants[number].request_ids.add(past)
         return self._lock_table, found.head
 
     def _account(self, row: TenantRow) -> None:
@@ -514,6 +538,7 @@ class _Import:
         lease = Session(client, row.number, row.session, row.ttl, row.deadline)
         lease.change, lease.dead, lease.revoked, lease.text = row.change, row.dead, row.revoked, row.text
         lease.metadata, lease.lost = row.metadata, row.lost
+        lease.forgotten, lease.incarnation = row.forgotten, row.incarnation
         client.leases[lease.number] = lease
         if not lease.dead:
             client.tenant.sessions += 1

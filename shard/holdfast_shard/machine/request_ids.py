@@ -1,0 +1,63 @@
+"""What a group remembers of request ids after their holds and waiters are gone (``docs/protocol.md``, Request ids)."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from hashlib import blake2b
+from typing import NamedTuple
+
+from holdfast.protocol import limits
+
+
+class PastRequest(NamedTuple):
+    key: bytes
+    """A digest of the request id and the name, so that the size of a record does not depend on the name."""
+    when: int
+    is_steal: bool
+    has_robbed: bool
+    """Whether a copy of the request has taken the lock from a holder."""
+    token: int
+    """The token of the hold that the request got and that has ended, or 0."""
+
+
+class RequestIds:
+    """The recent requests of one tenant. Steals have their own room, so that ordinary traffic cannot displace them."""
+
+    __slots__ = ("_others", "_steals")
+
+    def __init__(self) -> None:
+        self._steals: OrderedDict[bytes, PastRequest] = OrderedDict()
+        self._others: OrderedDict[bytes, PastRequest] = OrderedDict()
+
+    def find(self, request: bytes, name: str, clock: int) -> PastRequest | None:
+        return self._find(_key(request, name), clock)
+
+    def note_steal(self, request: bytes, name: str, clock: int, has_robbed: bool) -> None:
+        key = _key(request, name)
+        past = self._find(key, clock)
+        self.add(PastRequest(key, clock, True, has_robbed or (past is not None and past.has_robbed), 0))
+
+    def note_end(self, request: bytes, name: str, clock: int, token: int) -> None:
+        key = _key(request, name)
+        past = self._find(key, clock) or PastRequest(key, clock, False, False, 0)
+        self.add(PastRequest(key, clock, past.is_steal, past.has_robbed, token))
+
+    def add(self, past: PastRequest) -> None:
+        self._steals.pop(past.key, None)
+        self._others.pop(past.key, None)
+        records = self._steals if past.is_steal else self._others
+        records[past.key] = past
+        if len(records) > limits.REQUEST_IDS_MAX:
+            records.popitem(last=False)
+
+    def records(self) -> list[PastRequest]:
+        """Return all records in an order from which :meth:`add` rebuilds the same state."""
+        return [*self._steals.values(), *self._others.values()]
+
+    def _find(self, key: bytes, clock: int) -> PastRequest | None:
+        past = self._steals.get(key) or self._others.get(key)
+        return past if past is not None and clock < past.when + limits.REQUEST_ID_MS else None
+
+
+def _key(request: bytes, name: str) -> bytes:
+    return blake2b(request + name.encode(), digest_size=16).digest()

@@ -1,0 +1,42 @@
+"""FINISH, and releases that say on whose behalf they come (``docs/protocol.md``, Operations)."""
+
+from holdfast.protocol.frames import BELIEVED, BY_HOLDER, FOR_OTHER, Kind, MarkKind, Reason, Status
+
+
+def marks(client, name):
+    return [(mark.kind, mark.value) for mark in client.view(name).marks]
+
+
+def test_finish_records_the_window_and_releases_even_at_the_quota(cluster, one):
+    cluster.allow(1)
+    token = one.acquire("job").token
+    assert one.op(Kind.FINISH, "job", token=token, lease=MarkKind.WINDOW, wait=7).status == Status.OK
+    assert marks(one, "job") == [(MarkKind.WINDOW, 7)]
+    assert not one.check("job", token)
+
+
+def test_finish_with_a_token_that_holds_nothing_records_nothing(one, two):
+    one.mark("q/1", MarkKind.OFFER)
+    token = one.acquire("q/1").token
+    two.release("q/1", token)
+    for kind in (MarkKind.WINDOW, MarkKind.OFFER):
+        assert one.op(Kind.FINISH, "q/1", token=token, lease=kind, wait=7).status == Status.NOT_HELD
+    assert [kind for kind, _ in marks(one, "q/1")] == [MarkKind.OFFER]
+
+
+def test_finish_withdraws_an_offer_unless_it_was_repeated_after_the_grant(one):
+    one.mark("q/1", MarkKind.OFFER)
+    token = one.acquire("q/1").token
+    one.mark("q/1", MarkKind.OFFER)
+    assert one.op(Kind.FINISH, "q/1", token=token, lease=MarkKind.OFFER).status == Status.OK
+    assert marks(one, "q/1")
+    one.op(Kind.FINISH, "q/1", token=one.acquire("q/1").token, lease=MarkKind.OFFER)
+    assert not marks(one, "q/1")
+
+
+def test_release_for_a_third_party_revokes_and_only_the_holder_frees(one, two):
+    token = one.op(Kind.ACQUIRE, "a", token=BELIEVED).token
+    assert one.op(Kind.RELEASE, "a", token=token, lease=FOR_OTHER).status == Status.OK
+    assert [holder.leaving for holder in one.view("a").holders] == [Reason.RELEASED]
+    assert two.op(Kind.RELEASE, "a", token=token, lease=BY_HOLDER).status == Status.OK
+    assert not one.view("a").holders

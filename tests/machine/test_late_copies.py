@@ -1,0 +1,88 @@
+"""Requests that arrive again after their hold or session has ended (``docs/protocol.md``)."""
+
+import msgspec
+import pytest
+
+from holdfast.protocol import limits
+from holdfast.protocol.frames import HoldsView, Kind, Options, Status
+
+REQUEST, SESSION = b"r" * 16, b"s" * 16
+FIRST, SECOND = SESSION + b"1" * 8, SESSION + b"2" * 8
+
+
+@pytest.mark.parametrize("now", [False, True])
+def test_copy_of_a_finished_steal_leaves_the_next_holder_alone(cluster, one, two, now):
+    one.release("a", one.acquire("a", steal=True, now=now, request=REQUEST).token)
+    two.acquire("a")
+    cluster.restart()
+    assert one.acquire("a", steal=True, now=now, request=REQUEST).status == Status.NOT_HELD
+    assert [holder.leaving for holder in two.view("a").holders] == [0]
+
+
+def test_copy_of_a_steal_that_robbed_and_timed_out_waits_like_any_acquire(cluster, one, two):
+    victim = two.acquire("a").token
+    one.acquire("a", steal=True, wait=100, request=REQUEST)
+    cluster.pass_time(100)
+    two.release("a", victim)
+    successor = two.acquire("a").token
+    assert one.acquire("a", steal=True, wait=100, request=REQUEST).status == Status.QUEUED
+    assert [(holder.token, holder.leaving) for holder in two.view("a").holders] == [(successor, 0)]
+
+
+def test_copy_of_a_cancelled_request_is_a_new_try(one):
+    first = one.acquire("a", request=REQUEST).token
+    one.op(Kind.CANCEL, "a", token=one.seq)
+    assert one.acquire("a", request=REQUEST).token > first
+
+
+def test_request_id_is_remembered_for_its_name_and_for_ten_minutes(cluster, one):
+    one.acquire("keeps the client known", ttl=2 * limits.REQUEST_ID_MS)
+    one.release("a", one.acquire("a", request=REQUEST).token)
+    assert one.acquire("b", request=REQUEST).status == Status.OK
+    cluster.pass_time(limits.REQUEST_ID_MS - 1)
+    assert one.acquire("a", request=REQUEST).status == Status.NOT_HELD
+    cluster.pass_time(1)
+    assert one.acquire("a", request=REQUEST).status == Status.OK
+
+
+def test_only_later_requests_of_the_same_tenant_and_class_displace_a_request_id(cluster, one, monkeypatch):
+    monkeypatch.setattr(limits, "REQUEST_IDS_MAX", 2)
+    stranger = cluster.client(tenant=2)
+    one.release("a", one.acquire("a", steal=True, request=REQUEST).token)
+    requests = [bytes([number]) * 16 for number in range(3)]
+    for request in requests:
+        one.release("a", one.acquire("a", request=request).token)
+        stranger.release("a", stranger.acquire("a", steal=True, request=request).token)
+    statuses = [one.acquire("a", request=request).status for request in (REQUEST, requests[1], requests[0])]
+    assert statuses == [Status.NOT_HELD, Status.NOT_HELD, Status.OK]
+
+
+def seal(client, lease, session):
+    return client.op(Kind.SEAL, token=client.number, lease=lease, options=Options(session=session)).status
+
+
+def test_operations_for_an_ended_incarnation_do_not_reach_its_successor(cluster, one, two):
+    first = one.open(SESSION)
+    assert seal(one, first, FIRST) == Status.OK
+    two.op(Kind.END, options=Options(session=FIRST, now=True))
+    second = one.open(SESSION)
+    assert seal(one, first, FIRST) == Status.LEASE_ENDED
+    assert seal(one, second, SECOND) == Status.OK
+    cluster.restart()
+    token = two.acquire("a").token
+    for kind in (Kind.ACQUIRE, Kind.RENEW, Kind.KEEPALIVE, Kind.END):
+        answer = two.op(kind, "a", token=token * (kind == Kind.RENEW), options=Options(session=FIRST, now=True))
+        assert answer.status == Status.LEASE_ENDED, kind
+    assert seal(one, second, FIRST) == Status.LEASE_ENDED
+    assert two.op(Kind.RENEW, "a", token=token, options=Options(session=SECOND)).status == Status.OK
+
+
+def test_holds_of_a_session_name_the_latest_loss_that_was_acknowledged(cluster, one, two):
+    lease = one.open(SESSION)
+    for name in "ab":
+        one.acquire(name, lease=lease)
+        two.op(Kind.FORCE, name)
+    one.keepalive(lease, change=1)
+    cluster.restart()
+    view = msgspec.convert(one.holds(lease), HoldsView)
+    assert (view.forgotten, [name for name, _, _ in view.lost]) == (1, ["b"])
