@@ -20,7 +20,8 @@ RULE = "a loss is reported"
 class LossReport:
     """Listens to one grant as an application does, and never calls anything that makes the SDK notice a loss."""
 
-    def __init__(self, watch: Watch, ask: Ask, lock: holdfast.Lock) -> None:
+    def __init__(self, watch: Watch, ask: Ask, lock: holdfast.Lock, after_pause_s: float) -> None:
+        self._after_pause_s = after_pause_s
         self._watch = watch
         self._ask = ask
         self._lock = lock
@@ -70,7 +71,7 @@ class LossReport:
             self._ended_at = world.now
         # Timers stand still while a machine sleeps, so the SDK notices the end of a lease at its next regular check.
         awake_at = process.asleep_until + LOOK_MS / 1000 * 1.01 if process.asleep_until else 0.0
-        due = max(self._ended_at, process.paused_until, awake_at) + LATE_S
+        due = max(self._ended_at, max(process.paused_until, awake_at) + self._after_pause_s) + LATE_S
         if world.now < due:
             world.at(due, self._check)
         else:

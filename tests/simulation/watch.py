@@ -105,9 +105,11 @@ class Ask:
         watch.tops[name] = max(watch.tops[name], token)
         watch.robberies.granted(name, token, self._since)
 
-    def expect_report(self, lock: holdfast.Lock) -> None:
-        """Check from now on that ``lock`` reports its end. Call it right after the grant."""
-        self.report = LossReport(self._watch, self, lock)
+    def expect_report(self, lock: holdfast.Lock, *, after_pause_s: float = 0.0) -> None:
+        """Check from now on that ``lock`` reports its end. Call it right after the grant.
+
+        ``after_pause_s`` is how long a process that wakes up may ask its agent before it reports a loss."""
+        self.report = LossReport(self._watch, self, lock, after_pause_s)
 
     def gone(self) -> None:
         self._returned()
