@@ -45,7 +45,7 @@ def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int |
     except OSError as error:
         if error.errno == errno.ESRCH:
             raise CallerEnded from None
-    if not caller.pid:
+    if not caller.pid or not hasattr(os, "pidfd_open"):  # as in builds of Python for an old C library
         return None
     try:
         pidfd = os.pidfd_open(caller.pid)

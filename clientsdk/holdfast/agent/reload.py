@@ -11,9 +11,10 @@ import logging
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import msgspec
 
@@ -30,6 +31,7 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 SETTLE_S: Final = 5.0
 """How long the service may take to answer what is under way."""
 _IMPORTS: Final = "import holdfast.cli.agent, holdfast.agent.reload"
+_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - only unnamed files are made there
 _MAIN: Final = "import sys; from holdfast.cli import main; sys.exit(main())"
 
 log = logging.getLogger("holdfast.agent")
@@ -67,22 +69,28 @@ def _execute(agent: SavedAgent, listening: Listening) -> None:
     others += [caller.pidfd for caller in agent.callers if caller.pidfd is not None]
     passed = Passed(listening.lock, listening.socket.fileno(), listening.is_own, others, encode(agent))
     descriptors = (passed.lock, passed.listening, *others)
-    file = os.memfd_create("holdfast-agent", 0)
     try:
-        with os.fdopen(os.dup(file), "wb") as writing:
-            writing.write(encode(passed))
-        os.lseek(file, 0, os.SEEK_SET)
-        for descriptor in descriptors:
-            os.set_inheritable(descriptor, True)
-        os.environ[VARIABLE] = str(file)
-        program = [sys.argv[0]] if Path(sys.argv[0]).is_file() else ["-c", _MAIN]
-        os.execv(sys.executable, [sys.executable, *program, *sys.argv[1:]])  # noqa: S606 - no shell is meant
+        with _unnamed_file() as file:
+            file.write(encode(passed))
+            file.flush()
+            os.lseek(file.fileno(), 0, os.SEEK_SET)
+            for descriptor in (file.fileno(), *descriptors):
+                os.set_inheritable(descriptor, True)
+            os.environ[VARIABLE] = str(file.fileno())
+            program = [sys.argv[0]] if Path(sys.argv[0]).is_file() else ["-c", _MAIN]
+            os.execv(sys.executable, [sys.executable, *program, *sys.argv[1:]])  # noqa: S606 - no shell is meant
     except OSError as error:
         log.error("not reloaded: %s", error)
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
         os.environ.pop(VARIABLE, None)
-        os.close(file)
+
+
+def _unnamed_file() -> IO[bytes]:
+    """Open a file without a name, in memory if possible, because the agent's state contains API keys."""
+    if hasattr(os, "memfd_create"):  # missing from builds of Python for an old C library, such as conda-forge's
+        return os.fdopen(os.memfd_create("holdfast-agent"), "w+b")
+    return tempfile.TemporaryFile(dir=_SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None)
 
 
 def passed_on() -> tuple[Listening, SavedAgent | None] | None:
