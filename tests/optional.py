@@ -26,10 +26,11 @@ def module(name: str) -> Probe:
     return lambda: "" if importlib.util.find_spec(name) else f"{name} is not installed: make optional"
 
 
-def skip_if_unmet(item: pytest.Item) -> None:
-    reasons = [_why_unmet(requirement) for mark in item.iter_markers("needs") for requirement in mark.args]
-    if any(reasons):
-        item.add_marker(pytest.mark.skip(reason="; ".join(filter(None, reasons))))
+def require(*requirements: str | Probe) -> None:
+    """Skip the running test at the first requirement that is not met."""
+    for requirement in requirements:
+        if reason := _why_unmet(requirement):
+            pytest.skip(reason)
 
 
 @cache

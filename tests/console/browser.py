@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
-import pytest
 from selenium.common.exceptions import TimeoutException, WebDriverException
 from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
+
+from tests.optional import needs
 
 AXE: Final = Path(sys.prefix) / "node_modules/axe-core/axe.min.js"
 WAIT_S: Final = 30.0
@@ -41,14 +42,9 @@ _SIGN_OUT: Final = """
 DESKTOP: Final = (1280, 800)
 PHONE: Final = (360, 740)
 
-_MISSING: Final = [
-    name for name in ("chromium", "chromedriver") if shutil.which(name) is None
-] + ([] if AXE.exists() else ["axe-core"])  # fmt: skip
-needs_browser = pytest.mark.skipif(
-    bool(_MISSING) and "CI" not in os.environ,
-    reason=f"no {', '.join(_MISSING)}: apt-get install chromium chromium-driver; make browser",
+needs_browser = needs(
+    "chromium", "chromedriver", lambda: "" if AXE.exists() else "axe-core is not installed: make browser"
 )
-"""In CI a missing browser is a failure."""
 
 T = TypeVar("T")
 

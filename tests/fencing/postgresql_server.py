@@ -11,9 +11,8 @@ import tempfile
 import time
 from pathlib import Path
 
-import pytest
-
 from tests.node.processes import free_addresses
+from tests.optional import needs
 
 START_S_MAX = 30.0
 SETTINGS = ("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off", "shared_buffers=16MB")
@@ -25,10 +24,11 @@ def program(name: str) -> str | None:
     return str(versions[-1]) if versions else shutil.which(name)
 
 
-needs_postgresql = pytest.mark.skipif(
-    program("initdb") is None and "CI" not in os.environ, reason="PostgreSQL is not installed: apt install postgresql"
-)
-"""In CI a missing server is a failure."""
+def _why_no_postgresql() -> str:
+    return "" if program("initdb") and program("psql") else "PostgreSQL is not installed: apt install postgresql"
+
+
+needs_postgresql = needs(_why_no_postgresql)
 
 
 class Refused(Exception):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import tempfile
 import time
@@ -13,20 +12,17 @@ from typing import Any
 
 import boto3
 import httpx
-import pytest
 from moto.server import ThreadedMotoServer
 
 from tests.node.processes import free_addresses
+from tests.optional import needs
 
 BUCKET = "bucket"
 USER = PASSWORD = "holdfast"
 START_S_MAX = 60.0
 
-needs_minio = pytest.mark.skipif(
-    shutil.which("minio") is None and "CI" not in os.environ,
-    reason="minio is not on PATH: conda-forge has it as minio-server",
-)
-"""In CI a missing server is a failure."""
+needs_minio = needs("minio")
+"""conda-forge has it as minio-server."""
 
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 talks to the tests' servers alone
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from tests.fuzz.seeds import seeds, vectors
 from tests.fuzz.targets import TARGETS
+from tests.optional import module, needs
 
 ROOT = Path(__file__).parents[2]
 SEEDS = seeds()
@@ -77,8 +78,8 @@ def test_the_limit_would_be_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.timeout(300)
+@needs(module("atheris"))
 def test_a_slice_of_the_fuzzer_finds_nothing() -> None:
-    pytest.importorskip("atheris", reason="has no wheel for this platform")
     command = [sys.executable, "-m", "tests.fuzz", "-runs=1000", "-seed=1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False, cwd=ROOT)
     assert done.returncode == 0, done.stderr[-4000:]

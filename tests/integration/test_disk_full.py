@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from holdfast.cluster import LocalCluster, Shape
 
 from ..chaos.damage import fill, small_disk
@@ -16,6 +18,7 @@ from ..cli.processes import wait_until
 
 
 @needs(Need.MOUNT)
+@pytest.mark.long
 async def test_a_full_disk_ends_its_node_and_nothing_else(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with LocalCluster(data, shape=Shape(3, 1, 3)):

@@ -15,6 +15,7 @@ from urllib.request import urlopen
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+from tests.optional import needs
 
 
 @pytest.fixture(params=[False, True], ids=["http", "https"])
@@ -33,6 +34,7 @@ def shell(cluster: LocalCluster) -> Iterator[subprocess.Popen[str]]:
         shell.stdin.close()
 
 
+@needs("bash", "curl")
 def test_a_lock_is_taken_renewed_released_and_held_by_a_connection(
     cluster: LocalCluster, shell: subprocess.Popen[str]
 ) -> None:

@@ -27,6 +27,7 @@ def python(section: str) -> str:
 
 
 @needs_postgresql
+@pytest.mark.long
 def test_postgresql_refuses_who_is_late(settings: dict[str, str]) -> None:
     (script,) = blocks(FENCING, "sh")
     server = PostgreSQLServer()
@@ -47,6 +48,7 @@ def test_postgresql_refuses_who_is_late(settings: dict[str, str]) -> None:
 
 
 @needs_redis
+@pytest.mark.long
 def test_redis_refuses_who_is_late(settings: dict[str, str], tmp_path: Path) -> None:
     server = RedisServer(tmp_path)
     try:
@@ -58,6 +60,7 @@ def test_redis_refuses_who_is_late(settings: dict[str, str], tmp_path: Path) -> 
         server.kill()
 
 
+@pytest.mark.long
 def test_s3_refuses_who_is_late(settings: dict[str, str]) -> None:
     with s3_server() as url:
         account = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "x", "AWS_DEFAULT_REGION": "us-east-1"}

@@ -105,6 +105,7 @@ def test_units_of_systemd(deployment: Deployment, tmp_path: Path, monkeypatch: p
         with_lock(url, key)
 
 
+@pytest.mark.long
 def test_services_of_compose(
     deployment: Deployment, absent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,6 +138,7 @@ def test_services_of_compose(
     assert (tmp_path / "keys" / "operator_key").read_text().startswith("hf_")
 
 
+@pytest.mark.long
 def test_pods_of_kubernetes(deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     base = INFRA / "kubernetes" / "base"
     *node_ports, node_metrics, agent_metrics = free_ports(5)

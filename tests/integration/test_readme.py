@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.optional import needs
+
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 SDK = (ROOT / "docs" / "sdk.md").read_text()
@@ -25,6 +27,8 @@ def blocks(text: str, language: str) -> list[str]:
 COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines() if line.strip()]
 
 
+@pytest.mark.long
+@needs("make")
 @pytest.mark.parametrize("line", [line for block in blocks(TESTING, "") for line in block.splitlines()])
 def test_what_the_page_on_testing_says_to_type_is_there(line: str) -> None:
     """Long runs are asked only what they would do."""
@@ -52,10 +56,11 @@ def _typed(command: str) -> list[str]:
 
 def test_the_commands_run(settings: dict[str, str]) -> None:
     assert len(COMMANDS) >= 4
-    said = "".join(run(_typed(command), settings) for command in COMMANDS)
+    said = "".join(run(_typed(command), settings) for command in COMMANDS if not command.startswith("curl "))
     assert len(re.findall(r"^token \d+$", said, re.MULTILINE)) == 1
 
 
+@needs("curl")
 def test_the_examples_of_http_answer(settings: dict[str, str]) -> None:
     asked = [command for command in COMMANDS if command.startswith("curl ")]
     answers = [json.loads(run(["sh", "-c", command.replace("invoices/7", "curl")], settings)) for command in asked]

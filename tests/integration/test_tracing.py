@@ -180,6 +180,7 @@ async def test_exemplars_name_spans_and_all_metrics_are_exported(cluster, receiv
     await until(lambda: families.keys() <= {metric.name.replace(".", "_") for _, metric in receiver.metrics()})
 
 
+@pytest.mark.long
 async def test_a_collector_that_never_answers_stops_neither_locks_nor_the_exit(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "3600")
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "10")

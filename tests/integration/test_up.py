@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 from holdfast.address import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
 from holdfast.local import Credentials
+from tests.optional import needs
 
 from ..cli.processes import gone, wait_until
 from .running import HOLDFAST, Up, environment_in, holdfast
@@ -87,7 +89,16 @@ def test_settings_of_other_servers_do_not_matter(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
+def why_no_ipv6() -> str:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError as error:
+        return f"this machine cannot listen on ::1: {error}"
+    return ""
+
+
 @pytest.mark.parametrize("options", [[], ["--tls"]])
+@needs("curl", why_no_ipv6)
 def test_it_listens_on_ipv6(tmp_path: Path, options: list[str]) -> None:
     ask = 'curl -gfsS ${HOLDFAST_CA:+--cacert "$HOLDFAST_CA"} -H "Authorization: Bearer $HOLDFAST_API_KEY"'
     look = f'{ask} "$HOLDFAST_HTTP_URL/v1/locks/a" && echo "$HOLDFAST_GRPC"'

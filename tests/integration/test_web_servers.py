@@ -18,7 +18,7 @@ import pytest
 from holdfast.cluster import LocalCluster, Shape
 from tests.cli.processes import wait_until
 from tests.node.processes import free_addresses
-from tests.router.admission.redis_server import RedisServer
+from tests.router.admission.redis_server import RedisServer, needs_redis
 
 REQUESTS = 300
 WORKERS = 4
@@ -91,6 +91,7 @@ def counted(program: Path) -> int:
     return int((program / "count").read_text() or 0)  # empty while it is written
 
 
+@pytest.mark.long
 def test_requests_to_forked_workers_count_also_when_the_router_dies(cluster: LocalCluster, program: Path) -> None:
     (address,) = free_addresses(1)
 
@@ -116,6 +117,8 @@ def test_requests_to_forked_workers_count_also_when_the_router_dies(cluster: Loc
     assert counted(program) == REQUESTS
 
 
+@pytest.mark.long
+@needs_redis
 def test_tasks_of_forked_workers_count_also_when_the_router_dies(cluster: LocalCluster, program: Path) -> None:
     broker = RedisServer(program)
     caller = f"""

@@ -21,6 +21,7 @@ OPTIONS = "--concurrency 1 8 --contended 2 --repetitions 2 --seconds 0.3"
 
 @pytest.mark.usefixtures("cold")
 @pytest.mark.skipif(sys.platform != "linux", reason="processes are measured by what Linux tells of them")
+@pytest.mark.long
 def test_every_repetition_is_kept_and_their_medians_are_shown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

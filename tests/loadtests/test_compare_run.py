@@ -31,6 +31,7 @@ LIMIT_S = 100.0
 
 @needs_redis
 @pytest.mark.skipif(sys.platform != "linux", reason="processes are measured by what Linux tells of them")
+@pytest.mark.long
 def test_holdfast_the_floor_and_redis_are_compared_and_nothing_is_left(tmp_path: Path) -> None:
     temporary, kept, chart = tmp_path / "tmp", tmp_path / "kept.json", tmp_path / "chart.svg"
     temporary.mkdir()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import os
 import subprocess
@@ -65,7 +64,7 @@ def serving() -> Iterator[str]:
         thread.join()
 
 
-@pytest.mark.skipif(importlib.util.find_spec("locust") is None, reason="Locust is not installed")
+@pytest.mark.long
 def test_refusals_are_no_failures_but_broken_promises_and_answers_that_are_none_are(tmp_path: Path) -> None:
     out = tmp_path / "figures.json"
     words = ["-f", str(LOCUSTFILE), "--headless", "-u", "1", "-t", "4s", "--rate", "100", "--figures", str(out)]

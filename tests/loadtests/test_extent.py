@@ -22,7 +22,7 @@ from loadtests.extent.sessions import sessions
 from loadtests.extent.waiters import waiters
 from loadtests.spread import Spread
 
-pytestmark = pytest.mark.usefixtures("cold")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("cold")]
 
 
 @pytest.fixture(scope="module")

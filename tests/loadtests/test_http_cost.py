@@ -16,6 +16,7 @@ OPTIONS = "--connections 2 --batches 1 --repetitions 2 --seconds 0.2"
 
 @pytest.mark.usefixtures("cold")
 @pytest.mark.skipif(sys.platform != "linux", reason="processes are measured by what Linux tells of them")
+@pytest.mark.long
 def test_everything_is_asked_in_each_round_and_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kept = tmp_path / "kept" / "http-cost.json"
     http_cost.main([*OPTIONS.split(), "--json", str(kept)])

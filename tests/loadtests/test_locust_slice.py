@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 from pathlib import Path
 
 import msgspec
@@ -15,8 +14,7 @@ from loadtests.locust.verdict import verbs_of
 SECONDS = 2
 
 
-# Not importorskip: what imports Locust has its sockets and threads replaced.
-@pytest.mark.skipif(importlib.util.find_spec("locust") is None, reason="Locust is not installed")
+@pytest.mark.long
 def test_two_scenarios_by_two_ways_leave_a_report_without_failures(tmp_path: Path) -> None:
     words = ["--scenario", "hot,sessions", "--through", "sdk,http", "--users", "8", "--seconds", str(SECONDS)]
     made = run.run(run.options_of([*words, "--shape", "soak"]), tmp_path)

@@ -23,6 +23,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @needs_postgresql
+@pytest.mark.long
 def test_only_the_method_that_leaves_its_offers_is_blamed(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -35,6 +36,7 @@ def test_only_the_method_that_leaves_its_offers_is_blamed(
     assert {line.partition(": ")[0] for line in report.broken} == {"claim_any, `{orders}/`"}
 
 
+@pytest.mark.long
 def test_sets_trees_and_leaders_are_measured(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
     assert show(lock_sets.measure(cluster, clients=3, processes=2, pools=[5], seconds=0.05)) == 0
     assert show(tree.measure(cluster, depth=1, turns=1)) == 0

@@ -13,6 +13,7 @@ from loadtests.locust.plans import Turn
 from loadtests.locust.timeline import Row, Timeline
 from loadtests.locust.verdict import Bounds, Breaking, Step
 from loadtests.locust.vocabulary import Outcome
+from tests.optional import module, needs
 
 BOUNDS = Bounds(p99_ms=100.0, refused=0.01)
 MOST_20 = "The most was 400 operations/s, with 20 users."
@@ -113,8 +114,8 @@ def test_the_report_has_the_verdict_the_steps_and_the_operations(tmp_path: Path)
     assert msgspec.json.decode((tmp_path / "report.json").read_bytes(), type=report.Report) == made
 
 
+@needs(module("matplotlib"))
 def test_the_chart_is_drawn(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib", reason="in the extra load, for charts alone")
     figures = run_of("steps", (10, 5.0), (30, 50.0))
     (tmp_path / report.FIGURES).write_bytes(msgspec.json.encode(figures))
     report.make(tmp_path, BOUNDS)

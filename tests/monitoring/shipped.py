@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 
 ROOT = Path(__file__).parents[2]
@@ -18,12 +15,6 @@ INFRA = ROOT / "infra"
 MONITORING = INFRA / "monitoring"
 DOCS = ROOT / "docs"
 _UNITS_MS = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-
-
-def needs(*programs: str) -> pytest.MarkDecorator:
-    """In CI a missing program is a failure."""
-    missing = [program for program in programs if shutil.which(program) is None]
-    return pytest.mark.skipif(bool(missing) and "CI" not in os.environ, reason=f"not installed: {missing}")
 
 
 def output_of(*command: str | Path, given: str = "") -> str:

@@ -16,27 +16,19 @@ import yaml
 from holdfast.cluster import LocalCluster, Shape
 from tests.cli.processes import wait_until
 from tests.integration.running import HOLDFAST, holdfast
+from tests.optional import needs
 
-from .shipped import INFRA, dashboards, needs, output_of, rule_file
+from .shipped import INFRA, dashboards, output_of, rule_file
 
 pytestmark = pytest.mark.long
 COMPOSE = INFRA / "docker" / "compose.yaml"
-
-
-def optional(program: str) -> pytest.MarkDecorator:
-    """Debian 12 has it too old or not at all. CI installs it where there is micromamba."""
-    return (
-        needs(program)
-        if shutil.which("micromamba")
-        else pytest.mark.skipif(not shutil.which(program), reason=f"not installed: {program}")
-    )
 
 
 def of_kind(built: str, *kinds: str) -> dict[str, Any]:
     return {each["metadata"]["name"]: each for each in yaml.safe_load_all(built) if each["kind"] in kinds}
 
 
-@optional("kustomize")
+@needs("kustomize")
 @needs("kubernetes-validate")
 @pytest.mark.parametrize("folder", ["base", "examples/tracing"])
 def test_kubernetes(folder: str, tmp_path: Path) -> None:
@@ -57,7 +49,7 @@ def test_kubernetes(folder: str, tmp_path: Path) -> None:
     assert built.count("--otlp-endpoint") == (0 if folder == "base" else 3)
 
 
-@optional("docker-compose")
+@needs("docker-compose")
 def test_compose() -> None:
     services = json.loads(output_of("docker-compose", "-f", COMPOSE, "config", "--format", "json"))["services"]
     mounted = [one["source"] for each in services.values() for one in each.get("volumes", ()) if one["type"] == "bind"]

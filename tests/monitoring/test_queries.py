@@ -8,8 +8,10 @@ from string import Template
 
 import pytest
 
+from tests.optional import needs
+
 from .load import KEPT
-from .shipped import DOCS, dashboards, needs, output_of, questions, rules
+from .shipped import DOCS, dashboards, output_of, questions, rules
 from .watched import NODES, WatchedCluster, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "promtool", "redis-server")]

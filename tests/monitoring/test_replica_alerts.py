@@ -6,7 +6,8 @@ import shutil
 
 import pytest
 
-from .shipped import needs
+from tests.optional import needs
+
 from .watched import NODES, WatchedCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]

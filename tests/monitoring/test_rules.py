@@ -8,7 +8,9 @@ from pathlib import Path
 
 import yaml
 
-from .shipped import DOCS, MONITORING, dashboards, needs, output_of, questions, rule_file, rules
+from tests.optional import needs
+
+from .shipped import DOCS, MONITORING, dashboards, output_of, questions, rule_file, rules
 
 STEP_S = 30
 FAULT_AT_S = CURE_AFTER_S = 600

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from .shipped import needs
+from tests.optional import needs
+
 from .watched import WatchedCluster, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]

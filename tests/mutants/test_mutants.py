@@ -48,16 +48,19 @@ def made_up(tmp_path: Path, body: str) -> str:
     return str(file)
 
 
+@pytest.mark.long
 def test_a_test_that_fails_anyway_catches_nothing(tmp_path: Path) -> None:
     assert "fails without any mutant" in trouble_without_mutant(made_up(tmp_path, "assert 1 == 2"))
 
 
+@pytest.mark.long
 def test_a_file_without_tests_catches_nothing(tmp_path: Path) -> None:
     (tmp_path / "test_empty.py").write_text("")
     assert "has no tests" in trouble_without_mutant(str(tmp_path / "test_empty.py"))
 
 
 @pytest.mark.parametrize("body", ["pass", "None.no_such_method()"], ids=["no test fails", "the mutant is mistaken"])
+@pytest.mark.long
 def test_a_survivor_is_called_one(tmp_path: Path, body: str) -> None:
     selection = Selection((made_up(tmp_path, body),))
     survivor = Mutant(MUTANTS[0].name, Promise.KEPT, MUTANTS[0].apply, (selection,))

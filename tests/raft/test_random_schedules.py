@@ -46,6 +46,7 @@ def test_schedule_of_several_groups_on_four_nodes(seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("first", range(100_000, 100_000 + LONG_SEEDS, BLOCK))
 def test_many_schedules(first: int) -> None:
     for seed in range(first, first + BLOCK):

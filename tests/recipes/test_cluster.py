@@ -40,7 +40,8 @@ asyncio.run(main())
 import time, holdfast.sync
 with holdfast.sync.connect().election("e", ttl=600).campaign():
     print(flush=True)
-    time.sleep(600)
+    while True:  # Python does not handle a signal that arrives just as a sleep begins until that sleep ends
+        time.sleep(0.05)
 """,
 }
 LEADERS["a thread that never ends"] = """

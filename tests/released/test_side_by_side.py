@@ -23,6 +23,8 @@ from ..integration.running import HOLDFAST
 from ..integration.test_by_hand import free_ports
 from .checkout import FIRST_RELEASE, LEVEL_2, check_out, environment_of
 
+pytestmark = pytest.mark.long
+
 WORKER = Path(__file__).with_name("worker.py")
 
 
@@ -34,7 +36,7 @@ class Release:
     """Of the clusters that it forms."""
 
 
-@pytest.fixture(scope="module", params=[(FIRST_RELEASE, 1), pytest.param((LEVEL_2, 2), marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=[(FIRST_RELEASE, 1), (LEVEL_2, 2)])
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
     revision, level = request.param
     return Release(environment_of(check_out(revision, tmp_path_factory.mktemp(revision))), level)

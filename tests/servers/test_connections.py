@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import resource
-from collections.abc import Iterator
 
 import pytest
 
 from holdfast.servers import connections
-from holdfast.servers.connections import FILES_KEPT, Acceptor
+from holdfast.servers.connections import Acceptor
 
 
 @pytest.fixture
-def few_files() -> Iterator[None]:
-    """So few that whoever comes is refused."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/proc/self/fd")) + FILES_KEPT, hard))
-    yield
-    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+def few_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reserve every file that the process may open, so that each connection is refused."""
+    monkeypatch.setattr(connections, "FILES_KEPT", resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
 async def test_refused_connections_are_told_of_at_once_and_then_counted(

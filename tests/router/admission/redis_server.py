@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import signal
 import socket
 import subprocess
 import time
 from pathlib import Path
 
-import pytest
-
 from tests.node.processes import free_addresses
+from tests.optional import needs
 
-needs_redis = pytest.mark.skipif(
-    shutil.which("redis-server") is None and "CI" not in os.environ, reason="redis-server is not installed"
-)
-"""In CI a missing redis-server is a failure."""
+needs_redis = needs("redis-server")
 START_S_MAX = 10.0
 
 
