@@ -15,6 +15,7 @@ from pathlib import Path
 import uvloop
 
 from holdfast.protocol.addresses import check_plaintext, split_address
+from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
@@ -32,6 +33,7 @@ from .formation import (
     write_formation,
 )
 from .machine import NewerRelease
+from .machine.text_rules import PythonUnknown
 from .node.process import Node, listening_line
 from .node.surroundings import Surroundings
 from .raft import LogDamaged
@@ -42,6 +44,11 @@ from .raft.snapshots import SnapshotDamaged
 log = logging.getLogger("holdfast.node")
 
 EXIT_USAGE, EXIT_DATA, EXIT_DISK, EXIT_PORT = 2, 3, 4, 5
+STATE_THE_PYTHON = (
+    "An earlier release wrote it to the log, and this node cannot know whether it was accepted. Nothing is lost: start "
+    "every node with --replay-as-python VERSION, or set HOLDFAST_REPLAY_AS_PYTHON, where VERSION is that of the Python "
+    f"under which the earlier release last ran: one of {', '.join(PYTHONS)} (docs/upgrading.md)"
+)
 
 
 def _arguments() -> argparse.ArgumentParser:
@@ -137,7 +144,8 @@ async def _measure(
 
 async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitStack) -> None:
     tls = _certificates(options)
-    node = Node(Surroundings(open_directory(options.data)), options.listen, options.advertise, tls=tls)
+    surroundings = Surroundings(open_directory(options.data), replay_as_python=options.replay_as_python)
+    node = Node(surroundings, options.listen, options.advertise, tls=tls)
     where = node.listening
     try:
         await node.run()
@@ -236,6 +244,8 @@ def main() -> int:
         return _fail(EXIT_USAGE if options.command == "form" else EXIT_DATA, error)
     except (JournalDamaged, SnapshotDamaged, LogDamaged, DirectoryInUse, NewerRelease) as error:
         return _fail(EXIT_DATA, error)
+    except PythonUnknown as error:
+        return _fail(EXIT_DATA, PythonUnknown(f"{error}. {STATE_THE_PYTHON}"))
     except (DiskFull, DiskError, JournalFailed) as error:
         return _fail(EXIT_DISK, error)
     except (KeyboardInterrupt, asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""``python tests/released/record.py LEVEL``: random logs, and what the code that is imported makes of them.
+"""``python tests/released/record.py LEVEL [FILE]``: random logs, and what the imported code makes of them.
 
 Done once for each level, by the release that brings it, before it goes out; with the packages and tests of a release on
 ``PYTHONPATH`` it records what that one does. Every log begins at level 1.
@@ -30,6 +30,9 @@ TRACES = 60
 CHANGES = 300
 EVERY = 16
 """Entries between two digests that are noted."""
+
+LABELS = ("\U0001fa77", "\U0001faea", "a\u200db", "a\nb")
+"""From level 5 on: all but the last are allowed, whether the interpreter finds them printable or not."""
 
 Entry = tuple[int, int, bytes | None]
 
@@ -122,6 +125,9 @@ def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
         changes.RevokeKey(rng.choice(keys)),
         changes.Note(tenant.number, "lock.break", f"lock-{number}", {"reason": "because"}),
     ]
+    if getattr(machine, "level", 1) >= 5:
+        label = rng.choice(LABELS)
+        made += [changes.SetTenant(named, label), changes.CreateKey(named, key_of(rng, label))]
     actor = machine.tenancy.tenants[0].keys[0].id if rng.random() < 0.7 else rng.choice(keys)
     id_ = rng.choice([number, number, number, max(number - 3, 0)]).to_bytes(16, "big")
     expected = rng.choice([0, 0, 0, tenant.version, 1])
@@ -180,11 +186,11 @@ def meta(seed: int, level: int) -> dict[str, Any]:
     return {"genesis": encode(record), "log": log, "digests": digests, "last": machine.digest, **outcome(machine)}
 
 
-def main(level: int) -> None:
+def main(level: int, path: str | Path | None = None) -> None:
     found = {"locks": [locks(seed, level) for seed in range(TRACES)], "meta": [meta(seed, level) for seed in range(3)]}
-    with lzma.open(Path(__file__).parent / "logs" / f"level-{level}.xz", "wb") as file:
+    with lzma.open(path or Path(__file__).parent / "logs" / f"level-{level}.xz", "wb") as file:
         file.write(msgspec.msgpack.encode(found))
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    main(int(sys.argv[1]), *sys.argv[2:])

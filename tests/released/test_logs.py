@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import lzma
+import os
+import subprocess
+import sys
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -11,15 +14,17 @@ import msgspec
 import pytest
 
 from holdfast.protocol.frames import QuotaShare
-from holdfast.protocol.levels import COORDINATING, OLDEST
+from holdfast.protocol.levels import COORDINATING, NEWEST, OLDEST
 from holdfast.protocol.messages import decode_meta
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
 
 LOGS = Path(__file__).with_name("logs")
+RELEASED = range(OLDEST, COORDINATING + 1)
+"""The levels that a release has shipped. A later one may still change, so its logs are not kept."""
 
 
-def read(level: int) -> dict[str, Any]:
-    with lzma.open(LOGS / f"level-{level}.xz") as file:
+def read(path: Path) -> dict[str, Any]:
+    with lzma.open(path) as file:
         found: dict[str, Any] = msgspec.msgpack.decode(file.read(), strict=False)
     return found
 
@@ -33,9 +38,23 @@ def born(kind: str, genesis: Any) -> LockMachine | MetaMachine:
 
 
 @pytest.mark.parametrize("kind", ["locks", "meta"])
-@pytest.mark.parametrize("level", range(OLDEST, COORDINATING + 1))  # level 5 is recorded at its release
+@pytest.mark.parametrize("level", RELEASED)
 def test_recorded_logs_have_the_digests_that_they_had(kind: str, level: int) -> None:
-    for number, known in enumerate(read(level)[kind]):
+    replay(LOGS / f"level-{level}.xz", kind, level)
+
+
+@pytest.mark.long
+def test_logs_of_the_newest_level_have_the_same_digests_in_another_interpreter(tmp_path: Path) -> None:
+    """The other one has another hash seed. CI also gives it another version of Python: see ``make digests``."""
+    python, path = os.environ.get("HOLDFAST_TEST_OTHER_PYTHON") or sys.executable, tmp_path / "logs.xz"
+    command = [python, "-m", "tests.released.record", str(NEWEST), path]
+    subprocess.run(command, cwd=LOGS.parents[2], env={**os.environ, "PYTHONHASHSEED": "random"}, check=True)
+    for kind in ("locks", "meta"):
+        replay(path, kind, NEWEST)
+
+
+def replay(path: Path, kind: str, level: int) -> None:
+    for number, known in enumerate(read(path)[kind]):
         machine, restored = born(kind, known["genesis"]), born(kind, known["genesis"])
         half = known["log"][len(known["log"]) // 2][0]
         for index, term, payload in known["log"]:

@@ -7,10 +7,11 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from holdfast.protocol.changes import Change, Changed, Note, SuspendTenant, decode_change
-from holdfast.protocol.errors import Code, Conflict, HoldfastError, OutcomeUnknown, Unavailable
+from holdfast.protocol.changes import Change, Changed, Note, SetTenant, SuspendTenant, decode_change
+from holdfast.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import Kind, OperationBatch, Options, decode_group_request, encode
-from holdfast.protocol.messages import Beat, Refusal
+from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
+from holdfast.protocol.messages import Beat, GroupRole, Refusal
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin.audit import acts_of
 from holdfast_router.dispatch.records import Outcome, PendingBatch
@@ -25,14 +26,18 @@ RULER = Principal(0, "operatoraaaa", KeyRole.ADMIN)
 class Meta:
     """The meta group: answers what it gets as it is told to, one after the other."""
 
-    def __init__(self, *replies: Changed | Refusal) -> None:
+    def __init__(self, *replies: Changed | Refusal, level: int | None = NEWEST) -> None:
+        self.roles = [] if level is None else [GroupRole(0, 1, 1, True, level)]
         self.replies = list(replies)
         self.got: list[Change] = []
         self.directory = Directory(asyncio.get_running_loop().time)
         self.directory.adopt(meta_of())
         self.directory.beat(Beat(1, 1))
         self.metadata = MetadataClient(
-            InternalClient(self._submit, asyncio.get_running_loop().time), self.directory, self._draw
+            InternalClient(self._submit, asyncio.get_running_loop().time),
+            self.directory,
+            self._draw,
+            lambda: self.roles,
         )
         self._drawn = 0
 
@@ -69,6 +74,24 @@ async def test_a_change_whose_outcome_is_unknown_is_sent_again_as_the_same() -> 
     assert await meta.make() == Changed(1, 1)
     assert len({(change.id, change.when_ms, change.key, change.address) for change in meta.got}) == 1
     assert len(meta.got) == 3
+
+
+@pytest.mark.parametrize("level", [0, COORDINATING])
+async def test_label_on_which_pythons_disagree_is_not_sent_below_level_5(level: int) -> None:
+    meta = Meta(Changed(1, 1), level=level)
+    with pytest.raises(InvalidArgument, match=r"U\+1FA77.*holdfast upgrade"):
+        await meta.metadata.make(RULER, "", SetTenant("tenant1", "Shop \U0001fa77"))
+    assert meta.got == []
+    await meta.metadata.make(RULER, "", SetTenant("tenant1", "Läden \U0001f600"))
+
+
+async def test_label_on_which_pythons_disagree_waits_until_the_level_is_known() -> None:
+    meta = Meta(Changed(1, 1), level=None)
+    making = asyncio.create_task(meta.metadata.make(RULER, "", SetTenant("tenant1", "Shop \U0001fa77")))
+    await asyncio.sleep(0)
+    assert meta.got == []
+    meta.roles = [GroupRole(0, 1, 1, True, HARDENED)]
+    assert await making == Changed(1, 1)
 
 
 async def test_what_the_group_refuses_is_raised_as_it_is_and_not_tried_again() -> None:

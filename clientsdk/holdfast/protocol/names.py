@@ -24,7 +24,8 @@ def check_name(name: str) -> None:
         raise InvalidName(f"a lock name is a str, not {kind}{': decode it first' if kind == 'bytes' else ''}")
     if not name:
         raise InvalidName("a lock name has at least one character")
-    # Four bytes is the longest a code point gets: most names need no encoding to be measured.
+    # Four bytes is the longest a code point gets: most names need no encoding to be measured. No version of Python
+    # finds a control character or a surrogate printable, so the shortcut does not change the result.
     if len(name) * 4 > NAME_BYTES_MAX or not name.isprintable():
         try:
             size = len(name.encode())
@@ -32,8 +33,13 @@ def check_name(name: str) -> None:
             raise InvalidName("a lock name has to be encodable as UTF-8 (it holds a lone surrogate)") from None
         if size > NAME_BYTES_MAX:
             raise InvalidName(f"a lock name has at most {NAME_BYTES_MAX} bytes as UTF-8; this one has {size}")
-        if _CONTROL.search(name):
+        if has_control_character(name):
             raise InvalidName("a lock name holds no control characters")
+
+
+def has_control_character(text: str) -> bool:
+    """Return whether ``text`` has a character that names and labels must not have. Unicode never adds to these."""
+    return _CONTROL.search(text) is not None
 
 
 def tag_of(name: str) -> str:

@@ -22,6 +22,7 @@ import msgspec
 from holdfast.address import SET_BY_KUBERNETES
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
+from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.keys import split_key
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.redact import REDACTED
@@ -129,6 +130,13 @@ def _log_level(text: str) -> str:
     return text.lower()
 
 
+def _python(text: str) -> str:
+    version = ".".join(text.split(".")[:2])
+    if version not in PYTHONS:
+        raise ValueError(f"the version of Python must be one of {', '.join(PYTHONS)}, got {text!r}")
+    return version
+
+
 def _file_of(text: str, place: Callable[[str], str]) -> str:
     return place(text)
 
@@ -188,6 +196,11 @@ SETTINGS: Final = (
     Setting(
         "advertise", (NODE,), "where others find it, if that is not where it listens", "HOST:PORT",
         read=reachable_address,
+    ),
+    Setting(
+        "replay-as-python", (NODE,),
+        "the version of Python under which a release up to 0.4.0 last ran on this data, such as 3.11",
+        "VERSION", read=_python, variable="HOLDFAST_REPLAY_AS_PYTHON",
     ),
     Setting("metrics", (NODE, AGENT), "serve /metrics for Prometheus there", "HOST:PORT", read=listening_address),
     Setting(

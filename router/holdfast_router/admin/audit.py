@@ -54,7 +54,7 @@ class Auditor:
         self._directory = directory
         self._deliver = deliver
         self._internal = InternalClient(submit, asyncio.get_running_loop().time)
-        self._metadata = MetadataClient(self._internal, directory, draw)
+        self._metadata = MetadataClient(self._internal, directory, draw, roles)
         self._admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
         self._state_before = StateBefore(self._internal, self._groups, self._place)
         lock_admin = LockAdmin(self._internal, self._metadata, self._state_before, self._groups, self._place)

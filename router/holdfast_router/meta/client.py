@@ -33,7 +33,9 @@ from holdfast.protocol.frames import (
     decode_answers,
     encode,
 )
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.labels import check_undisputed
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.messages import GroupRole, Msg
 from holdfast.protocol.tenants import Principal
 
 from ..dispatch.groups import META_GROUP
@@ -54,9 +56,16 @@ log = logging.getLogger("holdfast.router")
 
 
 class MetadataClient:
-    """``draw`` makes random bytes."""
+    """``draw`` makes random bytes. ``roles`` returns the leaders of the groups, with their levels."""
 
-    def __init__(self, internal: InternalClient, directory: Directory, draw: Callable[[int], bytes]) -> None:
+    def __init__(
+        self,
+        internal: InternalClient,
+        directory: Directory,
+        draw: Callable[[int], bytes],
+        roles: Callable[[], list[GroupRole]] = list,
+    ) -> None:
+        self._roles = roles
         self._internal = internal
         self._directory = directory
         self._draw = draw
@@ -72,19 +81,21 @@ class MetadataClient:
         """
         number = number or self._draw(CHANGE_ID_BYTES)
         change = Change(number, principal.key, address, int(time.time() * 1000), action, expected)
-        changed = await self._send(Options(change=encode(change)))
+        changed = await self._send(change)
         if changed.code:
             raise error_of(changed.code, changed.message)
         await self._directory.reached(changed.version, TRY_S)
         return changed
 
-    async def _send(self, options: Options) -> Changed:
+    async def _send(self, change: Change) -> Changed:
+        options = Options(change=encode(change))
         loop = asyncio.get_running_loop()
         ends = loop.time() + CHANGE_WAIT_S
         unknown: OutcomeUnknown | None = None
         while True:
             wait_s = min(max(ends - loop.time(), PAUSE_S), TRY_S)
             try:
+                self._check_labels(change.action)
                 answers = await self._internal.ask(META_GROUP, 0, Kind.CHANGE, wait_s=wait_s, options=options)
                 return _changed_of(answers)
             except (OutcomeUnknown, Unavailable) as error:
@@ -93,6 +104,18 @@ class MetadataClient:
                 if loop.time() + PAUSE_S >= ends:
                     raise unknown or error from None
             await asyncio.sleep(PAUSE_S)
+
+    def _check_labels(self, action: Action) -> None:
+        """Refuse labels that the meta group cannot apply alike on every replica at its present level."""
+        level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
+        if level is not None and level >= HARDENED:
+            return
+        try:
+            check_undisputed(action)
+        except InvalidArgument:
+            if level is None:
+                raise Unavailable("the meta group has no leader: try again") from None
+            raise
 
     async def note(self, principal: Principal, address: str, note: Note) -> Ended:
         """Write to the audit log what is about to be done. Returns a function that writes how it ended.

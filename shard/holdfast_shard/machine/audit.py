@@ -71,7 +71,7 @@ def _place(tenant: int, queue: deque[tuple[int, T]]) -> tuple[int, int, int]:
 
 View = dict[str, str | int]
 ALL: Final = AuditFilter()
-_AND_MORE: Final = re.compile(r" and \d+ more$")
+_AND_MORE: Final = re.compile(r" and [0-9]+ more$")
 
 
 class Kept(msgspec.Struct, frozen=True):

@@ -24,7 +24,7 @@ from holdfast.protocol.frames import (
     decoder,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, NEWEST
+from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
 from holdfast.protocol.messages import MetaRecord, NodeRecord, decode_meta
 from holdfast.protocol.tenants import OPERATOR, Quotas
@@ -36,6 +36,7 @@ from .key_use import KeyUse
 from .quota_shares import QuotaShares, decode_report, decode_share_rows
 from .snapshot import check_level, check_version
 from .tenancy import Tenancy
+from .text_rules import TextRules
 
 META_GROUP = 0
 """Its own number; every other group holds locks."""
@@ -70,11 +71,13 @@ replace = msgspec.structs.replace
 
 
 class MetaMachine(BaseMachine):
-    def __init__(self, record: MetaRecord, level: int = NEWEST) -> None:
+    def __init__(self, record: MetaRecord, level: int = NEWEST, python: str | None = None) -> None:
+        """``python``: as in :class:`TextRules`. Without it, ``apply`` may raise :class:`PythonUnknown`."""
         super().__init__(encode(record), level)
+        self._python = python
         self._record = replace(record, tenants=())
         """All but the tenants; its version is that of the whole."""
-        self.tenancy = Tenancy(record.tenants, level)
+        self.tenancy = Tenancy(record.tenants, level, python)
         self.quota_shares = QuotaShares(*_shared_out(record, self.tenancy))
         self._key_use = KeyUse()
 
@@ -97,6 +100,7 @@ class MetaMachine(BaseMachine):
         """Nothing in the record runs out."""
 
     def _raised(self) -> None:
+        self.tenancy.rules = TextRules(self.level, self._python)
         if self.level == 2:
             self.tenancy.rise()
 
@@ -136,11 +140,9 @@ class MetaMachine(BaseMachine):
     def _announce(self, node: int, address: str) -> int:
         """A node says where it listens. Saying it again changes nothing, so it needs no client and no seq."""
         host, _, port = address.rpartition(":")
-        if not host or not port.isdecimal() or len(address) > ADDRESS_BYTES_MAX:
-            return Status.INVALID
         record = self._record
         known = {entry.node: entry for entry in record.nodes}
-        if node not in known:
+        if not host or len(address) > ADDRESS_BYTES_MAX or node not in known or not self.tenancy.rules.is_port(port):
             return Status.INVALID
         if known[node].address != address:
             known[node] = NodeRecord(node, address, known[node].identity)
@@ -153,7 +155,9 @@ class MetaMachine(BaseMachine):
         try:
             change = decode_change(encoded)
         except UNREADABLE as error:
-            return Changed(0, 0, int(Code.BAD_MESSAGE), f"this is no change: {error}")
+            # The answer enters the digest, and the wording of the error depends on the version of msgspec.
+            message = "the change cannot be decoded" if self.level >= HARDENED else f"this is no change: {error}"
+            return Changed(0, 0, int(Code.BAD_MESSAGE), message)
         version = self._record.version + 1
         answer, touched = self.tenancy.change(change, version)
         if touched:
@@ -236,7 +240,7 @@ class MetaMachine(BaseMachine):
             parts = _decode_count(third)
             shares = [row for chunk in rows[:parts] for row in decode_share_rows(chunk)]
             end = len(rows) - head.key_use_rows
-            tenancy = Tenancy.of(rows[parts:end], head.level)
+            tenancy = Tenancy.of(rows[parts:end], head.level, self._python)
             key_use = KeyUse.restored(rows[end:]) if head.level >= COORDINATING else KeyUse()
             quota_shares = QuotaShares.restored(*_shared_out(record, tenancy), shares)
         except (*UNREADABLE, ValueError, LookupError) as error:

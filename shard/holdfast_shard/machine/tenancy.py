@@ -33,6 +33,7 @@ from holdfast.protocol.changes import (
 from holdfast.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
+from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import (
     CHANGES_REMEMBERED_ALL_MAX,
     CHANGES_REMEMBERED_MAX,
@@ -54,9 +55,11 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
 
 from .audit import Audit, Kept, Retention, View, view_of, view_of_key
+from .text_rules import TextRules, quoted
 
 _ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
 _ROLES: Final = frozenset(KeyRole)
+_NEWEST_RULES: Final = TextRules()
 QUOTA_RANGES: Final[dict[str, tuple[int, int]]] = {
     "rate": (1, QUOTA_MAX),
     "burst": (1, QUOTA_MAX),
@@ -76,18 +79,24 @@ def check_tenant_id(text: str) -> None:
         raise InvalidArgument(f"a tenant's id is 1 to {TENANT_ID_CHARS_MAX} of a-z, 0-9 and hyphen, a hyphen not first")
 
 
-def check_text(what: str, text: str, bytes_max: int) -> None:
-    if not text.isprintable() or len(text.encode()) > bytes_max:
+def check_text(what: str, text: str, bytes_max: int, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+    size = len(text.encode())
+    if size <= bytes_max and rules.is_label(text, stored=stored):
+        return
+    if rules.level < HARDENED:
         raise InvalidArgument(f"{what} is printable text of at most {bytes_max} bytes")
+    if size > bytes_max:
+        raise InvalidArgument(f"{what} must have at most {bytes_max} bytes as UTF-8, got {size}")
+    raise InvalidArgument(f"{what} must not contain control characters")
 
 
-def check_display(text: str) -> None:
-    check_text("a tenant's display name", text, DISPLAY_BYTES_MAX)
+def check_display(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+    check_text("a tenant's display name", text, DISPLAY_BYTES_MAX, rules, stored=stored)
 
 
-def check_plan(text: str) -> None:
+def check_plan(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
     """Which plans there are is the routers' business."""
-    check_text("a plan's name", text, PLAN_BYTES_MAX)
+    check_text("a plan's name", text, PLAN_BYTES_MAX, rules, stored=stored)
 
 
 def check_weight(weight: int) -> None:
@@ -102,9 +111,9 @@ def check_quotas(quotas: Quotas) -> None:
             raise InvalidArgument(f"quota {name} is {low} to {high}, not {value}")
 
 
-def check_key(key: ApiKey) -> None:
-    check_text("a key's name", key.name, KEY_NAME_BYTES_MAX)
-    check_text("a key's prefix", key.prefix, KEY_PREFIX_BYTES_MAX)
+def check_key(key: ApiKey, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+    check_text("a key's name", key.name, KEY_NAME_BYTES_MAX, rules, stored=stored)
+    check_text("a key's prefix", key.prefix, KEY_PREFIX_BYTES_MAX, rules, stored=stored)
     if key.role not in _ROLES:
         raise InvalidArgument(f"a key's role is one of {', '.join(KeyRole)}")
     if len(key.id) != ID_CHARS or len(key.salt) != SALT_BYTES or len(key.digest) != DIGEST_BYTES:
@@ -159,8 +168,9 @@ class _Making:
 
 
 class Tenancy:
-    def __init__(self, tenants: Iterable[Tenant], level: int) -> None:
+    def __init__(self, tenants: Iterable[Tenant], level: int, python: str | None = None) -> None:
         self._level = level
+        self.rules = TextRules(level, python)
         self.tenants: dict[int, Tenant] = {}
         self.next_number = 1
         """Above every number that was ever given."""
@@ -303,8 +313,8 @@ class Tenancy:
 
     def _create_tenant(self, action: CreateTenant, tenant: Tenant | None, making: _Making) -> None:
         check_tenant_id(action.id)
-        check_display(action.display)
-        check_plan(action.plan)
+        check_display(action.display, self.rules)
+        check_plan(action.plan, self.rules)
         check_weight(action.weight)
         check_quotas(action.quotas)
         if action.id in self._by_id:
@@ -337,8 +347,8 @@ class Tenancy:
             weight=tenant.weight if action.weight is None else action.weight,
             quotas=replace(tenant.quotas, **action.quotas),
         )
-        check_display(after.display)
-        check_plan(after.plan)
+        check_display(after.display, self.rules, stored=after.display == tenant.display)
+        check_plan(after.plan, self.rules, stored=after.plan == tenant.plan)
         check_weight(after.weight)
         check_quotas(after.quotas)
         self._replace(tenant, after, making)
@@ -375,7 +385,7 @@ class Tenancy:
         assert tenant is not None
         old = self._key(tenant.number, action.old)
         new = replace(old, id=action.id, salt=action.salt, digest=action.digest, created_ms=making.change.when_ms)
-        self._check_new(new)
+        self._check_new(new, stored=True)
         self._check_prefix(making.key, old.prefix)
         keys = tuple(new if key.id == old.id else key for key in tenant.keys)
         self._put(self._touched(replace(tenant, keys=keys), making))
@@ -398,8 +408,8 @@ class Tenancy:
 
     # Parts.
 
-    def _check_new(self, key: ApiKey) -> None:
-        check_key(key)
+    def _check_new(self, key: ApiKey, *, stored: bool = False) -> None:
+        check_key(key, self.rules, stored=stored)
         if key.id in self._by_key:
             raise Conflict("this key id is taken: make another key")
 
@@ -411,7 +421,7 @@ class Tenancy:
 
     def _check_prefix(self, actor: ApiKey | None, prefix: str) -> None:
         if actor is not None and not prefix.startswith(actor.prefix):
-            raise Forbidden(f"this key manages only keys whose prefix begins with {actor.prefix!r}")
+            raise Forbidden(f"this key manages only keys whose prefix begins with {quoted(actor.prefix)}")
 
     def _replace(self, before: Tenant, after: Tenant, making: _Making) -> None:
         if after != before:
@@ -489,7 +499,7 @@ class Tenancy:
         )
 
     @classmethod
-    def of(cls, rows: Iterable[bytes], level: int) -> Tenancy:
+    def of(cls, rows: Iterable[bytes], level: int, python: str | None = None) -> Tenancy:
         """What :meth:`rows` gave, encoded one by one. Raises ``ValueError`` on anything else."""
         tenants: list[_TenantRow] = []
         records: list[_AuditRow] = []
@@ -507,7 +517,7 @@ class Tenancy:
                 answers.append(row)
         if head is None:
             raise ValueError("the row of the numbers is missing")
-        found = cls([row.tenant for row in tenants], level)
+        found = cls([row.tenant for row in tenants], level, python)
         found.next_number = head.next_number
         kept = [Kept(row.record, row.number or row.record.seq) for row in records]
         found.audit = Audit(level, head.audit_seq, kept, {row.tenant.number: row.counted for row in tenants})

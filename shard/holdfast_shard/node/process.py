@@ -112,7 +112,7 @@ class EngineLoop:
         """How late the timer rang."""
         members = formation.members_of(node)
         self.machines: dict[int, Machine] = {
-            group: MetaMachine(formation.meta(), formation.first_level)
+            group: MetaMachine(formation.meta(), formation.first_level, surroundings.replay_as_python)
             if group == META_GROUP
             else LockMachine(formation.genesis(group))
             for group in members

@@ -29,9 +29,10 @@ from holdfast.protocol.tracing import decode_traced_group_request
 from holdfast.servers.durations import Durations
 from holdfast.servers.recent import recent_durations
 
-from ..machine import Control, EntryResult, LockMachine, Machine, ReadBudget, build_entry
+from ..machine import META_GROUP, Control, EntryResult, LockMachine, Machine, ReadBudget, build_entry
 from ..raft import Applied, NotLeader, Proposal
 from .handovers import Handovers
+from .labels import refusal_of_labels
 from .timing import Timing
 from .watches import Notice, Watches
 
@@ -231,6 +232,8 @@ class GroupService:
             or len(self._pending) >= PENDING_REQUESTS_MAX
         ):
             self._reply(group_request, self._overloaded())
+        elif self.group == META_GROUP and (refusal := refusal_of_labels(group_request.body, self.machine.level)):
+            self._reply(group_request, refusal)
         else:
             self._pending.append(group_request)
             self._pending_bytes += len(group_request.body)

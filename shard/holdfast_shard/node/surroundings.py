@@ -57,3 +57,5 @@ class Surroundings:
     """Unix time in seconds. It may jump and be wrong: no lease depends on it."""
     rng: random.Random = field(default_factory=random.Random)
     """Spreads elections; nothing secret."""
+    replay_as_python: str | None = None
+    """The version of Python under which earlier releases ran on this data, if the operator has stated it."""

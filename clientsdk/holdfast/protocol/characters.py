@@ -1,0 +1,72 @@
+"""Which versions of Python accept a string as printable or decimal, whatever version runs this code.
+
+Below level 5 the meta group checks labels as ``str.isprintable`` does, and ports as ``str.isdecimal`` does. Both follow
+the interpreter's Unicode tables, so replaying such an entry needs the verdict of the Python that applied it first.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from functools import cache
+from operator import itemgetter
+from typing import Final
+
+from .character_tables import DECIMAL, NEVER_PRINTABLE, PRINTABLE
+
+PYTHONS: Final = tuple(PRINTABLE)
+"""The versions whose tables are known, oldest first."""
+
+LATER: Final = "later"
+"""Stands for the versions after those, which may assign any code point that is still unassigned."""
+
+_ALL: Final = (*PYTHONS, LATER)
+
+
+def printable_in(text: str) -> tuple[str, ...]:
+    """Return the versions in which ``text.isprintable()`` is or may be true, oldest first."""
+    return _versions(text, (*PRINTABLE.values(), NEVER_PRINTABLE))
+
+
+def decimal_in(text: str) -> tuple[str, ...]:
+    """Return the versions in which ``text.isdecimal()`` is or may be true, oldest first."""
+    if not text:
+        return ()
+    # A character that is assigned and no digit stays none.
+    others = "".join(character for character in text if _table_of(character, tuple(DECIMAL.values())) is None)
+    if any(printable_in(character) != (LATER,) for character in others):
+        return ()
+    return (LATER,) if others else _versions(text, tuple(DECIMAL.values()))
+
+
+def is_disputed(versions: tuple[str, ...]) -> bool:
+    """Return whether some versions accept a string and others do not, given those that accept it."""
+    return 0 < len(versions) < len(_ALL)
+
+
+def _versions(text: str, tables: tuple[str, ...]) -> tuple[str, ...]:
+    """``tables`` has what each version adds, and then what none accepts."""
+    oldest = 0
+    for character in set(text):
+        table = _table_of(character, tables)
+        if table == len(PYTHONS):
+            return ()
+        oldest = max(oldest, len(PYTHONS) if table is None else table)
+    return _ALL[oldest:]
+
+
+def _table_of(character: str, tables: tuple[str, ...]) -> int | None:
+    """Return the position of the table that lists the character, or None."""
+    code, ranges = ord(character), _ranges(tables)
+    at = bisect_right(ranges, code, key=itemgetter(0)) - 1
+    return ranges[at][2] if at >= 0 and code <= ranges[at][1] else None
+
+
+@cache
+def _ranges(tables: tuple[str, ...]) -> list[tuple[int, int, int]]:
+    """Return the first and last code point of every range and the position of its table, in ascending order."""
+    ranges = []
+    for table, words in enumerate(tables):
+        for word in words.split():
+            first, _, last = word.partition("-")
+            ranges.append((int(first, 16), int(last or first, 16), table))
+    return sorted(ranges)

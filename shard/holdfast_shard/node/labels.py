@@ -1,0 +1,33 @@
+"""Keeps labels on which versions of Python disagree out of a log below level 5.
+
+Routers refuse them too, but those of earlier releases do not, and one such entry would stop every upgraded node.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from holdfast.protocol.changes import decode_change
+from holdfast.protocol.errors import Code, InvalidArgument
+from holdfast.protocol.frames import UNREADABLE, decode_attributed
+from holdfast.protocol.labels import check_undisputed
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.messages import Refusal
+
+
+def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
+    """Return the refusal of a request to the meta group, or None if the leader may propose it."""
+    if level >= HARDENED:
+        return None
+    try:
+        batches = decode_attributed(group_request)
+    except UNREADABLE:
+        return None
+    try:
+        for stamped in batches:
+            for options in stamped.batch.options.values():
+                with suppress(*UNREADABLE):  # a report, or bytes that the machine refuses
+                    check_undisputed(decode_change(options.change).action)
+    except InvalidArgument as error:
+        return Refusal(Code.INVALID, str(error))
+    return None
