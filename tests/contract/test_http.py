@@ -90,7 +90,7 @@ async def test_every_method_that_changes_something_takes_a_key_of_idempotency(ht
         for method, operation in path.items()
         if method != "get" and any(given.get("name") == "Idempotency-Key" for given in operation.get("parameters", ()))
     }
-    assert {each.id for each in ENDPOINTS if each.method != "GET"} - heeds == {"get", "check", "hold"}
+    assert {each.id for each in ENDPOINTS if each.method != "GET"} - heeds == {"get", "check", "resumeHold"}
 
 
 async def test_a_copy_joins_the_first_while_that_waits(http: httpx.AsyncClient) -> None:
@@ -509,11 +509,13 @@ async def test_the_page_names_the_router_as_its_caller_does(http: httpx.AsyncCli
     assert await named(Host="a';$(b)'") == "http://router.example:8421", "what a shell would run is not repeated"
 
 
-LONG = (pytest.mark.long, pytest.mark.timeout(1800))
+LONG = (pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(1800))
 SETTINGS = Path(__file__).with_name("schemathesis.toml")
 
 
-@pytest.mark.parametrize("examples", [3, pytest.param(EXAMPLES_AT_LENGTH, marks=LONG)])
+@pytest.mark.parametrize(
+    "examples", [pytest.param(3, marks=pytest.mark.long), pytest.param(EXAMPLES_AT_LENGTH, marks=LONG)]
+)
 async def test_nothing_that_schemathesis_makes_up_breaks_the_service_or_its_document(
     cluster: LocalCluster, tmp_path: Path, examples: int
 ) -> None:

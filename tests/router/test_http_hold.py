@@ -1,4 +1,4 @@
-"""``POST /v1/hold``: a lock that lasts as long as the connection of whoever asked for it."""
+"""``POST /v1/hold``: a lock that the router renews while its caller is connected."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from holdfast.errors import Unauthenticated
-from holdfast_router.operations.requests import Acquire, Check, Release
+from holdfast.errors import InvalidArgument, LockTimeout, Unauthenticated
+from holdfast_router.operations import locks
+from holdfast_router.operations.requests import Acquire, Break, Check, Release
 from holdfast_router.process import Router
 from tests.router.routers import Node
-from tests.router.test_http_limits import Caller, Dial, dial, node, router
+from tests.router.test_http_limits import Caller, Dial, dial, listening, node, router
 
 __all__ = ["dial", "node", "router"]  # fixtures
 
@@ -24,6 +25,24 @@ async def hold(caller: Caller, **fields: Any) -> dict[str, Any]:
     name, grant = await event(caller)
     assert name == "granted"
     return grant
+
+
+async def resume(caller: Caller, grant: dict[str, Any], ttl_ms: int = 60_000) -> tuple[str, dict[str, Any]]:
+    """Resume a hold and return the first event."""
+    body = {"lock_id": grant["lock_id"], "secret": grant["secret"], "ttl_ms": ttl_ms}
+    caller.say(caller.post("/v1/hold/resume", json.dumps(body).encode()))
+    assert b" 200 OK" in await caller.reader.readuntil(b"\r\n\r\n")
+    return await event(caller)
+
+
+async def connect(router: Router, node: Node) -> Caller:
+    host, _, port = (await listening(router)).rpartition(":")
+    return Caller(*await asyncio.open_connection(host, int(port)), node.key)
+
+
+async def assert_taken(router: Router, node: Node, name: str) -> None:
+    with pytest.raises(LockTimeout):
+        await router.operations.acquire(node.caller(router), Acquire(name=name, wait_ms=100))
 
 
 async def event(caller: Caller) -> tuple[str, dict[str, Any]]:
@@ -63,24 +82,40 @@ async def test_who_loses_it_is_told_and_the_next_has_it_when_he_has_hung_up(
     await asyncio.wait_for(stealing, 5)
 
 
-async def test_who_releases_it_by_its_token_before_hanging_up_does_not_wait(
-    router: Router, dial: Dial, node: Node
+@pytest.mark.parametrize("where", ["same", "other"])
+async def test_release_by_lock_id_passes_the_lock_on_only_after_the_hang_up(
+    router: Router, dial: Dial, node: Node, where: str
 ) -> None:
-    caller = await dial()
-    grant = await hold(caller, name="given back", ttl_ms=60_000)
-    await router.operations.release(node.caller(router), Release(lock_id=grant["lock_id"]))
-    assert (await event(caller))[1]["reason"] == "released"
-    assert (await router.operations.acquire(node.caller(router), Acquire(name="given back"))).token > grant["token"]
-
-
-async def test_who_releases_it_through_another_router_ends_it_too(dial: Dial, node: Node) -> None:
-    caller = await dial()
-    grant = await hold(caller, name="elsewhere", ttl_ms=60_000)
-    another = await node.router()
-    await another.operations.release(node.caller(another), Release(name="elsewhere", token=grant["token"]))
+    caller, name = await dial(), f"released at the {where} router"
+    grant = await hold(caller, name=name, ttl_ms=60_000)
+    other = await node.router()
+    through = router if where == "same" else other
+    for _ in range(2):
+        await through.operations.release(node.caller(through), Release(lock_id=grant["lock_id"]))
     assert await event(caller) == ("lost", {"reason": "released", "text": ""})
-    assert (await another.operations.acquire(node.caller(another), Acquire(name="elsewhere"))).token > grant["token"]
-    await another.close()
+    await assert_taken(other, node, name)
+    caller.writer.close()
+    await other.operations.acquire(node.caller(other), Acquire(name=name, wait_ms=5000))
+    await other.close()
+
+
+async def test_broken_lock_stays_taken_when_its_router_stops(router: Router, node: Node) -> None:
+    stopping = await node.router()
+    caller = await connect(stopping, node)
+    await hold(caller, name="broken", ttl_ms=60_000)
+    await router.operations.break_lock(node.caller(router), Break(name="broken"))
+    assert (await event(caller))[1]["reason"] == "forced"
+    await stopping.close()
+    await assert_taken(router, node, "broken")
+    caller.writer.close()
+
+
+async def test_connection_closed_by_the_router_is_no_hang_up(router: Router, dial: Dial, node: Node) -> None:
+    caller = await dial()
+    await hold(caller, name="dropped", ttl_ms=60_000)
+    caller.say("this is not HTTP\r\n\r\n")
+    await caller.until_closed()
+    await assert_taken(router, node, "dropped")
 
 
 async def test_what_its_caller_was_never_told_of_is_free_at_once(
@@ -102,15 +137,18 @@ async def test_what_its_caller_was_never_told_of_is_free_at_once(
     await router.operations.acquire(mine, Acquire(name="untold", wait_ms=5000))
 
 
-async def test_a_router_that_stops_leaves_it_to_its_holder(router: Router, dial: Dial, node: Node) -> None:
-    caller = await dial()
-    grant = await hold(caller, name="left")
-    assert router.http is not None
-    await router.http.finish()
-    router.http.let_go()
+@pytest.mark.parametrize("resumable", [False, True])
+async def test_stopping_router_sends_left_and_leaves_the_lock_to_its_holder(
+    router: Router, node: Node, resumable: bool
+) -> None:
+    stopping = await node.router()
+    caller = await connect(stopping, node)
+    grant = await hold(caller, name=f"left {resumable}", resumable=resumable)
+    await stopping.close()
     name, lost = await event(caller)
     assert (name, lost["reason"]) == ("lost", "left")
-    assert (await router.operations.check(node.caller(router), Check(name="left", token=grant["token"]))).held
+    caller.writer.close()
+    await assert_taken(router, node, grant["name"])
 
 
 async def test_what_is_not_had_is_an_answer_like_any_other(dial: Dial) -> None:
@@ -120,3 +158,103 @@ async def test_what_is_not_had_is_an_answer_like_any_other(dial: Dial) -> None:
     assert (await caller.answer())[0] == 409
     caller.say(caller.post("/v1/hold", b'{"name": "other", "session": "hfs1_x"}'))
     assert (await caller.answer())[0] == 400
+
+
+# Resumable holds.
+
+
+async def test_resumable_hold_survives_a_hang_up_and_ends_with_its_secret(
+    router: Router, dial: Dial, node: Node
+) -> None:
+    caller = await dial()
+    grant = await hold(caller, name="resumed", ttl_ms=60_000, resumable=True)
+    caller.writer.close()
+    await assert_taken(router, node, "resumed")
+    other = await node.router()
+    caller = await connect(other, node)
+    assert (await resume(caller, grant))[0] == "kept"
+    await other.operations.release(node.caller(other), Release(lock_id=grant["lock_id"], secret=grant["secret"]))
+    await router.operations.acquire(node.caller(router), Acquire(name="resumed"))
+    assert await event(caller) == ("lost", {"reason": "released", "text": ""})
+    caller.writer.close()
+    await other.close()
+
+
+async def test_resumable_hold_counts_from_the_request_and_expires_after_a_hang_up(
+    router: Router, dial: Dial, node: Node
+) -> None:
+    clock, caller = asyncio.get_running_loop().time, await dial()
+    sent = clock()
+    kept = await hold(caller, name="counted", ttl_ms=900, resumable=True)
+    while kept["expires_in_ms"] < 1300:
+        name, kept = await event(caller)
+        assert name == "kept"
+    caller.writer.close()
+    await router.operations.acquire(node.caller(router), Acquire(name="counted", wait_ms=10_000))
+    assert clock() > sent + kept["expires_in_ms"] / 1000
+
+
+@pytest.mark.parametrize("reason", ["released", "forced"])
+async def test_resumed_holder_hears_of_a_revocation_and_keeps_the_lock_until_it_releases(
+    router: Router, dial: Dial, node: Node, reason: str
+) -> None:
+    name, admin = f"revoked: {reason}", node.caller(router)
+    first, second = await dial(), await dial()
+    grant = await hold(first, name=name, ttl_ms=60_000, resumable=True)
+    await resume(second, grant)
+    assert (await event(first))[1]["reason"] == "left", "a grant has one stream at a router"
+    if reason == "released":
+        await router.operations.release(admin, Release(lock_id=grant["lock_id"]))
+    else:
+        await router.operations.break_lock(admin, Break(name=name))
+    assert await asyncio.wait_for(event(second), 10) == ("lost", {"reason": reason, "text": ""})
+    assert await resume(await dial(), grant) == ("lost", {"reason": reason, "text": ""})
+    second.writer.close()
+    await assert_taken(router, node, name)
+    await router.operations.release(admin, Release(lock_id=grant["lock_id"], secret=grant["secret"]))
+    await router.operations.acquire(admin, Acquire(name=name))
+
+
+async def test_resumable_holder_hears_why_its_lock_was_taken_at_once(router: Router, dial: Dial, node: Node) -> None:
+    caller = await dial()
+    await hold(caller, name="at once", ttl_ms=60_000, resumable=True)
+    await router.operations.acquire(node.caller(router), Acquire(name="at once", steal=True, now=True, reason="fire"))
+    assert await asyncio.wait_for(event(caller), 10) == ("lost", {"reason": "stolen", "text": "fire"})
+
+
+async def test_secret_of_another_grant_is_refused(router: Router, dial: Dial, node: Node) -> None:
+    mine = await hold(await dial(), name="secret 1", resumable=True)
+    other = await hold(await dial(), name="secret 2", resumable=True)
+    with pytest.raises(InvalidArgument, match="secret must be"):
+        await router.operations.release(node.caller(router), Release(lock_id=other["lock_id"], secret=mine["secret"]))
+    caller = await dial()
+    for secret in (mine["secret"], "", "é"):
+        caller.say(caller.post("/v1/hold/resume", json.dumps({"lock_id": other["lock_id"], "secret": secret}).encode()))
+        assert (await caller.answer())[0] == 400
+    assert (await router.operations.check(node.caller(router), Check(lock_id=other["lock_id"]))).held
+
+
+async def test_copy_of_a_resumable_request_gets_the_same_grant_at_another_router(
+    router: Router, dial: Dial, node: Node
+) -> None:
+    other, grants = await node.router(), []
+    callers = [await connect(other, node), await dial()]
+    for caller in callers:
+        caller.say(caller.post("/v1/hold", b'{"name": "copied", "resumable": true}', Idempotency_Key="one"))
+        await caller.reader.readuntil(b"\r\n\r\n")
+        grant = (await event(caller))[1]
+        grants.append((grant["token"], grant["secret"]))
+    assert grants[0] == grants[1]
+    callers[0].writer.close()
+    await other.close()
+    await assert_taken(router, node, "copied")
+
+
+async def test_grant_has_no_secret_below_level_5_and_a_hang_up_releases(
+    router: Router, dial: Dial, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(locks, "_level_of", lambda core, name: 4)
+    caller = await dial()
+    assert "secret" not in await hold(caller, name="level 4", ttl_ms=60_000, resumable=True)
+    caller.writer.close()
+    await router.operations.acquire(node.caller(router), Acquire(name="level 4", wait_ms=5000))

@@ -27,9 +27,9 @@ from ..meta.directory import Gone
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
 from ..operations.error_statuses import IdempotencyConflict
+from ..operations.holdings import Holding
 from ..operations.request_limits import CallLimit
-from ..operations.requests import Watch
-from ..operations.streams import Holding
+from ..operations.requests import HoldLock, Watch
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer
 from . import docs_page, event_stream, openapi, responses
@@ -81,6 +81,7 @@ class Application:
         self._tracer = tracer
         self.stopping = False
         """Whether new requests are refused."""
+        self._is_closed = False
         self._first_answers = FirstAnswers()
         self._holdings: dict[Holding, None] = {}
         self._call_limit = CallLimit(REQUESTS_MAX)
@@ -158,9 +159,15 @@ class Application:
                 self._end(task, gone[key])
 
     def close(self) -> None:
+        self._is_closed = True
         self._first_answers.close()
         for holding in list(self._holdings):
             holding.end(hung_up=False)
+
+    @property
+    def has_holdings(self) -> bool:
+        """Whether a stream of ``/v1/hold`` has not ended yet."""
+        return bool(self._holdings)
 
     # Probes and pages.
 
@@ -208,18 +215,22 @@ class Application:
             return Response(media_type=event_stream.MEDIA_TYPE, headers=events.headers)
         return events
 
-    def _held(self, request: Request, caller: Caller, holding: Holding) -> _Events:
+    def _held(self, request: Request, caller: Caller, holding: Holding, *, priority: bool) -> _Events:
+        if self._is_closed:
+            holding.end(hung_up=False)
+            with after_a_change():
+                raise Unavailable("this router is stopping and has given the lock back: try another one")
         self._holdings[holding] = None
-        request.exchange.expect_heard(holding.hold.ttl_ms)
+        request.exchange.expect_heard(holding.ttl_ms)
 
         def end() -> None:
             self._holdings.pop(holding, None)
             holding.end(hung_up=request.exchange.has_hung_up)
 
-        return _Events(self._streamed(request, caller, event_stream.held(holding)), end)
+        return _Events(self._streamed(request, caller, event_stream.held(holding), priority=priority), end)
 
     async def _streamed(
-        self, request: Request, caller: Caller, events: AsyncGenerator[bytes, None]
+        self, request: Request, caller: Caller, events: AsyncGenerator[bytes, None], *, priority: bool = False
     ) -> AsyncGenerator[bytes, None]:
         """A stream that fails ends with an event ``problem``."""
         task = asyncio.current_task()
@@ -227,7 +238,7 @@ class Application:
         self._under_way[task] = caller.principal.key
         try:
             self._operations.caller(key_of(request))  # It may have ended in the meantime.
-            with self._call_limit.of(caller.tenant, priority=False):
+            with self._call_limit.of(caller.tenant, priority=priority):
                 async with aclosing(events) as pieces:
                     async for piece in pieces:
                         yield piece
@@ -299,15 +310,17 @@ class Application:
             asked = await read_request(endpoint, request)
             if not came_whole:
                 caller = caller.heard()
-            if endpoint.changes and request.has(b"idempotency-key"):
+            is_resumable = isinstance(asked, HoldLock) and asked.resumable
+            if (endpoint.changes or is_resumable) and request.has(b"idempotency-key"):
                 number = request_id(caller.principal, request.field(b"idempotency-key"))
                 caller = msgspec.structs.replace(caller, request=number)
-                is_copy = self._first_answers.knows(caller)
-                return await self._while_there(request, task, self._once(endpoint, request, caller, asked))
+                if endpoint.changes:  # A stream is not kept as a first answer: its shard group recognizes a copy.
+                    is_copy = self._first_answers.knows(caller)
+                    return await self._while_there(request, task, self._once(endpoint, request, caller, asked))
             work = endpoint.carry_out(self._operations, caller, asked)
             told = await (self._while_there(request, task, work) if endpoint.waits else work)
             if isinstance(told, Holding):
-                return self._held(request, caller, told)
+                return self._held(request, caller, told, priority=endpoint.priority)
             answer = responses.answer(endpoint, request, told)
             return answer.when_written(caller.told) if caller.untold else answer
         except asyncio.CancelledError:

@@ -83,8 +83,8 @@ class HttpConnection(asyncio.Protocol):
         """The request for which it runs."""
         self._stalled: asyncio.TimerHandle | None = None
         """Runs while there is more to write than the other end takes."""
-        self._is_silent = False
-        """Whether the other end took nothing of its answers."""
+        self._is_dropped = False
+        """Whether this end has closed the connection during an answer."""
         self._idle: asyncio.TimerHandle | None = None
         self._idle_since = 0.0
 
@@ -121,8 +121,10 @@ class HttpConnection(asyncio.Protocol):
                 timer.cancel()
         self.resume_writing()
         exchanges, self._exchanges = self._exchanges, deque()
+        # A timeout or an unreachable host says nothing about the other end, which may still be at work.
+        hung_up = not self._is_dropped and (exc is None or isinstance(exc, ConnectionError))
         for exchange in exchanges:
-            exchange.cut(hung_up=not (self._is_silent or isinstance(exc, TimeoutError)))
+            exchange.cut(hung_up=hung_up)
         # The parser refers to this object, too: else a cycle, and the collector looks at what is old very seldom.
         del self._parser
         self._incoming = None
@@ -301,6 +303,7 @@ class HttpConnection(asyncio.Protocol):
         # Nobody may take it for the answer to an earlier request, which perhaps was carried out.
         if not self._exchanges or (self._in_body and len(self._exchanges) == 1 and not self._exchanges[0].begun):
             self.transport.write(last_word)
+        self._is_dropped = True
         self.transport.close()
 
     # What is begun has to end.
@@ -327,6 +330,7 @@ class HttpConnection(asyncio.Protocol):
         if not self._is_reading:
             self._time_unfinished()
         elif not self.transport.is_closing():
+            self._is_dropped = True
             self.transport.close()
 
     # What is asked for has to be taken.
@@ -349,7 +353,7 @@ class HttpConnection(asyncio.Protocol):
     def _expect_taken(self, before_bytes: int) -> None:
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes >= before_bytes:
-            self._is_silent = True
+            self._is_dropped = True
             self.transport.abort()
         else:
             self._watch_over(unsent_bytes)

@@ -114,7 +114,7 @@ class Endpoint:
         changes = self.method != "GET" and self.asked not in (ask.Get, ask.Check) and not self.streams
         object.__setattr__(self, "changes", changes)
         object.__setattr__(self, "priority", has_priority(self.asked))
-        object.__setattr__(self, "waits", self.asked in (ask.Acquire, ask.Batch))
+        object.__setattr__(self, "waits", self.asked in (ask.Acquire, ask.HoldLock, ask.Resume, ask.Batch))
 
     def is_taken_back(self, asked: Struct | None) -> bool:
         """Whether nothing is left of this request when it is cut off, None before it was read; of others it is not
@@ -171,9 +171,14 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         example={"name": "orders/7", "ttl_ms": 30000, "wait_ms": 1000}, told=_GRANT,
     ),
     Endpoint(
-        "hold", "POST", "/v1/hold", "Hold a lock for as long as the connection lasts: server-sent events", ask.Acquire,
-        ask.Grant, Operations.hold, body=ask.Acquire, errors=_ACQUIRE_ERRORS, streams=True,
+        "hold", "POST", "/v1/hold", "Hold a lock that the router renews: server-sent events", ask.HoldLock,
+        ask.ResumableGrant, Operations.hold, body=ask.HoldLock, errors=_ACQUIRE_ERRORS, streams=True,
         example={"name": "orders/7", "wait_ms": 1000},
+    ),
+    Endpoint(
+        "resumeHold", "POST", "/v1/hold/resume", "Continue a resumable hold: server-sent events", ask.Resume,
+        ask.Renewed, Operations.resume, body=ask.Resume, streams=True,
+        example={"lock_id": "hf1_…", "secret": "hfh1_…", "ttl_ms": 30000},
     ),
     Endpoint(
         "releaseLock", "POST", "/v1/locks/{name}/release", "Release a lock", ask.Release, ask.Done,

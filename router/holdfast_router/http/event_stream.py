@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
-from ..operations.requests import LockState, Renewed
-from ..operations.streams import Holding
+from ..operations.holdings import Holding, Lost
+from ..operations.requests import Grant, LockState
 
 PATH: Final = "/v1/watch"
 MEDIA_TYPE: Final = "text/event-stream"
@@ -20,6 +20,12 @@ PULSE_S: Final = 15.0
 
 HELD: Final = 'event: granted\ndata: {"name":"orders/7","token":42}\n\nevent: lost\ndata: {"reason":"stolen"}\n\n'
 """An example."""
+HELD_EVENTS: Final = (
+    "Events `granted` with a Grant (not after a resume), `kept` at each renewal, `lost` with a reason, and `problem`. "
+    "If the grant has a `secret`, `expires_in_ms` counts from when this request was sent, and the lock outlasts the "
+    "connection: release it with the secret, and resume it when the stream ends or the reason is `left`. Otherwise "
+    "`expires_in_ms` counts from the event, and hanging up releases the lock."
+)
 
 
 async def shown(states: AsyncIterator[LockState]) -> AsyncGenerator[bytes, None]:
@@ -39,25 +45,19 @@ async def shown(states: AsyncIterator[LockState]) -> AsyncGenerator[bytes, None]
 
 
 async def held(holding: Holding) -> AsyncGenerator[bytes, None]:
-    """Events ``granted``, ``kept`` at each renewal, and ``lost``. Then it waits until the caller has gone or its lease
-    ended."""
-    holding.is_told = True
-    yield event("granted", holding.grant)
-    coming = asyncio.ensure_future(holding.news())
-    try:
-        while True:
-            await asyncio.wait((coming,), timeout=PULSE_S)
-            if not coming.done():
+    """Yield the events ``granted``, ``kept`` at each renewal, and ``lost``."""
+    news = holding.tell()
+    while not isinstance(news, Lost):
+        yield event("granted" if isinstance(news, Grant) else "kept", news)
+        coming = asyncio.ensure_future(holding.news())
+        try:
+            while not (await asyncio.wait((coming,), timeout=PULSE_S))[0]:
                 yield b":\n\n"
-            elif isinstance(news := coming.result(), Renewed):
-                yield event("kept", news)
-                coming = asyncio.ensure_future(holding.news())
-            else:
-                yield event("lost", news)
-                await holding.over()
-                return
-    finally:
-        coming.cancel()
+        finally:
+            coming.cancel()
+        news = coming.result()
+    yield event("lost", news)
+    await holding.over()
 
 
 def event(name: str, value: object) -> bytes:

@@ -164,6 +164,8 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
     }
     if endpoint.changes:
         found["parameters"].append(_IDEMPOTENCY)
+    if endpoint.id == "hold":
+        found["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a copy gets the same grant."})
     if endpoint.id == "getLock":
         found["parameters"].append(_IF_NONE_MATCH)
         found["responses"]["304"] = {"description": "Nothing has changed but ages and remaining times"}
@@ -234,8 +236,7 @@ def _query_parameters(endpoint: Endpoint, types: _Types) -> list[dict[str, Any]]
 def _responses(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
     if endpoint.streams:
         content = {event_stream.MEDIA_TYPE: {"schema": {"type": "string"}, "example": event_stream.HELD}}
-        description = "Events `granted` with a Grant, `kept` at each renewal, `lost` with a reason. Hang up to let go."
-        return {"200": {"description": description, "content": content}} | _problems(
+        return {"200": {"description": event_stream.HELD_EVENTS, "content": content}} | _problems(
             endpoint.problems, types, with_body=True
         )
     told: dict[str, Any] = {"schema": types.references[endpoint.result]}

@@ -79,24 +79,29 @@ class HttpServer:
             connection.stopping = True
         if self._connections:
             await asyncio.sleep(LINGER_S)
-        await self._until_idle(FAREWELL_S)
+        await self._wait_while(self._is_busy)
 
-    async def _until_idle(self, seconds: float) -> None:
-        until = asyncio.get_running_loop().time() + seconds
-        while any(connection.is_busy for connection in self._connections):
+    def _is_busy(self) -> bool:
+        return any(connection.is_busy for connection in self._connections)
+
+    async def _wait_while(self, condition: Callable[[], bool]) -> None:
+        """Wait for ``FAREWELL_S`` at most."""
+        until = asyncio.get_running_loop().time() + FAREWELL_S
+        while condition():
             if asyncio.get_running_loop().time() >= until:
                 break
             await asyncio.sleep(0.01)
 
     def let_go(self) -> None:
-        """Cancel requests that go on without a caller, while groups can still be told."""
+        """Cancel requests that go on without a caller, while groups can still be told. Leave locks to their holders."""
         self._application.close()
 
     async def close(self) -> None:
         """Cancel requests in flight and tell their callers."""
         self._acceptor.close()
+        await self._wait_while(lambda: self._application.has_holdings)  # They are writing the event ``left``.
         for connection in self._connections:
             connection.cancel()
-        await self._until_idle(FAREWELL_S)
+        await self._wait_while(self._is_busy)
         for connection in self._connections:
             connection.transport.close()

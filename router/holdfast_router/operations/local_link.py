@@ -174,11 +174,12 @@ async def ask(
     *,
     group: GroupClient | None = None,
     ttl_ms: int = 0,
+    lease: int = 0,
 ) -> Answer:
     """Send one operation and wait for its answer. Raises when there is none."""
     core.check_open()
     waiter: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    LeaseCall(core, waiter, int(kind), name, token, options, group, ttl_ms, trace=trace_context())
+    LeaseCall(core, waiter, int(kind), name, token, options, group, ttl_ms, lease, trace=trace_context())
     return await waiter
 
 

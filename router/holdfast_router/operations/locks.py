@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext
+from math import inf
 from typing import Final
 
 import msgspec
@@ -14,9 +15,9 @@ from holdfast.arguments import metadata_of, prefix_of, reason_of
 from holdfast.core.client import ClientCore
 from holdfast.core.lock import Hold, Listener
 from holdfast.core.refusals import refusal
-from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, after_a_change
-from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Reason, Status
-from holdfast.protocol.levels import COORDINATING, is_lifted
+from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, Unavailable, after_a_change
+from holdfast.protocol.frames import BY_HOLDER, FOR_OTHER, Kind, LockPage, LockView, Options, Reason, Status
+from holdfast.protocol.levels import COORDINATING, HARDENED, is_lifted
 from holdfast.protocol.limits import TTL_MS_MAX
 from holdfast.protocol.lockid import LockID, parse_lock_id
 from holdfast.protocol.names import check_name
@@ -26,6 +27,7 @@ from holdfast.wait_for_release import until_let_go
 
 from ..sdk.connection import attribution
 from .callers import Caller
+from .holdings import ConnectionHolding, Holding
 from .local_link import Answer, ask, gather_page, trace_context
 from .requests import (
     MODES,
@@ -35,27 +37,41 @@ from .requests import (
     Done,
     Get,
     Grant,
+    HoldLock,
     ListLocks,
     LockList,
     LockState,
     Release,
     Renew,
     Renewed,
+    Resume,
     lock_state,
 )
+from .resumable import HeldNames, HoldSecrets, ResumableHolding
 from .sessions import keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
-from .streams import Holding
 
 DRIFT_PART_MAX: Final = 0.05
 """Part of a TTL. When clocks may have drifted by more than that during a long wait, the lease is extended before the
 caller gets it. Otherwise a short lease could be over on arrival."""
+HANG_UP_MS: Final = 20
+"""How long a release waits for a caller of ``/v1/hold`` at this router to hang up. Some clients release their own lock
+by its LockID and hang up only when they have the answer."""
 
 
 class LockOperations:
-    def __init__(self, core_of: Callable[[int], ClientCore], signer: TextSigner) -> None:
+    def __init__(
+        self,
+        core_of: Callable[[int], ClientCore],
+        holding_core_of: Callable[[int], ClientCore],
+        signer: TextSigner,
+        secrets: HoldSecrets,
+    ) -> None:
         self._core_of = core_of
+        self._holding_core_of = holding_core_of
         self._signer = signer
+        self._secrets = secrets
+        self._held_names = HeldNames()
 
     async def acquire(self, caller: Caller, asked: Acquire) -> Grant:
         """Wait until the lock is held, at most ``wait_ms``; cancelling this takes back what was asked.
@@ -70,7 +86,7 @@ class LockOperations:
         options = _options(asked, caller.request, session.session if session is not None else b"")
         core = self._core_of(caller.tenant)
         hold = _hold_for(caller, core, asked, ttl_ms, options)
-        token, until_ms = await _had(hold)
+        token, until_ms = await _had(hold, None)
         try:
             with after_a_change() if asked.steal else nullcontext():
                 if session is not None:
@@ -85,45 +101,57 @@ class LockOperations:
         # A group of level 1 does not know of whom it told a grant: another copy's caller may believe in it.
         if not caller.request or is_lifted(token):
             caller.untold.append(hold.give_back)
-        lock_id = LockID(caller.tenant, asked.name, token).text(self._signer.key(caller.tenant))
+        lock_id = self._lock_id(caller, hold)
         expires_in_ms = caller.expires_in_ms(until_ms)
         return Grant(name=asked.name, token=token, lock_id=lock_id, expires_in_ms=expires_in_ms, session=asked.session)
 
-    async def hold(self, caller: Caller, asked: Acquire) -> Holding:
+    async def hold(self, caller: Caller, asked: HoldLock) -> Holding:
         """As :meth:`acquire`, and the router renews the lock from then on."""
         check_permission(caller.principal, KeyRole.ADMIN if asked.now else KeyRole.LOCKS, asked.name)
         check_name(asked.name)
         if asked.session:
             raise InvalidArgument("a lock that is held as long as the connection lasts cannot belong to a session")
-        core = self._core_of(caller.tenant)
+        core = self._holding_core_of(caller.tenant)
+        if asked.resumable and _level_of(core, asked.name) >= HARDENED:
+            return await self._hold_resumably(core, caller, asked)
         hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, b"", b""))
-        holding = Holding(hold)
+        holding = ConnectionHolding(hold)
         await _acquired(hold, holding)
-        lock_id = LockID(caller.tenant, asked.name, hold.token).text(self._signer.key(caller.tenant))
-        # It is told by an event, which may come long after the request.
-        expires_in_ms = max(int(hold.until_ms - core.clock()), 0)
-        holding.granted(Grant(name=asked.name, token=hold.token, lock_id=lock_id, expires_in_ms=expires_in_ms))
+        holding.lock_id = self._lock_id(caller, hold)
+        return holding
+
+    async def _hold_resumably(self, core: ClientCore, caller: Caller, asked: HoldLock) -> Holding:
+        hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, caller.request, b""))
+        token, until_ms = await _had(hold, _ReliedOn())
+        holding = ResumableHolding(self._held_names, core, caller, asked.name, token, asked.ttl_ms)
+        secret = self._secrets.make(caller.tenant, asked.name, token)
+        holding.granted(self._lock_id(caller, hold), secret, until_ms, hold.give_back)
+        return holding
+
+    async def resume(self, caller: Caller, asked: Resume) -> Holding:
+        """Renew a resumable hold now, and from then on. If the lock is lost, that is the holding's first event."""
+        name, token = self._named(caller, Renew(lock_id=asked.lock_id))
+        self._secrets.check(asked.secret, caller.tenant, name, token)
+        core = self._holding_core_of(caller.tenant)
+        holding = ResumableHolding(self._held_names, core, caller, name, token, asked.ttl_ms)
+        await holding.renew()
         return holding
 
     async def release(self, caller: Caller, asked: Release) -> Done:
         """Raises ``NotHeld`` when the lock is no longer held under this grant."""
         name, token = self._named(caller, asked)
+        if asked.secret:
+            self._secrets.check(asked.secret, caller.tenant, name, token)
         core = self._core_of(caller.tenant)
-        for hold in Hold.valid_in(core, name, token):
-            # Of a caller of this router who listens: to the group it is ours, which tells nobody of its own release.
-            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            hold.trace = trace_context()
-            hold.release_by_token(waiter)
-            await waiter
-            return Done()
-        answer = await ask(core, Kind.RELEASE, name, token)
+        is_connected = not asked.secret and bool(Hold.valid_in(self._holding_core_of(caller.tenant), name, token))
+        answer = await ask(core, Kind.RELEASE, name, token, lease=BY_HOLDER if asked.secret else FOR_OTHER)
         if answer.status != Status.OK:
             raise _why_not(answer, name, token)
 
         async def is_held() -> bool:
             return (await ask(core, Kind.CHECK, name, token)).status == Status.OK
 
-        await until_let_go(is_held, answer.detail)
+        await until_let_go(is_held, HANG_UP_MS if is_connected else answer.detail)
         return Done()
 
     async def renew(self, caller: Caller, asked: Renew) -> Renewed:
@@ -167,6 +195,9 @@ class LockOperations:
         cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
         return LockList(locks=[lock_state(view) for _, view in views], cursor=cursor)
 
+    def _lock_id(self, caller: Caller, hold: Hold) -> str:
+        return LockID(caller.tenant, hold.name, hold.token).text(self._signer.key(caller.tenant))
+
     def _named(self, caller: Caller, asked: Release | Renew | Check, role: KeyRole = KeyRole.LOCKS) -> tuple[str, int]:
         """The name and the token of the grant."""
         name, token = asked.name, asked.token
@@ -180,6 +211,19 @@ class LockOperations:
         check_name(name)
         check_permission(caller.principal, role, name)
         return name, token
+
+
+class _ReliedOn:
+    """A listener that does nothing. Having one marks a hold as relied on, so a release by LockID only revokes it."""
+
+    def hold_lost(self, reason: Reason, text: str) -> None: ...
+
+
+def _level_of(core: ClientCore, name: str) -> int:
+    group = core.group_of(name)
+    if group.led_ms == -inf:
+        raise Unavailable(f"this router has not heard from the leader of shard group {group.number} yet: try again")
+    return group.level
 
 
 def _hold_for(caller: Caller, core: ClientCore, asked: Acquire, ttl_ms: int, options: Options) -> Hold:
@@ -202,10 +246,10 @@ async def _acquired(hold: Hold, listener: Listener | None) -> None:
         raise
 
 
-async def _had(hold: Hold) -> tuple[int, float]:
+async def _had(hold: Hold, listener: Listener | None) -> tuple[int, float]:
     """The token and the end of the lease. From now on the hold belongs to the caller."""
-    # Nobody listens: a hold that is lost while its caller is being told of it is noticed by its end of belief.
-    await _acquired(hold, None)
+    await _acquired(hold, listener)
+    # A hold that was lost before this task ran again has no time left.
     until_ms = hold.until_ms
     if until_ms <= hold.core.clock():
         hold.give_up()

@@ -32,6 +32,7 @@ from .requests import (
     ListSessions,
     Release,
     Renew,
+    Resume,
     Watch,
 )
 
@@ -44,6 +45,7 @@ _KINDS: Final[dict[type[Struct], Kind]] = {
     Acquire: Kind.ACQUIRE,
     Release: Kind.RELEASE,
     Renew: Kind.RENEW,
+    Resume: Kind.RENEW,
     Get: Kind.GET,
     Check: Kind.CHECK,
     Break: Kind.FORCE,

@@ -43,6 +43,7 @@ Wait = Annotated[
 ]  # fmt: skip
 Token = Annotated[int, Meta(ge=1, le=TOKEN_MAX, description="The fencing token of the grant.")]
 LockIdText = Annotated[str, Meta(max_length=1024, description="The grant as opaque text, as it came with it.")]
+Secret = Annotated[str, Meta(max_length=64, description="`secret` of the grant of a resumable hold.")]
 SessionText = Annotated[str, Meta(max_length=128, description="The session, as it was named when it was created.")]
 Metadata = Annotated[
     str, Meta(max_length=METADATA_BYTES_MAX, description="At most 1 KiB, shown to whoever inspects.",
@@ -96,14 +97,32 @@ class Acquire(AcquireOptions, frozen=True, kw_only=True):
     name: Name
 
 
+class HoldLock(Acquire, frozen=True, kw_only=True):
+    """Take a lock, which the router then renews for as long as the connection lasts."""
+
+    resumable: Annotated[
+        bool, Meta(description="Keep the lock when the connection ends, until it is released with the grant's `secret`"
+                   " or expires. If the grant has no `secret`, the cluster is below level 5 and hanging up releases."),
+    ] = False  # fmt: skip
+
+
+class Resume(Asked, frozen=True, kw_only=True):
+    """Continue a resumable hold on a new connection, at any router."""
+
+    lock_id: LockIdText
+    secret: Secret
+    ttl_ms: Ttl = TTL_MS
+
+
 class Release(Asked, frozen=True, kw_only=True):
-    """Release a lock, named by ``lock_id`` or by ``name`` and ``token``. It is free at once if it was acquired over
-    HTTP or gRPC. If a lock object of an SDK holds it, it is free when that object has stopped believing, within its
-    lease."""
+    """Release a lock, named by ``lock_id`` or by ``name`` and ``token``. It is free at once if it came from
+    ``acquire``, or if ``secret`` is given. If a lock object of an SDK or a caller of ``/v1/hold`` holds it, it is free
+    when that holder has stopped, at the latest at the end of its lease."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
     token: Annotated[int, Meta(ge=0, le=TOKEN_MAX)] = 0
     lock_id: LockIdText = ""
+    secret: Secret = ""
 
 
 class Renew(Asked, frozen=True, kw_only=True):
@@ -174,6 +193,12 @@ class Grant(Leased, frozen=True, kw_only=True):
     token: Annotated[int, Meta(description="Greater than that of every earlier grant of the name, below 2^53.")]
     lock_id: str
     session: str = ""
+
+
+class ResumableGrant(Grant, frozen=True, kw_only=True):
+    """The grant of a resumable hold."""
+
+    secret: Annotated[str, Meta(description="Proves that a release or a resume comes from the holder.")]
 
 
 class Renewed(Leased, frozen=True, kw_only=True):

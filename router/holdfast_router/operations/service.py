@@ -30,6 +30,7 @@ from ..admission.limiter import RateLimiter
 from ..sdk.listener import ClientListener
 from .callers import Caller, uncancel
 from .error_statuses import problem_of
+from .holdings import Holding
 from .local_link import Links
 from .locks import LockOperations
 from .request_limits import AdmissionGuard, kind_of
@@ -44,6 +45,7 @@ from .requests import (
     EndSession,
     Get,
     Grant,
+    HoldLock,
     KeepSession,
     ListLocks,
     ListSessions,
@@ -53,14 +55,16 @@ from .requests import (
     Release,
     Renew,
     Renewed,
+    Resume,
     SessionGrant,
     SessionKept,
     SessionList,
     Watch,
 )
+from .resumable import HoldSecrets
 from .sessions import SessionOperations
 from .signed_text import TextSigner
-from .streams import Holding, Shown, begin_watch
+from .streams import Shown, begin_watch
 
 Result = Grant | Renewed | Done | LockState | Checked | SessionKept
 
@@ -69,6 +73,7 @@ Note = Callable[[Principal, str, str, str, str], Awaitable[Callable[[str], objec
 
 A = TypeVar("A", bound=Struct)
 R = TypeVar("R")
+Taking = TypeVar("Taking", bound=Acquire)
 
 
 class Operations:
@@ -92,9 +97,12 @@ class Operations:
         self._administration = administration
         self._meters = administration.meters
         self._links = Links(listener, table, roles)
+        self._holding_links = Links(listener, table, roles)
+        """The clients of ``/v1/hold``. To a group they are other clients than those that release by LockID, so below
+        level 5, too, such a release revokes a hold and does not free it."""
         self._admission = AdmissionGuard(limiter)
         signer = TextSigner(secret)
-        self._locks = LockOperations(self._core_of, signer)
+        self._locks = LockOperations(self._core_of, self._holding_core_of, signer, HoldSecrets(secret))
         self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms)
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
@@ -107,6 +115,10 @@ class Operations:
     def _core_of(self, tenant: int) -> ClientCore:
         check_tenant(tenant)
         return self._links.core(tenant)
+
+    def _holding_core_of(self, tenant: int) -> ClientCore:
+        check_tenant(tenant)
+        return self._holding_links.core(tenant)
 
     def standing(self, caller: Caller) -> Standing:
         """How much of its rate the caller's tenant has left."""
@@ -141,9 +153,13 @@ class Operations:
     async def acquire(self, caller: Caller, asked: Acquire) -> Grant:
         return await self._admitted(caller, asked, self._acquire)
 
-    async def hold(self, caller: Caller, asked: Acquire) -> Holding:
+    async def hold(self, caller: Caller, asked: HoldLock) -> Holding:
         """Hold a lock until the result is ended."""
         return await self._admitted(caller, asked, self._hold)
+
+    async def resume(self, caller: Caller, asked: Resume) -> Holding:
+        """Renew a resumable hold until the result is ended."""
+        return await self._admitted(caller, asked, self._locks.resume)
 
     async def release(self, caller: Caller, asked: Release) -> Done:
         return await self._admitted(caller, asked, self._locks.release)
@@ -212,11 +228,11 @@ class Operations:
     async def _acquire(self, caller: Caller, asked: Acquire) -> Grant:
         return await self._perhaps_stolen(caller, asked, self._locks.acquire)
 
-    async def _hold(self, caller: Caller, asked: Acquire) -> Holding:
+    async def _hold(self, caller: Caller, asked: HoldLock) -> Holding:
         return await self._perhaps_stolen(caller, asked, self._locks.hold)
 
     async def _perhaps_stolen(
-        self, caller: Caller, asked: Acquire, acquire: Callable[[Caller, Acquire], Awaitable[R]]
+        self, caller: Caller, asked: Taking, acquire: Callable[[Caller, Taking], Awaitable[R]]
     ) -> R:
         """What does not wait for the holder is written to the audit log first, and then how it ended."""
         if not asked.now:
@@ -292,9 +308,11 @@ class Operations:
 
     def forget(self, tenants: Iterable[int]) -> None:
         """These tenants were deleted."""
-        self._links.forget(tenants)
+        deleted = list(tenants)
+        self._links.forget(deleted)
+        self._holding_links.forget(deleted)
 
     async def close(self) -> None:
         """Take back requests that still wait."""
-        await self._links.close()
+        await asyncio.gather(self._links.close(), self._holding_links.close())
         self._admission.close()

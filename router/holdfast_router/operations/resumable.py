@@ -1,0 +1,218 @@
+"""Resumable holds: locks of ``/v1/hold`` that outlast their connection.
+
+The router's core does not own such a hold. The router renews it by its token, as any router can, so no router releases
+or cancels a hold that was resumed elsewhere. The group sends its ``LOST`` events only to the client that acquired the
+hold, so the router learns of a loss by watching the name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Callable
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from holdfast.core.client import ClientCore
+from holdfast.core.lease import RENEWALS_PER_TTL
+from holdfast.core.refusals import refusal
+from holdfast.core.watch import Watch
+from holdfast.errors import HoldfastError, InvalidArgument, LockLost, OutcomeUnknown, Overloaded, Unavailable
+from holdfast.protocol.errors import Throttled
+from holdfast.protocol.frames import Kind, LockView, Options, PastHold, Reason, Status, encode
+
+from .callers import Caller
+from .holdings import Holding, Lost
+from .local_link import ask
+from .requests import Renewed, ResumableGrant
+
+WATCH_AFTER_S: Final = 0.05
+"""How long a name is held before it is watched. Short holds then cost no watch."""
+RETRY_MS: Final = 100
+"""Pause after a renewal that failed."""
+PAST_HOLDS: Final = 16
+"""How many of a name's ended holds are searched for the reason of a loss."""
+
+
+class HoldSecrets:
+    """Makes and checks the secrets of grants. SDKs know the key that signs LockIDs, so this one is another."""
+
+    def __init__(self, cluster_secret: str) -> None:
+        self._key = blake2b(cluster_secret.encode(), digest_size=32, person=b"holdfast hold").digest()
+
+    def make(self, tenant: int, name: str, token: int) -> str:
+        return "hfh1_" + blake2b(encode([tenant, name, token]), key=self._key, digest_size=16).hexdigest()
+
+    def check(self, secret: str, tenant: int, name: str, token: int) -> None:
+        """Raise ``InvalidArgument`` unless the secret belongs to this grant."""
+        if not hmac.compare_digest(secret.encode(), self.make(tenant, name, token).encode()):
+            raise InvalidArgument("secret must be the one that came with this grant: pass it exactly as you got it")
+
+
+class ResumableHolding(Holding):
+    """A lock that only its holder's release or its deadline ends. Times count from the caller's request."""
+
+    def __init__(
+        self, streams: HeldNames, core: ClientCore, caller: Caller, name: str, token: int, ttl_ms: int
+    ) -> None:
+        super().__init__(ttl_ms)
+        self.core, self.name, self.token = core, name, token
+        self._streams = streams
+        self._caller = caller
+        self._grant: ResumableGrant | None = None
+        self._give_back: Callable[[], None] | None = None
+        self._until_ms = 0.0
+        self._renewal_ms = 0.0
+        """When the next renewal is due."""
+        self._woken = asyncio.Event()
+
+    def granted(self, lock_id: str, secret: str, until_ms: float, give_back: Callable[[], None]) -> None:
+        """Start with a new grant. ``give_back`` is called if the caller never learns of it."""
+        self._give_back = give_back
+        self._renewal_ms = until_ms - self.ttl_ms + self.ttl_ms / RENEWALS_PER_TTL
+        expires_in_ms = self._caller.expires_in_ms(until_ms)
+        self._grant = ResumableGrant(
+            name=self.name, token=self.token, lock_id=lock_id, secret=secret, expires_in_ms=expires_in_ms
+        )
+
+    async def renew(self) -> None:
+        """Renew the lease once, or find out that the lock is lost. Raises if the group does not answer."""
+        answer = await ask(self.core, Kind.RENEW, self.name, self.token, ttl_ms=self.ttl_ms)
+        if answer.status == Status.OK:
+            now_ms = self.core.clock()
+            self._until_ms = answer.until_ms
+            self._renewal_ms = now_ms + min(answer.until_ms - now_ms, self.ttl_ms) / RENEWALS_PER_TTL
+        elif answer.status == Status.CHANGED:
+            reason, text = answer.detail
+            self._lose(Reason(reason).name.lower(), text)
+        elif answer.status == Status.NOT_HELD:
+            reason, text = await self._why_ended()
+            self._lose(reason.name.lower(), text)
+        else:
+            raise refusal(answer.status, answer.detail, self.name, None)
+
+    async def _why_ended(self) -> tuple[Reason, str]:
+        """Look the hold up in the name's history. A hold that is not found there counts as expired."""
+        with suppress(HoldfastError):
+            answer = await ask(self.core, Kind.HISTORY, self.name, 0, Options(limit=PAST_HOLDS))
+            for past in msgspec.convert(answer.detail, list[PastHold]) if answer.status == Status.OK else ():
+                if past.token == self.token:
+                    return Reason(past.reason), past.text
+        return Reason.EXPIRED, ""
+
+    def tell(self) -> ResumableGrant | Renewed | Lost:
+        if self._lost.done():
+            if self._grant is not None:
+                raise LockLost(self.name, self.token, Reason.RELEASED, self._lost.result().text)
+            return self._lost.result()
+        self._is_told = True
+        self._streams.add(self)
+        return self._grant or self._renewed()
+
+    def _renewed(self) -> Renewed:
+        return Renewed(expires_in_ms=self._caller.expires_in_ms(self._until_ms))
+
+    async def news(self) -> Renewed | Lost:
+        # Only the group declares a loss. While it does not answer its clock may stand still, and the caller has its
+        # own deadline.
+        while not self._lost.done():
+            with suppress(TimeoutError):
+                async with asyncio.timeout((self._renewal_ms - self.core.clock()) / 1000):
+                    await self._woken.wait()
+            self._woken.clear()
+            if self._lost.done():
+                break
+            try:
+                await self.renew()
+            except (Unavailable, OutcomeUnknown, Overloaded, Throttled):
+                self._renewal_ms = self.core.clock() + RETRY_MS
+            except HoldfastError:
+                if not self._lost.done():
+                    raise
+            else:
+                if not self._lost.done():
+                    return self._renewed()
+        return self._lost.result()
+
+    def doubt(self) -> None:
+        """Renew now: the answer says whether the lock is lost, and why."""
+        self._woken.set()
+
+    async def over(self) -> None:
+        """Return at once: the caller releases by a request of its own."""
+
+    def end(self, *, hung_up: bool) -> None:
+        self._streams.discard(self)
+        give_back, self._give_back = self._give_back, None
+        if give_back is not None and not self._is_told:
+            give_back()
+        self._lose("left", "this router renews the lock no longer: resume the hold at any router")
+        self._woken.set()
+
+
+class HeldNames:
+    """The resumable holds that this router renews. A grant has one stream here, and a name has one watch."""
+
+    def __init__(self) -> None:
+        self._names: dict[tuple[ClientCore, str], _HeldName] = {}
+
+    def add(self, holding: ResumableHolding) -> None:
+        """Add a holding, and end an older one of the same grant."""
+        key = (holding.core, holding.name)
+        if key not in self._names:
+            self._names[key] = _HeldName(*key)
+        holdings = self._names[key].holdings
+        older, holdings[holding.token] = holdings.get(holding.token), holding
+        if older is not None:
+            older.end(hung_up=False)
+
+    def discard(self, holding: ResumableHolding) -> None:
+        key = (holding.core, holding.name)
+        name = self._names.get(key)
+        if name is not None and name.holdings.get(holding.token) is holding:
+            del name.holdings[holding.token]
+            if not name.holdings:
+                self._names.pop(key).close()
+
+
+class _HeldName:
+    """Watches one name for its holdings. A loss that the watch misses is found by the next renewal."""
+
+    def __init__(self, core: ClientCore, name: str) -> None:
+        self.holdings: dict[int, ResumableHolding] = {}
+        """The holdings by their tokens."""
+        self._core = core
+        self._name = name
+        self._watch: Watch | None = None
+        self._timer = asyncio.get_running_loop().call_later(WATCH_AFTER_S, self._start)
+
+    def _start(self) -> None:
+        if not self._core.closing:
+            self._watch = Watch(self._core, self._name, prefix=False, patient=False)
+            self._wait(self._watch)
+
+    def _wait(self, watch: Watch) -> None:
+        changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        changed.add_done_callback(self._on_change)
+        watch.wait(changed)
+
+    def _on_change(self, changed: asyncio.Future[None]) -> None:
+        watch = self._watch
+        if changed.exception() is None and watch is not None and watch.lives:
+            self._check(watch.changed.pop(self._name))
+            self._wait(watch)
+
+    def _check(self, view: LockView) -> None:
+        leaving = {holder.token: holder.leaving for holder in view.holders}
+        lists_all = len(view.holders) >= view.held
+        for token in self.holdings if lists_all else self.holdings.keys() & leaving.keys():
+            if leaving.get(token, True):
+                self.holdings[token].doubt()
+
+    def close(self) -> None:
+        self._timer.cancel()
+        if self._watch is not None:
+            self._watch.end()
