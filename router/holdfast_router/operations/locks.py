@@ -86,7 +86,7 @@ class LockOperations:
         options = _options(asked, caller.request, session.session if session is not None else b"")
         core = self._core_of(caller.tenant)
         hold = _hold_for(caller, core, asked, ttl_ms, options)
-        token, until_ms = await _had(hold, None)
+        token, until_ms = await _had(hold)
         try:
             with after_a_change() if asked.steal else nullcontext():
                 if session is not None:
@@ -246,7 +246,7 @@ async def _acquired(hold: Hold, listener: Listener | None) -> None:
         raise
 
 
-async def _had(hold: Hold, listener: Listener | None) -> tuple[int, float]:
+async def _had(hold: Hold, listener: Listener | None = None) -> tuple[int, float]:
     """The token and the end of the lease. From now on the hold belongs to the caller."""
     await _acquired(hold, listener)
     # A hold that was lost before this task ran again has no time left.
