@@ -58,6 +58,7 @@ class Admin:
         self._greeted: asyncio.Future[None] | None = None
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
         self._next = 1
+        self._opening = asyncio.Lock()
 
     # Tenants.
 
@@ -296,12 +297,19 @@ class Admin:
             text = "this router is of an older release: update every router, then run 'holdfast upgrade'"
             raise Conflict(text) from error
 
+    async def _connected(self) -> Connection:
+        """Return the connection. Of the calls that find it closed, one opens the next while the others wait."""
+        try:
+            async with asyncio.timeout(self._timeout_s), self._opening:
+                if self._connection is None or self._connection.closed:
+                    await self.open()
+        except TimeoutError:
+            raise Unavailable(f"no router answered within {self._timeout_s:g} s") from None
+        assert self._connection is not None
+        return self._connection
+
     async def _ask(self, request: AdminRequest, kind: type[T]) -> T:
-        connection = self._connection
-        if connection is None or connection.closed:
-            await self.open()
-            connection = self._connection
-            assert connection is not None
+        connection = await self._connected()
         number, self._next = self._next, self._next % 0xFFFFFFFF + 1
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._waiting[number] = answer
