@@ -18,7 +18,8 @@ ANSWER_BYTES_MAX: Final = 64
 
 HOLDFAST: Final = str(Path(sys.executable).with_name("holdfast"))
 MODULES: Final = ("holdfast_shard", "holdfast_router", "holdfast.bench.load")
-SCRIPTS: Final = ("loadtests.compare", "loadtests.peers.load", "tests.chaos.worker")
+HOLDERS: Final = tuple(f"tests.holders.programs.{name}" for name in ("sdk", "over_http", "over_grpc"))
+SCRIPTS: Final = ("loadtests.compare", "loadtests.peers.load", "tests.chaos.worker", *HOLDERS)
 """What is run by a copy: this command, and these behind ``python -m``. Scripts are not loaded before."""
 
 ROOM: Final = "-" * 8192

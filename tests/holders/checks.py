@@ -1,0 +1,69 @@
+"""The rules by which the timelines of one lock name are judged.
+
+All times were read from one monotonic clock by the callers themselves: before they saw that they hold the lock, and
+after they got it. A slow machine can therefore hide an overlap, but it cannot invent one.
+"""
+
+from __future__ import annotations
+
+from itertools import combinations
+from math import inf
+
+from .holder import Timeline
+
+LATE_S = 2.0
+"""How long a busy machine may take to run a thread or callback that a loss has woken."""
+USABLE_TTL = 0.98
+"""The share of a TTL that every holder may rely on, counted from before its request."""
+
+
+def relied_until(caller: Timeline) -> float:
+    """Return the time up to which no other caller may be granted the lock."""
+    polls = caller.all("relies")
+    last_poll = max((report.at for report in polls), default=-inf)
+    stopped = caller.first("stopped") or caller.first("killed")
+    if caller.first("closed"):
+        return last_poll
+    if caller.outcome == "ok":
+        return stopped.at
+    # A holder that was told of a loss may clean up until the last deadline that it knew.
+    deadlines = [float(report.details[0]) for report in polls if report.details]
+    deadline = max(deadlines, default=caller.first("started").at + USABLE_TTL * caller.ttl_s)
+    return max(last_poll, min(stopped.at if stopped else inf, deadline))
+
+
+def check_grants(callers: list[Timeline]) -> None:
+    """Check that tokens rise, and that each holder had stopped or was told of its loss before the next grant."""
+    holders = sorted((caller for caller in callers if caller.first("granted")), key=lambda c: c.first("granted").at)
+    for earlier, later in combinations(holders, 2):
+        assert earlier.token < later.token, f"{later.label} got token {later.token} after token {earlier.token}"
+        if later.first("does not wait"):
+            continue
+        granted_at = later.first("granted").at
+        overlap_s = relied_until(earlier) - granted_at
+        assert overlap_s <= 0, f"{later.label} got the lock {overlap_s:.3f} s before {earlier.label} had to stop"
+        for report in earlier.all("lost"):
+            late_s = report.at - granted_at
+            assert late_s <= LATE_S, f"{report.details[0]!r} came {late_s:.3f} s after {later.label} got the lock"
+
+
+def check_loss(holder: Timeline, signals: tuple[str, ...], deadline: float, reason: str = "") -> None:
+    """Check that each of ``signals`` reported the loss by the deadline, and that none gave another reason."""
+    reports = holder.all("lost")
+    for signal in signals:
+        times = [report.at for report in reports if report.details[0] == signal]
+        assert times, f"{signal!r} did not report the loss to {holder.label}"
+        assert min(times) <= deadline + LATE_S, f"{signal!r} came {min(times) - deadline:.3f} s after the deadline"
+    reasons = {word for report in reports for word in report.details[1:]}
+    assert not reason or reasons <= {reason}, f"the reason of the loss must be {reason!r}, got {sorted(reasons)}"
+
+
+def describe(callers: list[Timeline]) -> str:
+    """Merge the timelines for a failure message. Of the polls it shows only each caller's last."""
+    start = min(caller.reports[0].at for caller in callers)
+    lines = []
+    for caller in callers:
+        for at, event, details in [r for r in caller.reports if r.event != "relies"] + caller.all("relies")[-1:]:
+            words = [f"until {float(details[0]) - start:.3f}"] if event == "relies" and details else details
+            lines.append((at, f"{at - start:8.3f}  {caller.label}: {event} {' '.join(words)}"))
+    return "\n".join(line for _, line in sorted(lines))

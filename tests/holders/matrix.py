@@ -1,0 +1,78 @@
+"""Which ways run in which scenarios. Every combination runs unless ``EXEMPTIONS`` says why it cannot apply."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from .scenarios import SCENARIOS, Scenario
+from .ways import WAYS, Trait, Way
+
+
+class Exemption(NamedTuple):
+    scenarios: tuple[str, ...]
+    covers: Callable[[Way], bool]
+    reason: str
+
+
+EXEMPTIONS = (
+    Exemption(
+        ("agent_paused", "agent_gone", "agent_killed", "agent_stopped", "agent_reloaded", "key_file_replaced"),
+        lambda way: not way.has(Trait.AGENT),
+        "The way does not use an agent.",
+    ),
+    Exemption(
+        ("key_file_replaced",),
+        lambda way: way.has(Trait.COMMAND),
+        "`holdfast lock` needs a key of its own, so the agent's key file does not concern it.",
+    ),
+    Exemption(
+        ("cut_off_with_idle_lock",),
+        lambda way: not way.has(Trait.AGENT_GRANTS),
+        "Only a lock that the agent holds for a process stays with the agent after its release.",
+    ),
+    Exemption(
+        ("end_session_elsewhere",),
+        lambda way: not way.has(Trait.SESSION),
+        "The way has no session.",
+    ),
+    Exemption(
+        ("close",),
+        lambda way: not way.has(Trait.SDK),
+        "The way has no client object that another thread can close.",
+    ),
+    Exemption(
+        ("cancel_after_grant",),
+        lambda way: not way.has(Trait.SDK),
+        "No client outlives the call to release a grant whose response was lost. The lock ends with its TTL.",
+    ),
+    Exemption(
+        ("late_copy_after_restart",),
+        lambda way: not way.has(Trait.REQUEST_ID),
+        "The caller cannot send a request again after it has received the response.",
+    ),
+    Exemption(
+        ("release_elsewhere", "cut_off_and_released"),
+        lambda way: way.has(Trait.CALLER_RENEWS),
+        "A release by LockID or token is the holder's own release, whichever process sends it.",
+    ),
+    Exemption(
+        ("proxy_ends_connection", "proxy_vanishes"),
+        lambda way: way.has(Trait.HANG_UP),
+        "The router cannot tell a proxy that closes the connection from a holder that hangs up to release.",
+    ),
+    Exemption(
+        ("repeat_after_restart",),
+        lambda way: way.has(Trait.HANG_UP),
+        "A hold ends with its connection, so a request on another connection is a new request.",
+    ),
+)
+
+
+def combinations() -> list[tuple[Scenario, Way]]:
+    return [
+        (scenario, way)
+        for scenario in SCENARIOS
+        for way in WAYS
+        if not any(scenario.id in exemption.scenarios and exemption.covers(way) for exemption in EXEMPTIONS)
+    ]

@@ -1,0 +1,67 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/signal"
+	"syscall"
+	"time"
+	"unsafe"
+
+	"example/holdfast"
+)
+
+// now reads CLOCK_MONOTONIC, which package time does not expose.
+func now() string {
+	var t syscall.Timespec
+	syscall.Syscall(syscall.SYS_CLOCK_GETTIME, 1, uintptr(unsafe.Pointer(&t)), 0)
+	return fmt.Sprintf("%d.%09d", t.Sec, t.Nsec)
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}
+
+func hold(name string, options holdfast.Options, finish string) string {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
+	defer stop()
+	var client holdfast.Client
+	var problem *holdfast.Problem
+	lock, err := client.Hold(ctx, name, options)
+	switch {
+	case errors.As(err, &problem) && problem.Code == "lock-timeout":
+		return "timeout"
+	case errors.Is(err, context.Canceled):
+		return "cancelled"
+	case err != nil:
+		return "error " + err.Error()
+	}
+	defer lock.Release()
+	fmt.Println("granted", now(), lock.Token)
+	outcome := "ok"
+	for !exists(finish) {
+		at := now()
+		if lock.Context().Err() != nil {
+			fmt.Println("lost", now(), "context", lock.Lost())
+			outcome = "lost"
+			break
+		}
+		fmt.Println("relies", at)
+		time.Sleep(50 * time.Millisecond)
+	}
+	time.Sleep(300 * time.Millisecond)
+	fmt.Println("stopped", now())
+	return outcome
+}
+
+func main() {
+	ttl, _ := time.ParseDuration(os.Args[2] + "s")
+	wait, _ := time.ParseDuration(os.Args[3] + "s")
+	outcome := hold(os.Args[1], holdfast.Options{TTL: ttl, Wait: wait}, os.Args[4])
+	fmt.Println("ended", now(), outcome)
+	io.Copy(io.Discard, os.Stdin)
+}

@@ -1,0 +1,389 @@
+"""What happens to a holder. Each scenario runs for all ways at the same time, and ``Case.check_end`` follows it."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import holdfast
+
+from .case import LONG_TTL_S, NAME, Case
+from .holder import PATIENCE_S, Holder
+from .ways import Trait
+
+EXPIRING_TTL_S = 4
+"""For locks that are meant to expire. If a busy machine makes one expire early, the same checks hold."""
+KEPT_TTL_S = 7
+"""For locks that must outlast an outage."""
+
+
+@dataclass(frozen=True)
+class Scenario:
+    id: str
+    play: Callable[[Case], Awaitable[None]]
+    guarantees: frozenset[int]
+    """The numbers in ``docs/guarantees.md`` that it checks."""
+    ttl_s: int
+    is_fast: bool
+    """Whether ``make test`` runs it."""
+
+
+SCENARIOS: list[Scenario] = []
+
+
+def scenario(*guarantees: int, ttl_s: int = LONG_TTL_S, is_fast: bool = False):
+    """Register a scenario. Guarantees 1 and 2 are checked at the end of every one."""
+
+    def register(play):
+        SCENARIOS.append(Scenario(play.__name__, play, frozenset({1, 2, *guarantees}), ttl_s, is_fast))
+        return play
+
+    return register
+
+
+# Waiting.
+
+
+@scenario(5)
+async def queue(case: Case) -> None:
+    """Three callers get the lock one at a time, in the order in which they asked."""
+    rival = await case.rival().granted()
+    holders = [await case.enqueue(place) for place in (1, 2, 3)]
+    await rival.release()
+    for holder, behind in zip(holders, (2, 1, 0), strict=True):
+        await holder.reported("granted")
+        await case.has_waiters(behind)
+        if behind:
+            await case.offer()
+        await holder.finish()
+
+
+@scenario(6)
+async def timeout(case: Case) -> None:
+    """An acquire that times out says so, and cannot get the lock later."""
+    await case.rival().granted()
+    async with case.stage.starting:
+        holder = case.start(wait_s=1)
+        await holder.ends_with("timeout")
+
+
+@scenario(6)
+async def cancel(case: Case) -> None:
+    """A cancelled acquire leaves the queue."""
+    await case.rival().granted()
+    holder = await case.enqueue()
+    holder.interrupt()
+    await holder.ends_with("cancelled")
+    await case.has_waiters(0)
+
+
+async def grant_without_response(case: Case) -> tuple[Holder, int]:
+    """Let the service grant the lock to a holder that does not receive the response. Return it and the token."""
+    rival = await case.rival().granted()
+    holder = await case.enqueue()
+    await case.stage.together("the proxy drops responses", case.stage.proxy.drop_responses)
+    await rival.release()
+    return holder, (await case.holder_at_service()).token
+
+
+@scenario(6, is_fast=True)
+async def cancel_after_grant(case: Case) -> None:
+    """An acquire is cancelled after the service has granted it. The client releases the lock when it can."""
+    holder, _ = await grant_without_response(case)
+    holder.interrupt()
+    await holder.ends_with("cancelled")
+    await case.stage.together("the proxy works again", case.stage.proxy.reset)
+
+
+# Repeated requests.
+
+
+@scenario(4)
+async def repeat_after_restart(case: Case) -> None:
+    """The response to an acquire is lost with its router. The repeated request gets the first grant."""
+
+    async def restart() -> None:
+        await case.stage.restart_router(signal.SIGKILL)
+        case.stage.proxy.reset()
+
+    holder, token = await grant_without_response(case)
+    await case.stage.together("the router is killed and started", restart)
+    await holder.reported("granted")
+    assert holder.token == token, f"the repeated request must get token {token}, got {holder.token}"
+    await holder.finish()
+
+
+@scenario(4)
+async def late_copy_after_restart(case: Case) -> None:
+    """A copy of a finished steal reaches a new router. It is refused, and the next holder keeps the lock."""
+    holder = await case.hold("--steal")
+    await holder.finish()
+    await case.stage.together("the router is killed and started", lambda: case.stage.restart_router(signal.SIGKILL))
+    await case.rival().granted()
+    holder.send(signal.SIGUSR1)
+    response = (await holder.reported("repeated")).details[0]
+    assert response == "not-held", f"the copy must be refused with 'not-held', got {response!r}"
+
+
+# Another client takes the lock away.
+
+
+@scenario(7, is_fast=True)
+async def steal(case: Case) -> None:
+    holder = await case.hold()
+    case.thief()
+    await case.loses(holder, time.monotonic(), "stolen")
+
+
+@scenario(7)
+async def steal_now(case: Case) -> None:
+    """The thief does not wait for the holder, which still learns of the loss and has the lower token."""
+    holder = await case.hold()
+    await case.thief(now=True).granted()
+    await case.loses(holder, time.monotonic())
+
+
+@scenario(7)
+async def force_release(case: Case) -> None:
+    holder = await case.hold()
+    case.rival()
+    await case.client.force_release(NAME)
+    await case.loses(holder, time.monotonic(), "forced")
+
+
+@scenario(7, is_fast=True)
+async def release_elsewhere(case: Case) -> None:
+    holder = await case.hold()
+    case.rival()
+    assert await case.release_by_token(holder.token), "the release was refused"
+    await case.loses(holder, time.monotonic(), "released")
+
+
+@scenario(7, ttl_s=KEPT_TTL_S)
+async def end_session_elsewhere(case: Case) -> None:
+    holder = await case.hold()
+    session = (await case.holder_at_service()).session
+    case.rival()
+    await case.client.end_session(session)
+    await case.loses(holder, time.monotonic())
+
+
+# The holder's own program.
+
+
+@scenario(7, is_fast=True)
+async def close(case: Case) -> None:
+    """Another thread or task closes the client during the block."""
+    holder = await case.hold()
+    case.rival()
+    holder.note("closed")
+    holder.send(signal.SIGUSR1)
+    await case.loses(holder, time.monotonic())
+
+
+@scenario(ttl_s=EXPIRING_TTL_S)
+async def holder_killed(case: Case) -> None:
+    holder = await case.hold()
+    case.rival()
+    holder.kill()
+
+
+# The holder cannot renew.
+
+
+async def lose_in_outage(
+    case: Case,
+    what: str,
+    begin: Callable[[], object],
+    end: Callable[[], object],
+    meanwhile: Callable[[Holder], Awaitable[object]] | None = None,
+) -> None:
+    """Begin an outage while a rival waits, and end it when all holders have stopped."""
+    holder = await case.hold()
+    case.rival()
+    began_at = await case.stage.together(what, begin)
+    if meanwhile is not None:
+        await meanwhile(holder)
+    await holder.reported("stopped", case.ttl_s + PATIENCE_S)
+    await case.stage.together("the outage ends", end)
+    await case.loses(holder, began_at)
+
+
+async def lose_while_cut_off(case: Case, meanwhile: Callable[[Holder], Awaitable[object]] | None = None) -> None:
+    proxy = case.stage.proxy
+    await lose_in_outage(case, "the proxy drops everything", proxy.drop_everything, proxy.reset, meanwhile)
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def cut_off(case: Case) -> None:
+    await lose_while_cut_off(case)
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def cut_off_and_released(case: Case) -> None:
+    """The holder cannot learn that another client has released its lock, so the lock stays closed."""
+    await lose_while_cut_off(case, lambda holder: case.release_by_token(holder.token))
+
+
+async def break_unless_expired(case: Case, holder: Holder) -> None:
+    with contextlib.suppress(holdfast.NotHeld):
+        await case.client.force_release(NAME, token=holder.token)
+
+
+@scenario(7, ttl_s=KEPT_TTL_S)
+async def cut_off_broken_and_router_stopped(case: Case) -> None:
+    """The router knows of a break and stops. The holder does not know, so the lock stays closed."""
+
+    async def break_and_stop(holder: Holder) -> None:
+        await break_unless_expired(case, holder)
+        await case.stage.together("the router is restarted", lambda: case.stage.restart_router(signal.SIGTERM))
+
+    await lose_while_cut_off(case, break_and_stop)
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def cut_off_broken_and_key_revoked(case: Case) -> None:
+    async def break_and_revoke(holder: Holder) -> None:
+        await break_unless_expired(case, holder)
+        await case.stage.operator.revoke_key(case.key_id)
+
+    await lose_while_cut_off(case, break_and_revoke)
+
+
+@scenario(ttl_s=30)
+async def cut_off_with_idle_lock(case: Case) -> None:
+    """The agent keeps a released lock and is cut off. After a break with ``now`` it must not grant that lock."""
+    for _ in range(2):
+        await (await case.hold()).finish()
+    await case.stage.together("the proxy drops everything", case.stage.proxy.drop_everything)
+    with contextlib.suppress(holdfast.NotHeld):  # The agent has released it on a busy machine.
+        await case.client.force_release(NAME, now=True)
+    rival = await case.rival().granted(case.patience_s)
+    holder = case.start()
+    with contextlib.suppress(AssertionError):  # A grant now is an overlap, which the end of the case reports.
+        await holder.reported("granted", 2)
+    await case.stage.together("the proxy works again", case.stage.proxy.reset)
+    await rival.release()
+    await holder.reported("granted")
+    await holder.finish()
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S, is_fast=True)
+async def proxy_vanishes(case: Case) -> None:
+    """The router sees the connection end, while the holder receives nothing."""
+    await lose_in_outage(case, "the proxy vanishes", case.stage.proxy.vanish, case.stage.proxy.reset)
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def router_paused(case: Case) -> None:
+    send = case.stage.cluster.router.signal
+    await lose_in_outage(case, "the router is paused", lambda: send(signal.SIGSTOP), lambda: send(signal.SIGCONT))
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def agent_paused(case: Case) -> None:
+    send = case.agent.send
+    await lose_in_outage(case, "the agent is paused", lambda: send(signal.SIGSTOP), lambda: send(signal.SIGCONT))
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def agent_gone(case: Case) -> None:
+    await lose_in_outage(case, "the agent is killed", case.agent.stop, lambda: None)
+
+
+# Keys.
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def key_revoked(case: Case) -> None:
+    """The key is revoked during the block. A holder with a new key gets the lock afterwards."""
+    if case.way.has(Trait.AGENT):
+        await case.use_own_agent()  # An agent limits the wrong keys of a user, and all cases have one user.
+    holder = await case.hold()
+    rival = case.rival()
+    await case.stage.operator.revoke_key(case.key_id)
+    await case.loses(holder, time.monotonic() + 1)  # Routers apply the change within a second.
+    await (await rival.granted(case.patience_s)).release()
+    await case.use_new_key()
+    case.ttl_s = KEPT_TTL_S
+    await (await case.hold()).finish()
+
+
+@scenario(7)
+async def key_file_replaced(case: Case) -> None:
+    """The agent's key file gets another valid key. Later locks are released, and a steal is still reported."""
+    replace_key = await case.use_key_file()
+    holder = await case.hold()
+    await replace_key()
+    holder.send(signal.SIGUSR2)
+    await holder.reported("shared")
+    case.thief()
+    await case.loses(holder, time.monotonic(), "stolen")
+
+
+# Short outages, which a lock outlasts.
+
+
+async def keep_through(case: Case, what: str, fault: Callable[[], object], *, is_old: bool = False) -> None:
+    """Cause a fault while a rival waits. ``is_old``: the hold is older than its TTL by then."""
+    holder = await case.hold()
+    case.rival()
+    if is_old:
+        await case.keeps(holder)
+    await case.stage.together(what, fault)
+    await case.keeps(holder)
+    await holder.finish()
+
+
+async def restart_router_under(case: Case, number: signal.Signals) -> None:
+    what, restart = f"the router gets {number.name} and is started", lambda: case.stage.restart_router(number)
+    if not case.way.has(Trait.HANG_UP):
+        await keep_through(case, what, restart)
+        return
+    holder = await case.hold()
+    case.rival()
+    await case.loses(holder, await case.stage.together(what, restart), "left" if number == signal.SIGTERM else "")
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def proxy_ends_connection(case: Case) -> None:
+    await keep_through(case, "the proxy closes all connections", case.stage.proxy.reset)
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def router_killed(case: Case) -> None:
+    await restart_router_under(case, signal.SIGKILL)
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def router_stopped(case: Case) -> None:
+    await restart_router_under(case, signal.SIGTERM)
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def router_reloaded(case: Case) -> None:
+    await keep_through(case, "the router gets SIGHUP", lambda: case.stage.cluster.router.signal(signal.SIGHUP))
+
+
+@scenario(3, ttl_s=KEPT_TTL_S)
+async def node_killed(case: Case) -> None:
+    """The only node is killed and starts from its disk. The grant is still there."""
+    await keep_through(case, "the node is killed and started", case.stage.restart_node)
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def agent_killed(case: Case) -> None:
+    await keep_through(case, "the agent is killed and started", lambda: case.agent.restart(signal.SIGKILL), is_old=True)
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def agent_stopped(case: Case) -> None:
+    await keep_through(case, "the agent is restarted", lambda: case.agent.restart(signal.SIGTERM), is_old=True)
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def agent_reloaded(case: Case) -> None:
+    await keep_through(case, "the agent is reloaded", case.agent.reload, is_old=True)
