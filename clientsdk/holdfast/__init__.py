@@ -10,13 +10,15 @@ async with holdfast.connect() as client:
 from __future__ import annotations
 
 import logging
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 # First: it decides whether modules that were compiled are used.
-from holdfast import _renamed  # noqa: F401 - old names of modules are found from here on
+from holdfast import _renamed  # old names of modules are found from here on
 from holdfast import extensions as _extensions  # noqa: F401
 
 # isort: split
+from holdfast._client.lock import Lock, Semaphore
 from holdfast.client import Client, connect
 from holdfast.errors import (
     AlreadyHeld,
@@ -46,7 +48,6 @@ from holdfast.errors import (
     VersionMismatch,
 )
 from holdfast.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
-from holdfast.lock import Lock, Semaphore
 from holdfast.protocol.frames import Reason
 from holdfast.recipes.claims import Claim
 from holdfast.recipes.election import Election, Leader, Leadership
@@ -108,8 +109,10 @@ if TYPE_CHECKING:
     __version__: str
 else:
 
-    def __getattr__(name: str) -> str:
-        """``__version__``, looked up when it is asked for: reading it takes longer than the rest of some imports."""
+    def __getattr__(name: str) -> object:
+        """Return a module that has moved, or ``__version__``, which takes longer to read than some whole imports."""
+        if f"holdfast.{name}" in _renamed.RENAMED:
+            return import_module(f"holdfast.{name}")
         if name != "__version__":
             raise AttributeError(f"module 'holdfast' has no attribute {name!r}")
         from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 - see above

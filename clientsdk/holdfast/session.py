@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from holdfast.arguments import Seconds, options_of, tree_options_of, wait_ms_of, whole_of
+from holdfast._client.factories import new_lock, new_semaphore
+from holdfast._client.lock import Lock, Semaphore
+from holdfast.arguments import Seconds
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
-from holdfast.lock import Lock, Semaphore
 from holdfast.protocol.frames import Reason
-from holdfast.protocol.names import check_name
 from holdfast.signals import Signal
 
 if TYPE_CHECKING:
@@ -78,11 +78,9 @@ class Session:
         tree: bool = False,
     ) -> Lock:
         """As :meth:`Client.lock`, under the session's lease and TTL."""
-        check_name(name)
-        options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
-        if tree:
-            options = tree_options_of(name, options)
-        return Lock(self._link, name, self._core.ttl_ms, wait_ms_of(wait), options, self._core, True)
+        return new_lock(
+            Lock, self._link, name, 0, wait, shared, metadata, lock_delay, self._core, reentrant, True, tree
+        )
 
     def semaphore(
         self,
@@ -95,10 +93,9 @@ class Session:
         lock_delay: Seconds = 0.0,
     ) -> Semaphore:
         """As :meth:`Client.semaphore`, under the session's lease and TTL."""
-        check_name(name)
-        capacity = whole_of(capacity, "capacity")
-        options = options_of(metadata=metadata, lock_delay=lock_delay, permits=permits, capacity=capacity)
-        return Semaphore(self._link, name, self._core.ttl_ms, wait_ms_of(wait), options, self._core, True)
+        return new_semaphore(
+            Semaphore, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, self._core, True
+        )
 
     async def end(self) -> None:
         """Let go of everything held through the session. It cannot be used afterwards.

@@ -6,11 +6,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from holdfast import client
-from holdfast.core.call import Answer, Call
-from holdfast.core.channel import Batch
+from holdfast._client import factories
+from holdfast.core.call import Answer
+from holdfast.core.channel import NOBODY, Batch
+from holdfast.core.finish import Finish
 from holdfast.core.lock import HELD, Hold
-from holdfast.protocol.frames import Kind, Mode, Options, Reason, Status
+from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
 from holdfast.recipes import claims, gate, lock_set, once
 from holdfast.recipes.base import RecipeLock, WaitLimit, names_of
 from holdfast.recipes.claims import Claim
@@ -22,7 +23,7 @@ from holdfast.recipes.parallel import Attempt, Parallel, ask_each
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
 
 _MARK, _LEAVE, _WAIT_IN_ALL, _TAKE_BACK = Once._mark, Once.leave, Claim._wait_in_all, Batch.take_back
-_CANDIDATES, _NEXT = Election.candidates, Observing.__anext__
+_CANDIDATES, _NEXT, _SEND = Election.candidates, Observing.__anext__, Finish._send
 
 
 def _nothing(*_: object) -> None:
@@ -38,7 +39,7 @@ async def _trusts_its_look(self: Once, window_ms: int) -> None:
 
 
 async def _records_failures(self: Once, *, lost_for_certain: bool = False) -> object:
-    self.succeeded = True
+    self._succeeded = True
     return await _LEAVE(self, lost_for_certain=lost_for_certain)
 
 
@@ -46,8 +47,10 @@ def _stays_in_one_window(self: Once) -> None:
     self._window_ms = self._every_ms
 
 
-def _withdraws_without_a_token(core: Any, waiter: Any, kind: int, name: str, token: int) -> Call:
-    return Call(core, waiter, kind, name)
+def _withdraws_without_a_token(self: Finish) -> None:
+    if self._record.kind == MarkKind.OFFER:
+        self._core.group_of(self._name).writes.call(NOBODY, int(Kind.WITHDRAW), self._name)
+    _SEND(self)
 
 
 async def _waits_in_one_group(self: Claim, parallel: Parallel, requests: list[Any], limit: WaitLimit) -> None:
@@ -118,14 +121,14 @@ _TESTS = {
 
 MUTANTS = (
     _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(Once, "_mark", _trusts_its_look), 30),
-    _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "ask_each", _marks_expire), 30),
-    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "record_success", _skipped), 30),
+    _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "mark_ttl_ms", lambda _: 250), 30),
+    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "_done", Once.give_up), 30),
     _mutant("once: a failure counts as success", Promise.WINDOW, patch(Once, "leave", _records_failures), 30),
     _mutant("once: the window never moves on", Promise.WINDOW, patch(Once, "_find_window", _stays_in_one_window), 30),
     _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(Once, "_new_hold", _shared_hold), 30),
     _mutant("once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(Once, "abandon", _nothing), 30),
     _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", Claim.release), 61),
-    _mutant("claim: done ends a newer offer", Promise.WORK, patch(claims, "Call", _withdraws_without_a_token), 61),
+    _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token), 61),
     _mutant("claim: offers expire", Promise.WORK, patch(claims, "ask_each", _marks_expire), 61),
     _mutant("claim: waits in one group", Promise.FREE, patch(Claim, "_wait_in_all", _waits_in_one_group), 67),
     _mutant("claim: other grants are kept", Promise.NOTHING_LEFT, patch(Claim, "_give_back_others", _nothing), 61),
@@ -135,15 +138,18 @@ MUTANTS = (
         patch(Batch, "take_back", _keeps_the_prefix),
         (Selection(("tests/recipes/test_cluster.py",)),),
     ),
-    _mutant("lock_all: names are not sorted", Promise.ALL, patch(client, "sorted_names", names_of), 41),
+    _mutant("lock_all: names are not sorted", Promise.ALL, patch(factories, "sorted_names", names_of), 41),
     _mutant(
-        "lock_all: a name is left out", Promise.ALL, patch(client, "sorted_names", lambda names: sorted(names)[:3]), 41
+        "lock_all: a name is left out",
+        Promise.ALL,
+        patch(factories, "sorted_names", lambda names: sorted(names)[:3]),
+        41,
     ),
     _mutant("lock_all: higher names are kept", Promise.ALL, patch(lock_set, "_give_back", _forgets_attempts), 41),
     _mutant(
         "lock_all: held while its first name is",
         Promise.TOLD,
-        patches(patch(LockSet, "hold_lost", _hears_of_one_name), patch(LockSet, "remaining", RecipeLock.remaining)),
+        patches(patch(LockSet, "hold_lost", _hears_of_one_name), patch(LockSet, "_remaining", RecipeLock._remaining)),
         41,
     ),
     _mutant(
@@ -164,7 +170,7 @@ MUTANTS = (
         patch(Election, "candidates", _lists_the_latest_first),
         67,
     ),
-    _mutant("tree: sent as an ordinary lock", Promise.TREE, patch(client, "tree_options_of", _without_tree), 38),
+    _mutant("tree: sent as an ordinary lock", Promise.TREE, patch(factories, "tree_options_of", _without_tree), 38),
     _mutant("gate: a refusal is ignored", Promise.GATE, patch(gate, "ask_each", _takes_any_answer), 34),
     _mutant("gate: forgets too soon", Promise.GATE, patch(gate, "ask_each", _marks_expire), 34),
 )

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any
 
 from holdfast import clock
+from holdfast._client.lock import Lock
 from holdfast.core import lease as leases
 from holdfast.core.call import Call
 from holdfast.core.channel import NOBODY, Batch, ReadChannel, WriteChannel
@@ -17,7 +18,6 @@ from holdfast.core.lock import Hold, PlainLease, State
 from holdfast.core.runtime import fail
 from holdfast.core.session import SessionCore, SessionPart
 from holdfast.errors import HoldfastError, LockTimeout
-from holdfast.lock import Lock
 from holdfast.negative_cache import NegativeCache
 from holdfast.protocol.frames import Event, EventKind, HoldsView, Kind, Reason, Status
 

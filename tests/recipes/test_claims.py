@@ -31,7 +31,7 @@ async def test_an_order_costs_one_claim_and_one_batch_to_finish(client: Client, 
     assert await other.offer(*names) == 60
     assert sorted([await finish_one(client) for _ in names]) == sorted(names)
     assert wire.count(Kind.CLAIM) <= 62  # two groups are found empty
-    assert [batch for batch in wire.batches if batch != [Kind.CLAIM]] == [[Kind.WITHDRAW, Kind.RELEASE]] * 60
+    assert [batch for batch in wire.batches if batch != [Kind.CLAIM]] == [[Kind.FINISH]] * 60
     assert [info async for info in other.list()] == []
 
 
@@ -44,7 +44,7 @@ async def test_done_without_waiting_shares_its_batch_with_the_next_claim(
             await order.done(wait=False)
             assert not order.held
     await client.close()
-    assert 40 <= wire.batches.count([Kind.WITHDRAW, Kind.RELEASE, Kind.CLAIM]) < 59, "some go to other groups"
+    assert 40 <= wire.batches.count([Kind.FINISH, Kind.CLAIM]) < 59, "some go to other groups"
     assert [info async for info in other.list()] == []
 
 

@@ -133,3 +133,13 @@ async def test_the_limits_of_a_window(client: Client) -> None:
     for every in (EVERY_S_MIN - 0.001, EVERY_S_MAX + 1, math.nan):
         with pytest.raises(holdfast.InvalidArgument, match="every is"):
             client.once("job", every=every)
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@pytest.mark.parametrize("days", [1, 366])
+async def test_mark_outlasts_its_window_on_a_fast_group_clock(client: Client, days: int, retry: bool) -> None:
+    async with client.once("job", every=days * 86400, retry=retry):
+        pass
+    [mark] = (await client.get("job")).marks
+    assert mark.remaining is not None
+    assert mark.remaining / 1.004 >= days * 86400 + CLOCK_ALLOWANCE_MS / 1000

@@ -55,35 +55,16 @@ def public(kind: type) -> set[str]:
     return {name for name, _ in inspect.getmembers(kind) if not name.startswith("_")}
 
 
-_WITHIN = {
-    "abandon",
-    "give_up",
-    "hold_lost",
-    "idle",
-    "in_block",
-    "leave",
-    "let_go",
-    "limit_silence",
-    "link",
-    "loss",
-    "notice",
-    "ready",
-    "renews",
-    "take",
-    "wait_ms",
-}
-
-
 @pytest.mark.parametrize(
     ("kind", "threads", "missing"),
     [
         (holdfast.Client, holdfast.sync.Client, {"closed", "farewell"}),
         (holdfast.Session, holdfast.sync.Session, {"core", "session_lost", "lost"}),
-        (holdfast.Lock, holdfast.sync.Lock, _WITHIN),
-        (holdfast.Once, holdfast.sync.Once, {*_WITHIN, "record_success"}),
-        (holdfast.Claim, holdfast.sync.Claim, _WITHIN),
-        (holdfast.LockSet, holdfast.sync.LockSet, _WITHIN),
-        (holdfast.Leadership, holdfast.sync.Leadership, _WITHIN),
+        (holdfast.Lock, holdfast.sync.Lock, set()),
+        (holdfast.Once, holdfast.sync.Once, {"record_success"}),
+        (holdfast.Claim, holdfast.sync.Claim, set()),
+        (holdfast.LockSet, holdfast.sync.LockSet, set()),
+        (holdfast.Leadership, holdfast.sync.Leadership, set()),
         (holdfast.Election, holdfast.sync.Election, set()),
     ],
 )
@@ -121,3 +102,20 @@ def types_of_threads(client: holdfast.sync.Client) -> None:
     assert_type(client.watch("a"), Iterator[holdfast.LockInfo])
     client.lock("a", tll=3)  # type: ignore[call-arg]
     client.lock("a", ttl="3")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("name", ["Client", "Session", "Election", "Lock", "Claim"])
+def test_methods_for_threads_have_the_parameters_and_defaults_of_asyncio(name: str) -> None:
+    def parameters(method: object) -> list[tuple[object, ...]]:
+        found = inspect.signature(method).parameters.values()  # type: ignore[arg-type]
+        return [(each.name, each.kind, each.default) for each in found if each.name != "max_hold"]
+
+    tasks, threads = getattr(holdfast, name), getattr(holdfast.sync, name)
+    for method in public(tasks) & public(threads):
+        if callable(getattr(tasks, method)):
+            assert parameters(getattr(threads, method)) == parameters(getattr(tasks, method)), method
+
+
+def test_a_module_that_has_moved_is_still_an_attribute_of_the_package() -> None:
+    program = "import holdfast; assert holdfast.lock.Lock is holdfast.Lock; holdfast.lock_per_task.Shared"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

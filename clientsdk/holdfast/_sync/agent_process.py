@@ -7,8 +7,9 @@ import sys
 import threading
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from holdfast._client.base_lock import BaseLock
 from holdfast._transport.agent_threads import AgentLink, Answered
 from holdfast.address import Address
 from holdfast.clock import boottime_ms
@@ -16,7 +17,6 @@ from holdfast.core.agent_pool import ConnectionLost
 from holdfast.core.lock import HELD, LOST
 from holdfast.errors import BadMessage, ClientClosed, HoldfastError, NotHeld, OutcomeUnknown, Unavailable
 from holdfast.info import LockInfo, lock_info
-from holdfast.lock import Lock
 from holdfast.process import ProcessClient, ThreadLink
 from holdfast.protocol.agent import AgentMsg, decode_seen
 from holdfast.protocol.frames import encode
@@ -56,11 +56,8 @@ class AgentProcess(ProcessClient):
     @property
     def link(self) -> ThreadLink:
         agent = self._agent
-        if (
-            agent is not None
-            and agent is self._link
-            and not (agent.is_broken if agent.has_routers else agent.core.is_forked)
-        ):
+        is_current = agent is self._link
+        if agent is not None and is_current and not (agent.is_broken if agent.has_routers else agent.core.is_forked):
             return agent
         if boottime_ms() >= self._return_ms:
             self._link = None  # Locks that are held through a router stay there.
@@ -77,7 +74,7 @@ class AgentProcess(ProcessClient):
         if agent is not None and not agent.core.closed and agent.core.keeps_alive:
             agent.run(agent.farewell())
 
-    def look_after(self, link: ThreadLink, lock: Lock, taker: threading.Thread | None) -> None:
+    def look_after(self, link: ThreadLink, lock: BaseLock[Any], taker: threading.Thread | None) -> None:
         if not sys.is_finalizing():  # Otherwise the agent sees the end of the process.
             link.core.after(0.0, partial(self._look_after, link, lock, taker))
 

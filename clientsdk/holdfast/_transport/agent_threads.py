@@ -248,6 +248,9 @@ class AgentLink:
         for callback in self._listeners:
             self.call_back(callback, connected)
 
+    async def ready(self, limit_s: float) -> None:
+        """Return at once: each request connects to the agent by itself."""
+
     async def farewell(self) -> None:
         await self.core.farewell()
 

@@ -54,7 +54,8 @@ def lock(
     With --once-per, HOLDFAST_LOCK_WINDOW is the start of the window in Unix seconds.
 
     Exit code: CMD's; 75 when the lock was not acquired in time; 70 when it was lost and CMD stopped; 69 when the
-    service cannot be reached. With --once-per, 0 when it is not this caller's turn.
+    service cannot be reached. With --once-per, 0 when it is not this caller's turn. With --retry, a CMD that
+    succeeded gives 0 only if the service has recorded that; after 69 or 70 it may run again in this window.
     """
     if once_per is None and retry:
         raise InvalidArgument("--retry needs --once-per")
@@ -99,8 +100,8 @@ async def hold(
                 raise _stopped(told)
             held.in_block = True
             code = await _run(held, command, ttl_s)
-            if code == 0 and isinstance(held, Once):
-                await held.record_success()
+            if code == 0 and isinstance(held, Once) and held.retry:
+                await held.done()  # raises unless the service has recorded the success
             return code
         except LockLost as error:
             raise Stop(Exit.LOST, str(error)) from None

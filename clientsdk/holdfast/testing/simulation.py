@@ -18,11 +18,11 @@ from unittest import mock
 
 import holdfast.client
 import holdfast.sync
+from holdfast._client.lock import Lock
 from holdfast.address import Address, parse_url
 from holdfast.arguments import Seconds, timeout_s_of
 from holdfast.clock import boottime_ms
 from holdfast.errors import InvalidArgument
-from holdfast.lock import Lock
 
 from .environment import variables
 from .links import POLL_S, QUIET_TURNS, TaskLink, ThreadLink, is_idle, running_loop

@@ -96,18 +96,18 @@ class Recipe:
     ) -> None:
         """Run ``body`` in the block of ``lock``, with an ``Ask`` for each name. Nothing may be left afterwards."""
         watch, began, wait_ms = self.watch, self.world.now, lock.wait_ms
-        floors = watch.tops.copy() if lock.idle else {}
+        floors = watch.tops.copy() if lock._mine().idle else {}
         levels = watch.levels.copy()
         asks: list[Ask] = []
         try:
-            async with lock:
+            async with lock as grant:
                 tokens = lock.tokens if isinstance(lock, holdfast.LockSet) else {lock.name: lock.token}
                 for name, token in tokens.items():
-                    part = Part(lock, name, token)
+                    part = Part(grant, name, token)
                     terms = Terms("shared" if shared else "exclusive", confirms=levels[watch.group_of(name)] >= 2)
                     asks.append(watch.asks(program.process, part, terms, program.who, floors.get(name, 0)))
                     asks[-1].granted()
-                asks[0].expect_report(lock)
+                asks[0].expect_report(grant)
                 await body(*asks)
         except holdfast.HoldfastError as error:
             took_s = self.world.now - began

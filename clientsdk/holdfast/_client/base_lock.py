@@ -1,0 +1,422 @@
+"""The lock, for tasks and threads alike.
+
+Each step is a coroutine that awaits nothing but the link's waiters, so an event loop can run it, and so can the calling
+thread. Two shells inherit the steps and add the waiting: :class:`holdfast.Lock` and :class:`holdfast.sync.Lock`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import weakref
+from collections.abc import Awaitable, Callable
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+
+import msgspec
+
+from holdfast.arguments import Seconds, ttl_ms_of
+from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, SessionOfLocks
+from holdfast.core.runtime import Waiter
+from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, NotHeld, OutcomeUnknown, Rejected
+from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status
+from holdfast.protocol.lockid import LockID
+
+from .sharing import Shared, Taker
+
+if TYPE_CHECKING:
+    from holdfast.core.backend import Backend, BackendHold
+    from holdfast.core.call import Answer
+    from holdfast.core.lease import GroupClient
+    from holdfast.otel import Reporter
+
+T = TypeVar("T")
+LostCallback = Callable[[Reason], object]
+
+
+class LockLink(Protocol):
+    """The transport to a router or an agent, as a lock uses it. See :class:`holdfast.connector.Connector`."""
+
+    @property
+    def core(self) -> Backend: ...
+    @property
+    def hold(self) -> Callable[[Any, str, int, int, Options | None, SessionOfLocks | None, bool], BackendHold]: ...
+    @property
+    def waiter(self) -> Callable[[], Any]: ...
+    @property
+    def reporter(self) -> Reporter | None: ...
+    async def ask(
+        self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
+    ) -> Answer: ...
+    async def ready(self, limit_s: float, /) -> None: ...
+    def shielded(self, waiter: Any, /) -> Awaitable[None]: ...
+    def advance(self) -> None: ...
+    def soon(self, callback: Callable[[], object], /) -> None: ...
+    def tell(self, callback: Callable[[T], object], what: T, /) -> None: ...
+    def log(self, level: int, text: str, /, *what: object) -> None: ...
+
+
+class BaseLock(Shared[Taker]):
+    """Public properties answer for the caller's own place (:meth:`_mine`). Steps act on the object itself and never ask
+    who calls, because another thread may run them."""
+
+    __slots__ = (
+        "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_named", "_link", "_lost", "_released_by_id",
+        "_wait_ms",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        link: LockLink,
+        name: str,
+        ttl_ms: int,
+        wait_ms: int,
+        options: Options | None,
+        session: SessionOfLocks | None,
+        renew: bool,
+    ) -> None:
+        self._taker = self._others = None
+        self.handed_out = self.in_block = False
+        self._link = link
+        self._wait_ms = wait_ms
+        self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
+        self._lost: Any = None
+        """The shell's ``lost`` signal or event, created on first use."""
+        self._callbacks: list[LostCallback] | None = None
+        self._released_by_id: Waiter | None = None
+        """The waiter of a release by LockID through this client. It is kept until the object's own release."""
+        self._is_named = False
+        """Whether the program has read the LockID, so that another process may release the lock."""
+        self._granted_ms: float | None = None
+        """The time of the grant, if telemetry times this hold."""
+
+    def __del__(self) -> None:
+        hold = getattr(self, "_hold", None)
+        if hold is None or hold.state is IDLE or hold.core.closed:
+            return
+        hold.listen(self)  # the object lives on, for its callbacks
+        if hold.renews and not self._is_named:
+            self._release_when_orphaned()
+
+    # Provided by the shells.
+
+    def _release_when_orphaned(self) -> None:
+        """Release the lock once its taker has ended. The program has dropped the object, but may rely on the lock."""
+        raise NotImplementedError
+
+    def _mine(self) -> Self:
+        """Return the place of the calling task or thread."""
+        raise NotImplementedError
+
+    def _notify_loss(self, reason: Reason) -> None:
+        """Set ``lost`` and call the callbacks."""
+        raise NotImplementedError
+
+    def _notify_release(self) -> None:
+        """React to the holder's own release. Called only if ``_lost`` exists."""
+
+    def _rearm(self) -> None:
+        """Prepare ``_lost`` for the next grant. Called only if it exists."""
+
+    def _stop_block(self) -> None:
+        """Interrupt the block that runs under the lost lock, if the shell can."""
+
+    # Sharing.
+
+    def _copy(self) -> Self:
+        """Return an unused lock with the same arguments. The copy of a steal waits for its turn instead."""
+        hold = self._hold
+        options = without_steal(hold.options)
+        return type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, options, hold.session, hold.renews)
+
+    def _another(self) -> Self:
+        if self._callbacks is None:
+            self._callbacks = []
+        other = self._copy()
+        other._callbacks = self._callbacks
+        return other
+
+    def _add_callback(self, callback: LostCallback) -> None:
+        if self._callbacks is None:
+            self._callbacks = []
+        self._callbacks.append(callback)
+
+    def _check_unambiguous(self) -> None:
+        """Raise if :meth:`_mine` returned this object only because it could not tell which grant the caller means."""
+
+    def _reset(self) -> None:
+        """Forget all takers and grants. The caller replaces the hold."""
+        self._taker = self._others = self._lost = self._released_by_id = None
+        self.handed_out = self.in_block = self._is_named = False
+
+    @property
+    def _is_active(self) -> bool:
+        """Whether this object itself has a request, a grant or an unreleased loss."""
+        return self._hold.state is not IDLE
+
+    @property
+    def idle(self) -> bool:
+        return not self._is_active
+
+    @property
+    def _has_grant(self) -> bool:
+        return self._hold.state is HELD or self._hold.state is LOST
+
+    @property
+    def _is_valid(self) -> bool:
+        return self._hold.until_ms > self._hold.core.clock()
+
+    # Arguments.
+
+    @property
+    def name(self) -> str:
+        return self._hold.name
+
+    @property
+    def link(self) -> LockLink:
+        """The transport through which the lock is held."""
+        return self._link
+
+    @property
+    def renews(self) -> bool:
+        """Whether the client renews the lease until the lock is released."""
+        return self._hold.renews
+
+    @property
+    def wait_ms(self) -> int:
+        """The longest wait of the latest acquire."""
+        return self._hold.wait_ms
+
+    def limit_silence(self, max_hold_ms: int) -> None:
+        """Set ``max_hold`` of :meth:`holdfast.sync.Client.lock`."""
+        self._hold.limit_silence(max_hold_ms)
+
+    # The caller's grant.
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is held and its lease valid, by the clock as of now."""
+        return self._mine()._remaining() > 0.0
+
+    def remaining(self) -> float:
+        """Return the seconds for which the lease stays valid without a renewal, or 0 if the lock is not held."""
+        return self._mine()._remaining()
+
+    def _remaining(self) -> float:
+        hold = self._hold
+        until_ms = hold.until_ms
+        if not until_ms:
+            return 0.0
+        if hold.in_doubt:
+            if hold.core.has_jumped:
+                self._link.soon(self._link.advance)  # which renews the lease
+            return 0.0
+        return max((until_ms - hold.core.clock()) / 1000, 0.0)
+
+    @property
+    def token(self) -> int:
+        """The fencing token: greater than that of every earlier grant of this name, and below 2^53.
+
+        Raises :class:`LockLost` if the lock was lost, and :class:`NotHeld` if it was released or never acquired.
+        """
+        mine = self._mine()
+        hold = mine._hold
+        if hold.until_ms > hold.core.clock():
+            return hold.token
+        raise mine._not_held()
+
+    @property
+    def id(self) -> str:
+        """The LockID, by which any process of the tenant can release or check this grant. Raises as ``token`` does."""
+        mine = self._mine()
+        mine._is_named = True
+        hold, token = mine._hold, mine.token
+        return LockID(hold.core.tenant, hold.name, token).text(hold.core.signing_key)
+
+    @property
+    def loss(self) -> Reason:
+        """The reason why the lock was lost, or ``NONE`` if it was not lost or has been acquired again."""
+        return self._mine()._hold.reason
+
+    def _not_held(self) -> LockLost | NotHeld:
+        """Return the error that explains why this object does not hold the lock."""
+        hold = self._hold
+        if hold.core.closed and hold.state is HELD:
+            return NotHeld(f"lock {hold.name!r} is not held: the client was closed, or belongs to the parent process")
+        if hold.state is LOST or hold.reason:
+            return LockLost(hold.name, hold.token, hold.reason, hold.text)
+        if hold.state is HELD:
+            return LockLost(hold.name, hold.token, Reason.EXPIRED, "it could not be renewed in time")
+        return NotHeld(f"lock {hold.name!r} is not held")
+
+    # Steps: acquiring.
+
+    async def _ready(self, wait_ms: int | None = None) -> None:
+        """Wait until the link can send an acquire."""
+        await self._link.ready((self._wait_ms if wait_ms is None else wait_ms) / 1000 or inf)
+
+    async def take(self, wait_ms: int | None = None) -> None:
+        """Acquire through this object itself. ``wait_ms`` replaces the lock's own wait."""
+        hold = self._hold
+        core = hold.core
+        if not core.ready:
+            await self._ready(wait_ms)
+        hold.wait_ms = self._wait_ms if wait_ms is None else wait_ms
+        core.check_acquire(hold.name, hold.options)
+        if hold.state is not IDLE:
+            hold.check_clock()
+            if hold.state is LOST:
+                self.let_go()
+            elif self._hold.state is not IDLE:  # an agent may just have reported that it was released
+                raise AlreadyHeld(f"this lock object of {hold.name!r} is in use; make another with client.lock()")
+        if self._lost is not None:
+            self._rearm()
+        self._released_by_id, self.handed_out = None, False
+        waiter = self._link.waiter()
+        listener = weakref.proxy(self)  # so that __del__ notices an object that the program has dropped
+        reporter = self._link.reporter
+        try:
+            if reporter is None:
+                hold.acquire(waiter, listener)
+                await waiter
+            else:
+                self._granted_ms = None
+                self._granted_ms = await reporter.sampler.acquire(hold, waiter, listener)
+                reporter.acquired.count += 1
+        except BaseException as error:
+            hold.give_up()
+            if reporter is not None:
+                reporter.not_acquired(error)
+            raise
+        if hold.until_ms <= core.clock():
+            # The lock was granted, and lost again before the caller ran.
+            lost = self._not_held()
+            hold.give_up()
+            raise lost
+
+    def abandon(self) -> None:
+        """Cancel the acquire or release the lock, for a caller that was interrupted or is gone."""
+        self._hold.give_up()
+
+    # Steps: holding.
+
+    async def _renew(self) -> None:
+        hold = self._hold
+        hold.check_clock()
+        lease = hold.lease
+        if lease is None or hold.state is not HELD:
+            raise self._not_held()
+        waiter = self._link.waiter()
+        if self._link.reporter is None:
+            lease.renew(waiter)
+        else:
+            waiter = self._link.reporter.call("renew", hold.name, waiter, partial(lease.renew, waiter))
+        await waiter
+        if hold.state is not HELD:
+            raise self._not_held()
+
+    async def _extend(self, seconds: Seconds) -> None:
+        hold = self._hold
+        if hold.session is not None:
+            raise InvalidArgument("this lock is held under its session's lease: make the session with another ttl")
+        hold.ttl_ms = ttl_ms_of(seconds)
+        if (lease := hold.lease) is not None:
+            lease.ttl_ms = hold.ttl_ms
+        await self._renew()
+
+    async def _locked(self) -> bool:
+        status, _, detail = await self._link.ask(Kind.GET, self._hold.name)
+        return status == Status.OK and bool(msgspec.convert(detail, LockView).holders)
+
+    async def _owned(self) -> bool:
+        token = self._hold.token if self._remaining() else 0
+        return bool(token) and (await self._link.ask(Kind.CHECK, self._hold.name, token))[0] == Status.OK
+
+    # Steps: releasing.
+
+    def _release(self) -> Any:
+        """Send the release of the held lock, and return what to await for the response."""
+        waiter = self._link.waiter()
+        if self._link.reporter is None:
+            self._hold.release(waiter)
+        else:
+            waiter = self._link.reporter.sampler.release(self._hold, waiter, self._granted_ms)
+        if self._lost is not None:
+            self._notify_release()
+        return waiter
+
+    async def give_up(self) -> None:
+        """Release the grant of this object itself. Raises if it has none."""
+        hold = self._hold
+        hold.check_clock()
+        if self._released_by_id is not None:
+            released, self._released_by_id = self._released_by_id, None
+            await self._link.shielded(released)
+        elif hold.state is HELD:
+            await self._release()
+        else:
+            lost = self._not_held()
+            self.let_go()
+            raise lost
+
+    def let_go(self) -> None:
+        """Release a lost lock, so that the next holder need not wait for this holder's last deadline."""
+        if self._hold.state is LOST:
+            self._hold.release(None)
+
+    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+        """End a block. Return the error to raise if the lock was lost, or None, also if the block released it.
+
+        A release that gets no response goes on in the background, or the lease expires.
+        """
+        self.in_block = False
+        hold = self._hold
+        hold.check_clock()
+        if hold.state is HELD:
+            try:
+                await self._release()
+            except LockLost as loss:
+                return loss  # the agent knew of the loss before this process
+            except (OutcomeUnknown, Rejected):
+                pass
+            return None
+        if hold.state is not LOST and not lost_for_certain:
+            if self._released_by_id is not None:
+                with contextlib.suppress(OutcomeUnknown, Rejected):
+                    await self._link.shielded(self._released_by_id)
+            return None
+        lost = self._not_held()
+        self.let_go()
+        return lost
+
+    # The hold's listener.
+
+    def hold_lost(self, reason: Reason, text: str) -> None:
+        hold = self._hold
+        if self._link.reporter is not None:
+            # The locks of a session that its owner ends are released, not lost.
+            self._link.reporter.lost(reason if hold.state is LOST else Reason.RELEASED, self._granted_ms)
+        if reason != Reason.RELEASED:
+            why = f"{reason.name}{f' ({text})' if text else ''}"
+            self._link.log(logging.WARNING, "lost lock %r: %s", hold.name, why)
+        if hold.state is RELEASING:
+            # It was released by its LockID through this client. A block ends as if it had released the lock itself.
+            self._released_by_id = hold.releasing
+            self._notify_loss(reason)
+            return
+        self._notify_loss(reason)
+        if reason == Reason.RELEASED and not self.in_block and not hold.core.closing:
+            # The client that released it wants the name free, and no work is under way here.
+            self.let_go()
+        self._stop_block()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._hold.name!r} {self._hold.state.name.lower()}>"
+
+
+def without_steal(options: Options | None) -> Options | None:
+    """Return the options of an acquire that waits for its turn."""
+    if options is None or not options.steal:
+        return options
+    return msgspec.structs.replace(options, steal=False, now=False, reason="")

@@ -1,0 +1,95 @@
+"""Checks the arguments of locks and recipes, and creates them as the class of either shell (``kind``)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from holdfast.arguments import (
+    Seconds,
+    every_ms_of,
+    metadata_of,
+    options_of,
+    reason_of,
+    tree_options_of,
+    ttl_ms_of,
+    wait_ms_of,
+    whole_of,
+)
+from holdfast.connector import Connector
+from holdfast.core.session import SessionCore
+from holdfast.errors import InvalidArgument
+from holdfast.protocol.frames import Options
+from holdfast.protocol.names import check_name
+from holdfast.recipes.claims import ClaimSteps, History, choice_of
+from holdfast.recipes.lock_set import Contended, LockSetSteps, sorted_names
+from holdfast.recipes.once import OnceSteps
+
+from .base_lock import BaseLock, LockLink
+
+L = TypeVar("L", bound=BaseLock[Any])
+AnyOnce = TypeVar("AnyOnce", bound=OnceSteps)
+AnyClaim = TypeVar("AnyClaim", bound=ClaimSteps)
+AnyLockSet = TypeVar("AnyLockSet", bound=LockSetSteps)
+
+
+def new_lock(
+    kind: type[L], link: LockLink, name: str, ttl: Seconds, wait: Seconds | None, shared: bool, metadata: bytes | str,
+    lock_delay: Seconds, session: SessionCore | None, reentrant: bool, renew: bool, tree: bool,
+) -> L:  # fmt: skip
+    """Create a lock. One of a session ignores ``ttl`` and ``renew``."""
+    if reentrant and session is None:
+        raise InvalidArgument("reentrant needs a session, which is what holds a name several times")
+    check_name(name)
+    ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
+    options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
+    if tree:
+        options = tree_options_of(name, options)
+    return kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+
+
+def new_semaphore(
+    kind: type[L], link: LockLink, name: str, capacity: int, permits: int, ttl: Seconds, wait: Seconds | None,
+    metadata: bytes | str, lock_delay: Seconds, session: SessionCore | None, renew: bool,
+) -> L:  # fmt: skip
+    """Create a semaphore. One of a session ignores ``ttl`` and ``renew``."""
+    check_name(name)
+    capacity = whole_of(capacity, "capacity")
+    options = options_of(metadata=metadata, lock_delay=lock_delay, permits=permits, capacity=capacity)
+    ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
+    return kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+
+
+def new_steal(
+    kind: type[L], link: LockLink, name: str, ttl: Seconds, wait: Seconds | None, metadata: bytes | str,
+    session: SessionCore | None, reason: str, now: bool, renew: bool,
+) -> L:  # fmt: skip
+    check_name(name)
+    options = Options(metadata=metadata_of(metadata), steal=True, now=bool(now), reason=reason_of(reason))
+    ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
+    return kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew)
+
+
+def new_once(
+    kind: type[AnyOnce], link: Connector, name: str, every: Seconds, retry: bool, ttl: Seconds, wait: Seconds | None,
+    metadata: bytes | str,
+) -> AnyOnce:  # fmt: skip
+    check_name(name)
+    options = options_of(metadata=metadata)
+    return kind(link, name, ttl_ms_of(ttl), wait_ms_of(wait), options, every_ms_of(every), bool(retry))
+
+
+def new_claim(
+    kind: type[AnyClaim], link: Connector, names: Iterable[str] | None, prefix: str | None, ttl: Seconds,
+    wait: Seconds | None, metadata: bytes | str, lock_delay: Seconds, history: History,
+) -> AnyClaim:  # fmt: skip
+    choice, options = choice_of(names, prefix), options_of(metadata=metadata, lock_delay=lock_delay)
+    return kind(link, choice, ttl_ms_of(ttl), wait_ms_of(wait), options, history)
+
+
+def new_lock_set(
+    kind: type[AnyLockSet], link: Connector, names: Iterable[str], ttl: Seconds, wait: Seconds | None, shared: bool,
+    metadata: bytes | str, lock_delay: Seconds, contended: Contended,
+) -> AnyLockSet:  # fmt: skip
+    options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay)
+    return kind(link, sorted_names(names), ttl_ms_of(ttl), wait_ms_of(wait), options, contended)

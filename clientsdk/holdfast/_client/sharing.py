@@ -1,0 +1,138 @@
+"""Tracks which task or thread holds what when several of them use one lock object."""
+
+from __future__ import annotations
+
+from typing import Generic, Self, TypeVar
+
+Taker = TypeVar("Taker")
+"""A task or a thread that acquires a lock."""
+
+
+class Shared(Generic[Taker]):
+    """Gives each taker a *place*: the lock object through which it acquires.
+
+    The first taker uses the object itself. A taker that arrives while the object is in use gets another object with the
+    same arguments, which waits for its turn in the service like any other lock.
+    """
+
+    __slots__ = ("_others", "_taker", "handed_out", "in_block")
+
+    _taker: Taker | None
+    """The taker that has acquired this object, or is about to."""
+    _others: dict[Taker, Self] | None
+    """The places of the other takers, oldest first."""
+    handed_out: bool
+    """Whether the lock was acquired on behalf of the first taker that enters it."""
+    in_block: bool
+    """Whether a block runs under the lock. A release by another client then takes effect at the end of the block."""
+
+    # Provided by the lock and its shells.
+
+    def _has_ended(self, taker: Taker) -> bool:
+        raise NotImplementedError
+
+    def _is_of(self, taker: Taker | None) -> bool:
+        """Return whether ``taker`` uses this object itself."""
+        return self._taker is taker
+
+    @property
+    def _is_orphaned(self) -> bool:
+        """Whether every taker for which :meth:`_is_of` is true has ended."""
+        return self._taker is None or self._has_ended(self._taker)
+
+    def _another(self) -> Self:
+        """Return an unused lock with the same arguments and callbacks."""
+        raise NotImplementedError
+
+    @property
+    def idle(self) -> bool:
+        """Whether this object itself has no request, no grant and no unreleased loss."""
+        raise NotImplementedError
+
+    @property
+    def _has_grant(self) -> bool:
+        """Whether this object itself has a grant that its taker has not released. The grant may have been lost."""
+        raise NotImplementedError
+
+    @property
+    def _is_valid(self) -> bool:
+        """Whether this object itself holds the lock, by the clock as of now."""
+        raise NotImplementedError
+
+    # The state of one place.
+
+    @property
+    def _is_left(self) -> bool:
+        """Whether no taker is known that would release the lock."""
+        return self.handed_out or self._taker is None or self._has_ended(self._taker)
+
+    @property
+    def _is_used(self) -> bool:
+        """A lost grant still belongs to its taker, whose release must not end a later grant of another taker."""
+        return self.in_block or not (self.idle or (self._is_left and not self._is_valid))
+
+    @property
+    def _may_be_entered(self) -> bool:
+        """Whether any taker may enter the lock without acquiring it."""
+        return self._is_left and self._is_valid and not self.in_block
+
+    # Choosing a place.
+
+    @property
+    def _places(self) -> tuple[Self, ...]:
+        """This object and the other places, oldest first."""
+        return (self, *(self._others or {}).values())
+
+    def _of(self, taker: Taker | None) -> Self:
+        """Return the place of ``taker``. For a caller without one, prefer a place that has a grant."""
+        others = self._others
+        if not others:
+            return self
+        if taker is not None and taker in others:
+            return others[taker]
+        if self._is_of(taker):
+            return self
+        places = (self, *reversed(others.values()))
+        own = [place for place in places if place._is_of(taker)]
+        found = own or [place for place in places if place._has_grant]
+        if found:
+            return found[0]
+        return places[1] if self.idle else self
+
+    def _place(self, taker: Taker | None) -> Self:
+        """Return the place through which ``taker`` acquires."""
+        others = self._others
+        if others and taker is not None and taker in others:
+            return others[taker]
+        if taker is None or self._is_of(taker) or not self._is_used:
+            self._taker = taker
+            return self
+        return self._new_place(taker)
+
+    def _new_place(self, taker: Taker) -> Self:
+        if self._others is None:
+            self._others = {}
+        place = self._others[taker] = self._another()
+        place._taker = taker
+        return place
+
+    def _entrance(self, taker: Taker) -> Self:
+        """Return the place that ``taker`` enters: its own, one that any taker may enter, or one to acquire through."""
+        others = self._others or {}
+        for place in self._places:
+            if place._is_of(taker) and place._is_used:
+                return place
+        if self._may_be_entered:
+            self._taker = taker
+            return self
+        for before, other in others.items():
+            if other._may_be_entered:
+                other._taker = taker
+                others[taker] = others.pop(before)
+                return other
+        return self._place(taker)
+
+    def _tidy(self) -> None:
+        """Forget the places that are no longer used."""
+        if self._others:
+            self._others = {taker: other for taker, other in self._others.items() if other._is_used} or None

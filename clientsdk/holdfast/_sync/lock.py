@@ -1,0 +1,337 @@
+"""The lock's shell for threads. It adds blocking calls, and copes with interruptions, forks and a change of link."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from functools import partial, wraps
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from types import TracebackType
+from typing import Any, ParamSpec, Self, TypeVar, overload
+
+from holdfast._client.base_lock import BaseLock, LostCallback, without_steal
+from holdfast.arguments import Seconds, wait_ms_of_call
+from holdfast.clock import boottime_ms
+from holdfast.core.lock import IDLE, SessionOfLocks
+from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout, Unavailable
+from holdfast.process import ProcessClient, ThreadLink
+from holdfast.protocol.frames import Reason
+from holdfast.protocol.limits import WAIT_MS_MAX
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Lock(BaseLock[threading.Thread]):
+    """A lock for threads; see :class:`holdfast.Lock`. ``with lock:`` acquires and releases. Threads may share the
+    object, as tasks may share an asyncio lock.
+
+    The loss of the lock does not interrupt the block. Check ``held`` or wait for ``lost`` between steps, and send
+    ``token`` with every write. Leaving the block then raises :class:`LockLost`.
+    """
+
+    _link: ThreadLink
+    _lost: threading.Event | None
+
+    def _bind(
+        self, process: ProcessClient, session: Callable[[], SessionOfLocks] | None = None, max_hold_ms: int = 0
+    ) -> Self:
+        """Complete a new lock. ``process`` and ``session`` provide the link and the lease, also after a fork."""
+        self._process = process
+        self._session = session
+        self._max_hold_ms = max_hold_ms
+        self._pid = os.getpid()
+        self._asks = False
+        """Whether a thread is about to acquire through this object, or is acquiring."""
+        self._sharing = threading.RLock()
+        """Guards the choice of a place. It is reentrant because a signal handler may use the lock meanwhile."""
+        if max_hold_ms:
+            self._hold.limit_silence(max_hold_ms)
+        return self
+
+    def _release_when_orphaned(self) -> None:
+        # A running block refers to this object, so a block that is still marked was interrupted in __exit__.
+        self._process.look_after(self._link, self, None if self.in_block else self._taker)
+
+    # Changing the link: after a fork, after a restart of the client, and when an agent comes or goes.
+
+    def _follow_link(self) -> None:
+        """Move to the current link. Grants stay on their link until they are released, except in a forked child."""
+        if self._link is self._process.link or self._remaining():
+            return
+        is_forked = self._pid != os.getpid()
+        if is_forked:
+            self._pid, self._sharing = os.getpid(), threading.RLock()
+        with self._sharing:
+            if is_forked or not any(place._is_used for place in self._places):
+                self._relink()
+                self._reset()
+                self._asks = False
+
+    def _relink(self) -> None:
+        """Replace the hold with an unused one on the current link."""
+        old, link = self._hold, self._process.link
+        if old.state is not IDLE and not old.core.closed:
+            # Another object takes over the old hold, so that its end is not mistaken for the end of the new one.
+            heir = self._another()
+            heir._hold, heir._lost, heir._is_named = old, self._lost, True
+            old.listen(heir)
+            self._link.surely(heir._discard)
+        session = self._session() if self._session is not None else None
+        options = without_steal(old.options) if old.token else old.options
+        hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, options, session, old.renews)
+        hold.limit_silence(self._max_hold_ms)
+        self._link, self._hold, self._released_by_id = link, hold, None
+
+    def _discard(self) -> None:
+        self._hold.check_clock()
+        self.abandon()
+
+    def _run(self, step: Coroutine[Any, Any, T]) -> T:
+        """Run a step on the link through which the lock is held."""
+        link = self._link if not self._link.core.closed else self._process.link
+        return link.run(step)
+
+    # Threads that share the object.
+
+    def _has_ended(self, taker: threading.Thread) -> bool:
+        return not taker.is_alive()
+
+    def _another(self) -> Self:
+        return super()._another()._bind(self._process, self._session, self._max_hold_ms)
+
+    @property
+    def idle(self) -> bool:
+        return not (self._asks or self._is_active)
+
+    def _mine(self) -> Self:
+        # A loss is reported until the next acquire.
+        if self._link is not self._process.link and not self._hold.reason:
+            self._follow_link()
+        if not self._others:
+            return self
+        with self._sharing:
+            return self._of(threading.current_thread())
+
+    # Losses.
+
+    @property
+    def id(self) -> str:
+        """The LockID, by which any process of the tenant can release or check this grant. Raises as ``token`` does."""
+        self._mine()._link.watch()  # a release by this id waits for our confirmation
+        return super().id
+
+    @property
+    def lost(self) -> threading.Event:
+        """An event that is set when the lock ends other than by this object's own release."""
+        mine = self._mine()
+        mine._check_unambiguous()
+        mine._link.watch()
+        with mine._sharing:
+            event = mine._lost = mine._lost or threading.Event()
+            if mine._hold.reason or mine._released_by_id is not None:
+                event.set()
+        return event
+
+    def on_lost(self, callback: LostCallback) -> None:
+        """Call ``callback(reason)`` in a thread of the client when the lock is lost, or soon if it is lost already.
+
+        Callbacks run one after another.
+        """
+        mine = self._mine()
+        with self._sharing:
+            self._add_callback(callback)
+        if mine._hold.reason:
+            mine._link.call_back(callback, mine._hold.reason)
+        mine._link.watch()
+
+    def _notify_loss(self, reason: Reason) -> None:
+        if self._lost is not None or self._callbacks:
+            callbacks = list(self._callbacks or ())
+            self._link.tell(partial(self._deliver_loss, self._hold.token, callbacks), reason)
+
+    def _deliver_loss(self, token: int, callbacks: list[LostCallback], reason: Reason) -> None:
+        with self._sharing:
+            if self._lost is not None and self._hold.token == token:  # else the lock has been acquired again
+                self._lost.set()
+        for callback in callbacks:
+            self._link.call_back(callback, reason)
+
+    # Acquiring.
+
+    @overload
+    def acquire(self) -> Self: ...
+
+    @overload
+    def acquire(self, blocking: bool = ..., timeout: Seconds | None = ...) -> bool: ...
+
+    def acquire(self, blocking: bool | None = None, timeout: Seconds | None = None) -> Self | bool:
+        """Wait until the lock is held. See :meth:`holdfast.Lock.acquire` for arguments, result and errors."""
+        if blocking is None and timeout is None:
+            return self._acquire(None)
+        try:
+            self._acquire(wait_ms_of_call(blocking, timeout))
+        except LockTimeout:
+            return False
+        return True
+
+    def _acquire(self, wait_ms: int | None) -> Self:
+        self._follow_link()
+        place = self
+        try:
+            with self._sharing:
+                place = self._place(threading.current_thread())
+                place._asks = True
+            place._acquire_here(wait_ms)
+        except AlreadyHeld:
+            place._asks = False  # this thread keeps what it acquired before
+            raise
+        except BaseException:
+            self._take_back(place)
+            raise
+        return place
+
+    def _acquire_here(self, wait_ms: int | None) -> None:
+        """Acquire through this object itself. If the agent ends meanwhile and the URL names a router, go on there."""
+        if self._link is not self._process.link and not self._remaining():
+            self._relink()
+            self._lost = None
+        began_ms, definite = boottime_ms(), True
+        while True:
+            try:
+                self._run(self.take(wait_ms))
+                break
+            except HoldfastError as error:
+                error.definite = definite = definite and error.definite
+                if not (isinstance(error, Unavailable) and self._link.is_broken):
+                    raise
+                asked_ms, now_ms = self._hold.wait_ms, boottime_ms()
+                wait_ms = asked_ms if asked_ms in (0, WAIT_MS_MAX) else asked_ms - int(now_ms - began_ms)
+                options = self._hold.options
+                if wait_ms < 0 or (options is not None and options.steal):  # a second steal could rob another holder
+                    raise
+                began_ms = now_ms
+                self._relink()
+        if self._lost is not None and self._lost.is_set():
+            with self._sharing:
+                if not self._hold.reason:  # else it has been lost again
+                    self._lost.clear()
+        self._asks = False
+
+    def _take_back(self, place: Self) -> None:
+        """Clean up after a call that failed or was interrupted, so that no lock is held without the caller knowing."""
+        try:
+            if place._is_active:
+                place._link.surely(place.abandon)
+            else:
+                place._link.soon(place.abandon)  # the acquire may not have begun yet
+        finally:
+            place._asks = False  # last: from here on another thread may acquire through it
+        with self._sharing:
+            self._tidy()
+
+    # Holding and releasing.
+
+    def release(self) -> None:
+        """Release the lock. Raises as :meth:`holdfast.Lock.release` does."""
+        self._end_grant(type(self).give_up)
+
+    def _end_grant(self, step: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
+        """Run a step that releases the caller's grant. The grant is released even if the step is interrupted."""
+        place = self
+        try:
+            place = self._mine()
+            place._run(step(place))
+        except BaseException:
+            self._take_back(place)
+            raise
+        with self._sharing:
+            self._tidy()
+
+    def renew(self) -> None:
+        """Renew the lease now. Raises as :meth:`holdfast.Lock.renew` does."""
+        mine = self._mine()
+        mine._run(mine._renew())
+
+    def extend(self, seconds: Seconds) -> None:
+        """Renew the lease for ``seconds``, now and at each later renewal. Raises as :meth:`renew` does."""
+        mine = self._mine()
+        mine._run(mine._extend(seconds))
+
+    def locked(self) -> bool:
+        """Ask the service whether any client holds the name."""
+        mine = self._mine()
+        return mine._run(mine._locked())
+
+    def owned(self) -> bool:
+        """Ask the service whether this grant still holds the lock. ``held`` answers without a request."""
+        mine = self._mine()
+        return mine._run(mine._owned())
+
+    # Blocks.
+
+    def __call__(self, work: Callable[P, T]) -> Callable[P, T]:
+        """Decorate a function, so that each call runs under the lock."""
+        check_runs_when_called(work)
+
+        @wraps(work)
+        def under_the_lock(*args: P.args, **kwargs: P.kwargs) -> T:
+            with self:
+                return work(*args, **kwargs)
+
+        return under_the_lock
+
+    def __enter__(self) -> Self:
+        if self._link is not self._process.link:
+            self._follow_link()
+        place, entered, asks = self, False, False
+        try:
+            with self._sharing:
+                if self._others is None and self._hold.state is IDLE and not (self.in_block or self._asks):
+                    self._taker = threading.current_thread()
+                else:
+                    place = self._entrance(threading.current_thread())
+                if place.in_block:
+                    raise AlreadyHeld(f"this object of lock {place._hold.name!r} is in a block already; make another")
+                # Set first: a lock that is lost later is released at the end of the block, not acquired again.
+                entered = place.in_block = True
+            place.handed_out = False
+            if place._hold.state is IDLE or not place._remaining():
+                asks = place._asks = True
+                place._acquire_here(None)
+        except BaseException:
+            if entered:
+                place.in_block = False
+            if asks:
+                self._take_back(place)
+            raise
+        # Nothing is called from here on, so an interruption comes either above or inside the block.
+        return place
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        place = self
+        try:
+            place = self._mine()
+            lost = place._run(place.leave())
+        except BaseException:
+            self._take_back(place)
+            raise
+        finally:
+            place.in_block = False
+        if self._others:
+            with self._sharing:
+                self._tidy()
+        if lost is not None and error is None:
+            raise lost
+
+
+def check_runs_when_called(work: Callable[..., object]) -> None:
+    """Refuse to decorate a generator or coroutine function, whose body would run after the lock is released."""
+    if isgeneratorfunction(work) or iscoroutinefunction(work) or isasyncgenfunction(work):
+        raise InvalidArgument(
+            "a call of this function only makes what runs later, without the lock: use 'with lock' within it, or "
+            "for a coroutine function the lock of a client of holdfast.connect()"
+        )

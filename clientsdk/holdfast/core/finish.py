@@ -1,0 +1,137 @@
+"""Records that work is done and releases its lock: a claim withdraws its offer, and a run uses up its window."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Any, NamedTuple
+
+from holdfast.errors import HoldfastError, LockLost, OutcomeUnknown, Rejected
+from holdfast.protocol.frames import Kind, MarkKind, Reason, Status
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.limits import MARK_TTL_MS_MAX
+
+from .lease import DRIFT, ELSEWHERE_MS, ROUNDING_MS
+from .lock import Hold
+from .refusals import refusal
+from .runtime import RETRY_MS_MAX, Waiter, fail, settle
+from .trace import TraceContext
+
+
+def mark_ttl_ms(needed_ms: int) -> int:
+    """Return the TTL with which a mark lasts ``needed_ms`` of real time, even if the group's clock runs fast.
+
+    0 means for ever. It is also the result when the longest TTL that a group accepts would not be enough.
+    """
+    ttl_ms = ceil(needed_ms * (1.0 + DRIFT) + ROUNDING_MS)
+    return ttl_ms if needed_ms and ttl_ms <= MARK_TTL_MS_MAX else 0
+
+
+class Record(NamedTuple):
+    """The change of a mark that records the work as done."""
+
+    kind: MarkKind
+    value: int = 0
+    ttl_ms: int = 0
+
+
+class Finish:
+    """Takes over a held lock, records the work and releases the lock.
+
+    From level 5 on this is one FINISH. Below that, the release is sent only after the record has been answered, so that
+    it cannot overtake it. Both are repeated until the lease has ended; the lease is not renewed any more.
+
+    The waiter succeeds only if the group has recorded the work. It fails with :class:`LockLost` if the token no longer
+    held the lock. If there is no response, it fails with the first error, or at the end of the lease if ``patient``.
+    """
+
+    def __init__(
+        self, hold: Hold, record: Record, waiter: Waiter, trace: TraceContext | None = None, *, patient: bool
+    ) -> None:
+        self._core, self._name, self._token = hold.core, hold.name, hold.token
+        self._until_ms = hold.until_ms
+        self._record = record
+        self._waiter = waiter
+        self._trace = trace
+        self._patient = patient
+        self._has_timer = False
+        self._is_answered = False
+        """Below level 5: whether the record has been answered, so that only the release is left."""
+        self._error: HoldfastError | None = None
+        """The reason why the group did not record the work."""
+        hold.leave_to_its_caller()
+        self._send()
+
+    def _send(self) -> None:
+        group, record = self._core.group_of(self._name), self._record
+        if self._is_answered:
+            batch = group.writes.call(self, Kind.RELEASE.value, self._name, 0, self._token)
+        elif group.level >= HARDENED:
+            batch = group.writes.call(
+                self, Kind.FINISH.value, self._name, record.kind.value, self._token, record.ttl_ms, record.value
+            )
+        elif record.kind == MarkKind.OFFER:
+            batch = group.writes.call(self, Kind.WITHDRAW.value, self._name, 0, self._token)
+        else:
+            batch = group.writes.call(self, Kind.MARK.value, self._name, record.kind.value, record.value, record.ttl_ms)
+        if self._trace is not None:
+            batch.trace_last(self._trace)
+            self._trace = None
+
+    def _send_again(self) -> None:
+        if self._core.closed or self._core.clock() >= self._until_ms:
+            self._give_up()
+        else:
+            self._send()
+
+    def answered(
+        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
+    ) -> None:
+        if status == Status.MOVED:
+            self._core.repeat_after(ELSEWHERE_MS, self._send_again)
+        elif kind == Kind.RELEASE:
+            self._report()
+        else:
+            self._is_answered, self._error = True, self._error_of(kind, status, detail)
+            if kind == Kind.FINISH and status in (Status.OK, Status.NOT_HELD):
+                self._report()
+            else:
+                self._send_again()
+
+    def _error_of(self, kind: int, status: int, detail: Any) -> HoldfastError | None:
+        # CHANGED: the name was offered again after the grant. BUSY: the window has been recorded already.
+        if status == Status.OK or (kind, status) in ((Kind.WITHDRAW, Status.CHANGED), (Kind.MARK, Status.BUSY)):
+            return None
+        if status in (Status.NOT_HELD, Status.UNREGISTERED):
+            return unrecorded(self._name, self._token, Reason.EXPIRED)
+        return refusal(status, detail, self._name, None)
+
+    def failed(self, kind: int, error: HoldfastError) -> None:
+        if self._is_answered:
+            self._report()
+        elif not self._patient:
+            fail(self._waiter, error)
+        elif self._core.closing:
+            self._give_up()
+        elif not self._has_timer:
+            self._has_timer = True
+            self._core.after(self._until_ms - self._core.clock(), self._give_up)
+        if isinstance(error, Rejected) and not self._core.closed:  # else the channel goes on sending the request
+            self._core.repeat_after(RETRY_MS_MAX, self._send_again)
+
+    def _report(self) -> None:
+        if self._error is None:
+            settle(self._waiter)
+        else:
+            fail(self._waiter, self._error)
+
+    def _give_up(self) -> None:
+        if self._is_answered:
+            self._report()
+        else:
+            text = f"the work on {self._name!r} may not be recorded as done, so it may run again: {self._core.trouble}"
+            fail(self._waiter, OutcomeUnknown(text))
+
+
+def unrecorded(name: str, token: int, reason: Reason) -> LockLost:
+    """Return the error for work whose lock ended before the work was recorded."""
+    return LockLost(name, token, reason, "the work is not recorded as done, so it may run again")

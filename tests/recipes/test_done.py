@@ -1,0 +1,122 @@
+"""``done()`` and the end of a run succeed only if the service has recorded the work."""
+
+import asyncio
+import sys
+
+import pytest
+
+import holdfast
+from holdfast.cli.exits import Stop
+from holdfast.cli.lock import hold
+from holdfast.protocol.errors import Code
+from holdfast.protocol.frames import Kind, decode_batch, encode
+from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.messages import Msg, Refusal, decode_request
+
+from .wire import in_use
+
+RECORDS = {Kind.FINISH, Kind.WITHDRAW, Kind.MARK}
+WORK = {
+    "claim": lambda client: client.claim_any(prefix="{q}/", ttl=20),
+    "run": lambda client: client.once("{q}/1", every=86400, retry=True, ttl=20),
+}
+
+
+@pytest.fixture(params=[COORDINATING, HARDENED], autouse=True)
+async def level(request, client, other):
+    """The level that the client believes its groups to have."""
+    await other.offer("{q}/1")
+    await client.get("{q}/1")
+    for group in client._link.core.all_groups():
+        group.level = request.param
+    return request.param
+
+
+@pytest.fixture(params=WORK)
+def work(request):
+    return WORK[request.param]
+
+
+async def comes_back(work, client):
+    return await work(client).acquire(blocking=False)
+
+
+async def test_done_records_and_releases(client, other, wire, work, level):
+    grant = await work(client).acquire()
+    wire.batches.clear()
+    await grant.done()
+    assert [len(batch) for batch in wire.batches] == ([1] if level == HARDENED else [1, 1])
+    assert await in_use(other) == []
+    assert not await comes_back(work, other)
+
+
+async def test_done_after_a_release_by_id_raises(client, other, work):
+    grant = await work(client).acquire()
+    await client.release(grant.id)
+    with pytest.raises(holdfast.LockLost, match="not recorded"):
+        await grant.done()
+    assert await comes_back(work, other)
+
+
+async def test_block_of_a_run_raises_after_a_release_by_id(client):
+    with pytest.raises(holdfast.LockLost, match="not recorded"):
+        async with WORK["run"](client) as run:
+            await client.release(run.id)
+
+
+async def test_record_success_of_a_lost_run_raises(sim, client):
+    run = await WORK["run"](client).acquire()
+    await sim.expire(run.name)
+    with pytest.raises(holdfast.LockLost):
+        await run.record_success()
+
+
+async def test_done_raises_if_only_the_service_knows_of_the_loss(sim, client, other):
+    order = await WORK["claim"](client).acquire()
+    core = client._link.core
+    core.group_of(order.name).event = lambda event: None
+    await other.force_release(order.name, now=True)
+    assert order.held
+    with pytest.raises(holdfast.LockLost, match="not recorded"):
+        await order.done()
+    assert await comes_back(WORK["claim"], other)
+
+
+async def test_done_without_a_response_raises(sim, client, work):
+    grant = await work(client).acquire()
+    await sim.cut_off(client)
+    done = asyncio.create_task(grant.done())
+    await sim.advance(21)
+    assert isinstance(done.exception(), holdfast.OutcomeUnknown | holdfast.Unavailable)
+
+
+async def test_release_does_not_overtake_a_record_that_is_throttled(sim, client, other, work):
+    grant, link = await work(client).acquire(), client._link
+    send, free_ms = link.send, link.core.clock() + 2000
+
+    def throttle(message, group, request, body):
+        kinds = set(decode_batch(decode_request(body).batch).kinds) if message == Msg.OPS else set()
+        if kinds & RECORDS and link.core.clock() < free_ms:
+            refusal = encode(Refusal(Code.THROTTLED, "too fast", 500))
+            link.core.after(1, lambda: link.core.message(Msg.REFUSED, group, request, refusal))
+        else:
+            send(message, group, request, body)
+
+    link.send = throttle
+    done = asyncio.create_task(grant.done())
+    await sim.advance(1)
+    assert await in_use(other) == ["{q}/1"]
+    await sim.advance(3)
+    await done
+    assert not await comes_back(work, other)
+
+
+async def test_command_fails_if_its_success_was_not_recorded(sim, monkeypatch):
+    async def succeed_and_lose(run, command, ttl_s):
+        await sim.expire(run.name)
+        return 0
+
+    monkeypatch.setattr("holdfast.cli.lock._run", succeed_and_lose)
+    monkeypatch.setattr("holdfast.cli.lock.handle", lambda *_: None)
+    with pytest.raises(Stop, match="lost"):
+        await hold("{q}/1", lambda client, _: WORK["run"](client).acquire(), [sys.executable], 20)

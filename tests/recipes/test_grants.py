@@ -1,0 +1,173 @@
+"""Several callers share one object. Each acquire gives an object for its own grant, and no call guesses."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import holdfast
+import holdfast.sync
+
+from .wire import in_use
+
+ORDERS = ("{q}/1", "{q}/2")
+
+
+async def offered(client):
+    return [info.name async for info in client.list("{q}/") if info.marks]
+
+
+@pytest.fixture
+async def claim(client):
+    await client.offer(*ORDERS)
+    return client.claim_any(prefix="{q}/")
+
+
+@pytest.fixture
+async def worker():
+    """Acquire in a task that stays alive, and return the grant."""
+    tasks = []
+
+    async def acquire(lock):
+        granted = asyncio.Future()
+
+        async def work():
+            granted.set_result(await lock.acquire())
+            await asyncio.Event().wait()
+
+        tasks.append(asyncio.create_task(work()))
+        return await granted
+
+    yield acquire
+    for task in tasks:
+        task.cancel()
+
+
+@pytest.mark.parametrize("finished", [0, 1])
+async def test_helper_task_finishes_the_order_that_acquire_returned(client, claim, worker, finished):
+    orders = [await claim.acquire(), await worker(claim)]
+    await asyncio.shield(orders[finished].done())
+    assert await offered(client) == [orders[1 - finished].name]
+    assert orders[1 - finished].held
+
+
+async def test_claim_with_two_grants_does_not_guess_for_another_task(client, claim, worker):
+    await worker(claim)
+    await worker(claim)
+    assert claim
+    assert not claim.held
+    for attribute in ("name", "token", "id", "lost"):
+        with pytest.raises(holdfast.NotHeld, match="several grants"):
+            getattr(claim, attribute)
+    for call in (claim.done, claim.release):
+        with pytest.raises(holdfast.NotHeld, match="several grants"):
+            await call()
+    assert await offered(client) == await in_use(client) == list(ORDERS)
+
+
+async def test_claim_with_one_grant_acts_on_it_from_any_task(client, claim, worker):
+    for name in ORDERS:
+        assert (await worker(claim)).token == claim.token
+        await asyncio.shield(claim.done())
+        assert claim.name == name
+    assert await offered(client) == []
+
+
+async def test_claim_acquired_under_wait_for_belongs_to_the_waiting_task(client, claim, worker):
+    other = await worker(claim)
+    await asyncio.wait_for(claim.acquire(), 60)
+    await claim.done()
+    assert await offered(client) == [other.name]
+
+
+async def test_second_done_does_not_finish_the_order_of_another_task(client, claim, worker):
+    other = await worker(claim)
+    await claim.acquire()
+    await claim.done()
+    with pytest.raises(holdfast.NotHeld):
+        await claim.done()
+    assert await offered(client) == [other.name]
+
+
+async def test_lost_order_does_not_become_the_next_order_of_its_task(sim, client, claim):
+    first = await claim.acquire()
+    await sim.expire(first.name)
+    second = await claim.acquire()
+    with pytest.raises(holdfast.LockLost):
+        await first.done()
+    assert second.held
+    assert await offered(client) == list(ORDERS)
+
+
+async def test_order_can_be_acquired_again_like_its_claim(client, claim):
+    order = await claim.acquire()
+    await order.done()
+    await order.acquire()
+    assert order.name == ORDERS[1]
+    await order.done()
+    assert await offered(client) == []
+
+
+async def test_callback_of_one_order_is_not_called_for_another(sim, claim, worker):
+    first, second, losses = await worker(claim), await worker(claim), []
+    claim.on_lost(lambda _: losses.append("any"))
+    first.on_lost(lambda _: losses.append("first"))
+    await sim.expire(second.name)
+    assert losses == ["any"]
+
+
+async def test_lost_that_was_obtained_before_the_acquire_reports_the_loss(sim, claim):
+    lost = claim.lost
+    await claim.acquire()
+    await sim.expire(claim.name)
+    assert lost.is_set()
+
+
+async def test_lost_run_does_not_record_the_run_that_replaced_it(sim, client, worker):
+    job = client.once("job", every=3600, retry=True)
+    first = await worker(job)
+    await sim.expire("job")
+    with pytest.raises(holdfast.LockLost):
+        await first.release()
+    second = await worker(job)
+    with pytest.raises(holdfast.LockLost):
+        await first.done()
+    await second.release()
+    assert await job.acquire(blocking=False)
+
+
+@pytest.mark.parametrize(
+    "recipe", [lambda client: client.election("a").campaign(), lambda client: client.lock_all(["a"])]
+)
+async def test_ended_grant_does_not_release_the_next_one(client, worker, recipe):
+    lock = recipe(client)
+    first = await worker(lock)
+    await first.release()
+    second = await worker(lock)
+    with pytest.raises(holdfast.NotHeld):
+        await first.release()
+    assert second.held
+
+
+@pytest.mark.parametrize("released", [0, 1])
+async def test_helper_task_releases_the_permit_that_acquire_returned(client, worker, released):
+    semaphore = client.semaphore("pool", 2)
+    permits = [await worker(semaphore), await worker(semaphore)]
+    kept = permits[1 - released].token
+    await asyncio.shield(permits[released].release())
+    assert [holder.token for holder in (await client.get("pool")).holders] == [kept]
+
+
+@pytest.mark.usefixtures("holdfast_sync_sim")
+def test_helper_thread_finishes_the_order_that_acquire_returned():
+    client = holdfast.sync.connect()
+    client.offer(*ORDERS)
+    claim = client.claim_any(prefix="{q}/")
+    with ThreadPoolExecutor(1) as worker, ThreadPoolExecutor(1) as helper:
+        first, second = claim.acquire(), worker.submit(claim.acquire).result(10)
+        with pytest.raises(holdfast.NotHeld, match="several grants"):
+            helper.submit(claim.done).result(10)
+        helper.submit(second.done).result(10)
+        assert [info.name for info in client.list()] == [first.name]
+        helper.submit(claim.done).result(10)
+    assert list(client.list()) == []
