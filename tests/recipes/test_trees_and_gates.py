@@ -8,7 +8,9 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
+from holdfast.core.lease import DRIFT
 from holdfast.fencing import TokenTooOld
+from holdfast.protocol.frames import Mode
 from holdfast.protocol.limits import MARK_TTL_MS_MAX
 from holdfast.testing import Simulation
 
@@ -35,7 +37,7 @@ async def test_a_gate_remembers_for_a_week_after_its_last_use_or_for_ever(sim: S
         await sim.advance(7 * 86400 - 1)
         with pytest.raises(TokenTooOld, match="has seen 5"):
             await client.gate("printer", 4)
-    await sim.advance(2)
+    await sim.advance(7 * 86400 * DRIFT + 2)
     await client.gate("printer", 4)
     with pytest.raises(TokenTooOld):
         await client.gate("for ever", 4)
@@ -46,3 +48,19 @@ async def test_the_limits_of_a_gate(client: Client) -> None:
     for token, keep in ((0, 1), (2**53, 1), (1, 0), (1, MARK_TTL_MS_MAX / 1000 + 1)):
         with pytest.raises(holdfast.InvalidArgument):
             await client.gate("printer", token, keep=keep)
+
+
+@pytest.mark.parametrize("keep_s", [86400, 396 * 86400, MARK_TTL_MS_MAX // 1000])
+async def test_gate_outlasts_keep_on_a_fast_group_clock(client: Client, keep_s: int) -> None:
+    await client.gate("printer", 1, keep=keep_s)
+    [mark] = (await client.get("printer")).marks
+    assert mark.remaining is None or mark.remaining / 1.004 >= keep_s
+
+
+async def test_tree_lock_refused_by_an_old_level_raises_version_mismatch_after_an_upgrade(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client has been told of the current level by the time that the response of the old one arrives."""
+    monkeypatch.setattr("holdfast_shard.machine.operations.TREE_SHARED", int(Mode.CACHE))
+    with pytest.raises(holdfast.VersionMismatch):
+        await client.try_lock("{t}/a", tree=True)

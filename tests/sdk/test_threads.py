@@ -10,6 +10,8 @@ import sys
 import pytest
 
 import holdfast
+import holdfast.sync
+from holdfast.protocol.frames import Kind
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import pack
 from tests.sdk.service import KEY, Service
@@ -427,7 +429,7 @@ def work():
 
     def goes_on():
         with client.lock("a") as lock:
-            while not any(thread.name == "holdfast farewell" for thread in threading.enumerate()):
+            while threading.main_thread().is_alive():
                 time.sleep(0.001)
             print(client.check(lock.id), flush=True)
 
@@ -501,3 +503,29 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other, other.
         print(type(raised).__name__, client.get("a").waiters)
 """
     assert await output_of(service, program) == f"{error} 0"
+
+
+async def test_first_acquire_that_times_out_is_cancelled_without_a_further_call(service: Service) -> None:
+    """The cancel is lost with its connection. Only the keeper thread can send it again."""
+
+    def acquire() -> holdfast.sync.Client:
+        client = holdfast.sync.connect(service.url, KEY, timeout=1)
+        service.refuse = go_silent
+        with pytest.raises(holdfast.Unavailable):
+            client.lock("a", ttl=600, wait=0).acquire()
+        return client
+
+    def go_silent(group: int, kinds: list[int]) -> None:
+        if Kind.ACQUIRE in kinds:
+            service.deaf = service.mute = True
+
+    client = await asyncio.to_thread(acquire)
+    try:
+        service.cut()
+        service.refuse = lambda group, kinds: None
+        service.deaf = service.mute = False
+        assert Kind.ACQUIRE in service.kinds()
+        async with holdfast.connect(service.url, KEY) as other:
+            assert await other.lock("a").acquire(timeout=15)
+    finally:
+        await asyncio.to_thread(client.close)

@@ -150,17 +150,18 @@ class ClientCore(Runtime):
 
     @property
     def is_engaged(self) -> bool:
-        """Whether anything is held, awaited or watched, of which news may come unasked."""
-        return bool(self.watches) or any(group.leases for group in self.groups.values())
+        """Whether the client has work to do between calls: a watch, a lease, or a request that is not finished."""
+        return bool(self.watches) or self.keeps_alive
 
     @property
     def keeps_alive(self) -> bool:
-        """Whether anything is renewed until it is released."""
-        leases = (lease for group in self.groups.values() for lease in group.leases.values())
-        return bool(self.sessions) or any(lease.wanted for lease in leases)
+        """Whether the service would keep something for this client if the program ended now without a farewell."""
+        if self.sessions or self.repeats or self.busy:
+            return True
+        return any(group.leases or group.writes.resend for group in self.groups.values())
 
     def release_renewed(self) -> None:
-        """Let go of what is kept alive or awaited; what its holder renews himself is left to run out."""
+        """Release what is renewed or awaited, and hand over the locks with ``renew=False``."""
         for session in list(self.sessions.values()):
             session.end(None)
         for group in self.groups.values():

@@ -32,6 +32,7 @@ NO_REASON: Final = Reason.NONE
 
 # A member costs 70 ns when it is looked up through its class.
 RELEASE: Final = int(Kind.RELEASE)
+SETTLE: Final = int(Kind.SETTLE)
 KEEPALIVE: Final = int(Kind.KEEPALIVE)
 CANCEL: Final = int(Kind.CANCEL)
 END: Final = int(Kind.END)
@@ -177,7 +178,7 @@ class Lease:
         raise NotImplementedError
 
     def give_up(self) -> None:
-        """Let go of what it carries, unless that is left to run out, or its session does so."""
+        """Release a lock that is renewed, and hand over one that is not. A session releases its own locks."""
 
     def out_of_sight(self) -> None:
         """It is not valid any more; the group may keep the lease a little longer."""
@@ -510,6 +511,10 @@ class GroupClient:
     def give_back(self, name: str, token: int) -> None:
         """Release a grant that nobody can use."""
         _Errand(self, RELEASE, name, 0, token)
+
+    def hand_over(self, name: str, token: int) -> None:
+        """Tell the group that no lock object relies on this grant any more."""
+        _Errand(self, SETTLE, name, 0, token)
 
     def end_lease(self, number: int) -> None:
         """End a lease with all that it holds and awaits."""

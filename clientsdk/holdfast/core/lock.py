@@ -30,7 +30,7 @@ from holdfast.errors import (
     Unavailable,
 )
 from holdfast.protocol.frames import BELIEVED, HeldRow, HoldsView, Kind, Mode, Options, Reason, Status, TicketRow
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import WAIT_MS_MAX
 
 from .channel import Batch
@@ -63,6 +63,8 @@ CACHE: Final = int(Mode.CACHE)
 OK: Final = int(Status.OK)
 QUEUED: Final = int(Status.QUEUED)
 MOVED: Final = int(Status.MOVED)
+NO_TREE_MODES: Final = "mode is 0 to 3"
+"""How a group below level 4 refuses a tree lock. The text is part of the state's digest, so it never changes."""
 
 TICKET_GRACE_MS: Final = 500.0
 """How much longer than the service we wait for a ticket's end, should the word of it be lost."""
@@ -361,9 +363,9 @@ class Hold(AbstractHold):
             self.ask_ticket()
 
     def _refused(self, status: int, detail: Any) -> None:
-        is_tree = self.options is not None and self.options.mode >= Mode.TREE
-        if status == Status.INVALID and is_tree and self.group.level < COORDINATING:
-            # An unknown mode, unlike an unknown kind, is refused alone. So it is sent without a look at the level.
+        if status == Status.INVALID and detail == NO_TREE_MODES:
+            # An unknown mode, unlike an unknown kind, does not spoil its batch, so it is sent whatever the level. The
+            # response decides: the level that we know may be older or newer than the one that refused it.
             self.refuse(too_old())
         if status == Status.LEASE_ENDED and self.lease is not None:
             self.lease.end(*reason_of(detail))
@@ -587,6 +589,12 @@ class Hold(AbstractHold):
         self.state = IDLE
         self._leave()
 
+    def hand_over(self) -> None:
+        """Stop relying on the lock without releasing it. A release by its LockID then frees the name at once."""
+        if self.group.level >= DELEGATING:
+            self.group.hand_over(self.name, self.token)
+        self.leave_to_its_caller()
+
     # Going on in another run of the program.
 
     def save(self) -> SavedHold:
@@ -742,6 +750,8 @@ class PlainLease(LockLease):
     def give_up(self) -> None:
         if self.wanted:
             self._hold.give_up()
+        elif self._hold.state is HELD:
+            self._hold.hand_over()
 
     def unwanted(self) -> None:
         """It runs out by itself."""

@@ -7,6 +7,7 @@ from typing import Final
 
 from holdfast.arguments import Seconds, keep_ms_of, token_of
 from holdfast.connector import Connector
+from holdfast.core.finish import mark_ttl_ms
 from holdfast.fencing import TokenTooOld, check_token
 from holdfast.protocol.frames import Kind, MarkKind, Status
 from holdfast.protocol.names import check_name
@@ -20,7 +21,7 @@ async def pass_gate(link: Connector, resource: str, token: int, keep: Seconds | 
     check_name(resource)
     check_token(token_of(token))
     [(status, newest, _)] = await ask_each(
-        link, Kind.MARK, [resource], token=token, lease=int(MarkKind.GATE), ttl_ms=keep_ms_of(keep)
+        link, Kind.MARK, [resource], token=token, lease=int(MarkKind.GATE), ttl_ms=mark_ttl_ms(keep_ms_of(keep))
     )
     if status != Status.OK:
         raise TokenTooOld(resource, token, newest)

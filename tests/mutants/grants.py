@@ -1,0 +1,55 @@
+"""Bugs in what a lock object does with its grant: guessing it, finishing it, cancelling it and handing it over."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from holdfast._client.sharing import Shared
+from holdfast.core import finish, lock
+from holdfast.core.client import ClientCore
+from holdfast.core.finish import Finish
+from holdfast.core.lock import Hold
+from holdfast.recipes.base import RecipeSteps
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_GRANTS = Selection(("tests/recipes/test_grants.py",))
+_DONE = Selection(("tests/recipes/test_done.py",))
+_MARKS = Selection(("tests/recipes/test_trees_and_gates.py", "tests/recipes/test_once.py"))
+_CANCEL = Selection(
+    ("tests/sdk/test_threads.py::test_first_acquire_that_times_out_is_cancelled_without_a_further_call",)
+)
+_HAND_OVER = Selection(("tests/integration/test_hand_over.py",), children=True)
+
+_SEND = Finish._send
+
+
+def _releases_first(self: Finish) -> None:
+    self._core.group_of(self._name).give_back(self._name, self._token)
+    _SEND(self)
+
+
+def _has_leases(self: ClientCore) -> bool:
+    return bool(self.watches) or any(group.leases for group in self.groups.values())
+
+
+def _nothing(*_: Any) -> None:
+    pass
+
+
+MUTANTS = (
+    Mutant("grant: a helper task gets any grant", Promise.WORK, patch(RecipeSteps, "_of", Shared._of), (_GRANTS,)),
+    Mutant("grant: its object is used again", Promise.WORK, patch(RecipeSteps, "_place", Shared._place), (_GRANTS,)),
+    Mutant("grant: any response to done is success", Promise.WORK, patch(Finish, "_error_of", _nothing), (_DONE,)),
+    Mutant("grant: the release overtakes the record", Promise.WORK, patch(Finish, "_send", _releases_first), (_DONE,)),
+    Mutant("grant: marks have no allowance for drift", Promise.WINDOW, patch(finish, "DRIFT", 0.0), (_MARKS,)),
+    Mutant(
+        "grant: no keeper finishes the first cancel", Promise.NOTHING_LEFT,
+        patch(ClientCore, "is_engaged", property(_has_leases)), (_CANCEL,),
+    ),
+    Mutant("grant: it is not handed over at exit", Promise.FREE, patch(Hold, "hand_over", _nothing), (_HAND_OVER,)),
+    Mutant(
+        "grant: an old level's refusal of a tree lock is not recognised", Promise.ANSWERED,
+        patch(lock, "NO_TREE_MODES", ""), (_MARKS,),
+    ),
+)  # fmt: skip
