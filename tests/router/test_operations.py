@@ -391,9 +391,7 @@ async def test_a_keepalive_says_what_the_session_still_holds(node: Node, one: Ro
             await kept(one, wrong)
 
 
-async def test_a_keepalive_names_what_was_lost_until_its_owner_knows(
-    node: Node, one: Router, two: Router, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_keepalive_names_what_was_lost_until_its_owner_knows(node: Node, one: Router, two: Router) -> None:
     """What is missing from the list may have been granted while it was made: it says nothing."""
     made = await one.operations.create_session(node.caller(one), CreateSession(ttl_ms=20_000))
     names = ("lost/1", "lost/2", "mine/3", "mine/4")
@@ -421,8 +419,8 @@ async def test_a_keepalive_names_what_was_lost_until_its_owner_knows(
     assert (await lost(one, later))[1:] == (set(), False)
     assert (await lost(one, ""))[1:] == (set(), True), "it may have been told to somebody else"
     await two.operations.break_lock(node.caller(two), Break(name="lost/2"))
-    monkeypatch.setattr(sessions, "LOST_REMEMBERED_MAX", 1)
-    assert (await lost(one, later))[1:] == ({("lost/2", tokens["lost/2"], "forced")}, True)
+    assert (await lost(one, later))[1:] == ({("lost/2", tokens["lost/2"], "forced")}, False)
+    assert (await lost(one, seen))[1:] == ({("lost/2", tokens["lost/2"], "forced")}, True), "two were acknowledged"
 
 
 async def test_what_is_being_taken_away_is_said_to_be_lost(node: Node, one: Router) -> None:

@@ -48,7 +48,7 @@ from .requests import (
     lock_state,
 )
 from .resumable import HeldNames, HoldSecrets, ResumableHolding
-from .sessions import keep_part
+from .sessions import check_unsealed, keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
 DRIFT_PART_MAX: Final = 0.05
@@ -83,14 +83,17 @@ class LockOperations:
         check_name(asked.name)
         session = self._signer.verify(caller.tenant, SESSION, asked.session, SessionKey) if asked.session else None
         ttl_ms = session.ttl_ms if session is not None else asked.ttl_ms
-        options = _options(asked, caller.request, session.session if session is not None else b"")
+        options = _options(asked, caller.request, session.reference if session is not None else b"")
         core = self._core_of(caller.tenant)
+        if session is not None:
+            await check_unsealed(core, session)
         hold = _hold_for(caller, core, asked, ttl_ms, options)
         token, until_ms = await _had(hold)
         try:
             with after_a_change() if asked.steal else nullcontext():
                 if session is not None:
-                    until_ms = await _hand_over(core, hold, session.session)
+                    until_ms = await _hand_over(core, hold, session.reference)
+                    await check_unsealed(core, session)
                 more_ms = caller.drift_ms(core.clock())
                 if more_ms > ttl_ms * DRIFT_PART_MAX:
                     until_ms = await _extend(core, hold, session, min(ttl_ms + more_ms, TTL_MS_MAX))

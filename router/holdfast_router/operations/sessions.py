@@ -21,11 +21,10 @@ from holdfast.core.channel import NOBODY
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient, reason_of
 from holdfast.core.refusals import refusal
-from holdfast.core.session import LOST_REMEMBERED_MAX
 from holdfast.errors import HoldfastError, InvalidArgument, OutcomeUnknown, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import WITHOUT_ROWS, HoldsView, Kind, Options, Reason, SessionPage, Status, encode
-from holdfast.protocol.levels import is_lifted
-from holdfast.protocol.limits import SESSION_ID_BYTES, TOKEN_MAX
+from holdfast.protocol.levels import HARDENED, is_lifted
+from holdfast.protocol.limits import INCARNATION_BYTES, SESSION_ID_BYTES, TOKEN_MAX
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
 
@@ -70,15 +69,12 @@ class SessionOperations:
         core = self._core_of(caller.tenant)
         number = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
         options = Options(session=number, metadata=metadata_of(asked.metadata))
-        incarnation = b""
         if caller.request:
-            until_ms = await _open_once(core, options, asked.ttl_ms, self._longest_ttl_ms(caller.tenant))
-            with after_a_change():
-                incarnation = _incarnation(await _views(core, number, WITHOUT_ROWS))
+            key, until_ms = await _open_once(core, options, asked.ttl_ms, self._longest_ttl_ms(caller.tenant))
         else:
-            until_ms = await self._open(core, options, asked.ttl_ms)
+            key, until_ms = SessionKey(number, asked.ttl_ms), await self._open(core, options, asked.ttl_ms)
             caller.untold.append(partial(self._take_back, core, number))
-        text = self._signer.sign(caller.tenant, SESSION, SessionKey(number, asked.ttl_ms, incarnation))
+        text = self._signer.sign(caller.tenant, SESSION, key)
         return SessionGrant(
             session=text,
             id=number.hex(),
@@ -108,20 +104,15 @@ class SessionOperations:
         known = _changes_of(asked.seen)
         key = self._opened(caller, asked.session)
         core = self._core_of(caller.tenant)
-        if key.incarnation and any(known.values()):
-            # A keepalive acknowledges losses, which must not be those of a later session.
-            _check_incarnation(key, await _views(core, key.session, WITHOUT_ROWS))
+        await check_unsealed(core, key)
         parts = await _keep_parts(core, key, known)
         locks: list[HeldLock] | UnsetType = UNSET
         lost: list[LostLock] = []
         more_lost = False
         has_news = not asked.seen or any(part.changed for part in parts)
-        views: dict[int, HoldsView] = {}
-        if has_news or key.incarnation:
-            with after_a_change():
-                views = await _views(core, key.session, 0 if has_news else WITHOUT_ROWS)
-                # Looked at after the keepalives: a part that is still the first one now was so when it was extended.
-                _check_incarnation(key, views)
+        with after_a_change():
+            views = await _views(core, key.reference, 0) if has_news else {}
+            await check_unsealed(core, key)
         if has_news:
             prefix = caller.principal.prefix
             held = [row for view in views.values() for row in view.held if not row.leaving]
@@ -149,14 +140,14 @@ class SessionOperations:
         check_permission(caller.principal, KeyRole.LOCKS)
         session = self._opened(caller, asked.session)
         core = self._core_of(caller.tenant)
-        if session.incarnation:
+        if session.incarnation and not session.is_sealed:
             try:
                 views = await _views(core, session.session, WITHOUT_ROWS)
             except SessionLost:
                 pass  # in some group; the other parts are still to be ended
             else:
                 _check_incarnation(session, views)
-        options = Options(session=session.session, now=True)
+        options = Options(session=session.reference, now=True)
         answers = await _everywhere(core, Kind.END, options, 0)
         if all(answer.status != Status.OK for answer in answers):
             raise _why_over(answers[0])
@@ -181,23 +172,36 @@ class SessionOperations:
         return self._signer.verify(caller.tenant, SESSION, text, SessionKey)
 
 
-async def _open_once(core: ClientCore, options: Options, ttl_ms: int, longest_ms: int) -> float:
-    """Until when the session may be believed that all copies of a request open together, through whatever router.
+async def _open_once(core: ClientCore, options: Options, ttl_ms: int, longest_ms: int) -> tuple[SessionKey, float]:
+    """Open the one session that all copies of a request share, and return it with the end of its lease.
 
     Nothing is taken back: another copy may have told its caller, who holds locks by now. Instead parts are kept for
-    their TTL only when all groups have one; what is opened of a session that some group refuses soon runs out.
+    their TTL only when all groups have one; what is opened of a session that some group refuses soon expires.
     """
     if ttl_ms > longest_ms:  # to open for a moment is within any quota, and keepalives are shortened silently
         raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
     opened = await _everywhere(core, Kind.OPEN, options, min(ttl_ms, OPENING_MS))
     _check_opened(opened, Status.OK, Status.INVALID)
-    kept = await _everywhere(core, Kind.KEEPALIVE, Options(session=options.session), ttl_ms)
-    for answer in kept:
-        if answer.status not in (Status.OK, Status.CHANGED):
-            if any(map(_is_ok, opened)):
-                raise Unavailable("part of the session ended before it was open in all groups: try again")
-            raise _why_over(answer)
-    return min(answer.until_ms for answer in kept)
+    try:
+        with after_a_change():
+            views = await _views(core, options.session, WITHOUT_ROWS)
+            can_seal = all(group.level >= HARDENED for group in core.all_groups())
+            key = SessionKey(options.session, ttl_ms, _incarnation(views), can_seal)
+            kept = await _all_of(_confirm(core, group, key, views[group.number]) for group in core.all_groups())
+    except SessionLost:
+        if any(map(_is_ok, opened)):
+            raise Unavailable("part of the session ended before it was open in all groups: try again") from None
+        raise
+    return key, min(part.until_ms for part in kept)
+
+
+async def _confirm(core: ClientCore, group: GroupClient, key: SessionKey, view: HoldsView) -> Kept:
+    """Extend the part that ``view`` shows to the session's TTL, and seal it if the group can."""
+    if not key.is_sealed or view.opened_by is None:
+        return await keep_part(core, group, key, 0)
+    client, lease = view.opened_by
+    options = Options(session=key.reference)
+    return _kept(await ask(core, Kind.SEAL, "", client, options, group=group, ttl_ms=key.ttl_ms, lease=lease))
 
 
 def _check_opened(answers: list[Answer], *fine: Status) -> None:
@@ -215,8 +219,11 @@ class Kept(Struct, frozen=True):
 
 async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, change: int) -> Kept:
     """Extend a session's part in one group by its TTL. Its owner knows what happened up to ``change``."""
-    options = Options(session=key.session)
-    answer = await ask(core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=key.ttl_ms)
+    options = Options(session=key.reference)
+    return _kept(await ask(core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=key.ttl_ms))
+
+
+def _kept(answer: Answer) -> Kept:
     if answer.status not in (Status.OK, Status.CHANGED):
         raise _why_over(answer)
     return Kept(answer.until_ms, answer.status == Status.CHANGED)
@@ -230,11 +237,21 @@ async def _views(core: ClientCore, session: bytes, token: int) -> dict[int, Hold
 def _incarnation(views: dict[int, HoldsView]) -> bytes:
     """See :attr:`SessionKey.incarnation`."""
     parts = [view.opened_by for view in views.values()]
-    return b"" if None in parts else blake2b(encode(parts), digest_size=8).digest()
+    return b"" if None in parts else blake2b(encode(parts), digest_size=INCARNATION_BYTES).digest()
+
+
+async def check_unsealed(core: ClientCore, key: SessionKey) -> None:
+    """Raise ``SessionLost`` if a later session has the id of one that was opened below level 5.
+
+    The groups cannot tell the two apart. So call this before an operation, to spare the later session, and after it:
+    a part that is still the first one then was the first one when the operation was applied.
+    """
+    if key.incarnation and not key.is_sealed:
+        _check_incarnation(key, await _views(core, key.session, WITHOUT_ROWS))
 
 
 def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:
-    if key.incarnation and _incarnation(views) not in (key.incarnation, b""):
+    if _incarnation(views) not in (key.incarnation, b""):
         raise SessionLost(Reason.EXPIRED, (), "a later copy of its request has opened another one")
 
 
@@ -257,11 +274,13 @@ def _lost(view: HoldsView, prefix: str) -> list[LostLock]:
 
 
 def _names_all_lost(view: HoldsView, known: int) -> bool:
-    """Whether ``lost`` has all that was lost since ``known``: groups of level 1 forget a loss after a minute."""
-    if view.change == known:
-        return True
-    tokens = [row.token for row in view.held] + [token for _, token, _ in view.lost]
-    return len(view.lost) < LOST_REMEMBERED_MAX and bool(tokens) and all(map(is_lifted, tokens))
+    """Tell whether ``view.lost`` has every loss since the change ``known``. Another keepalive, such as that of a
+    stream whose responses never arrived, may have acknowledged some."""
+    if view.forgotten is not None:
+        return view.forgotten <= known <= view.change
+    # Below level 5 the list is known to be complete only if it explains every change. At level 1 it has older losses.
+    are_recent = all(is_lifted(token) for _, token, _ in view.lost)
+    return view.change == known or (are_recent and len(view.lost) == view.change - known)
 
 
 def _seen(changes: dict[int, int]) -> str:

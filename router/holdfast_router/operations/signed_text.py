@@ -24,6 +24,13 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     incarnation: bytes = b""
     """Tells it from a later session with the same id, which a late copy of its request opens. Empty when there can be
     none, or its nodes were too old to say it."""
+    is_sealed: bool = False
+    """Whether the groups know the incarnation and compare it themselves. They can from level 5 on."""
+
+    @property
+    def reference(self) -> bytes:
+        """The bytes by which operations name the session."""
+        return self.session + self.incarnation if self.is_sealed else self.session
 
 
 class Cursor(msgspec.Struct, array_like=True, frozen=True):
