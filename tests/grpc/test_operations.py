@@ -257,9 +257,38 @@ async def test_the_text_of_an_ended_session_does_nothing_to_the_next_with_its_id
     await api.locks("ForceRelease", pb.ForceReleaseRequest(name=broken.name, now=True))
     await refused(api.sessions("KeepAlive", spb.KeepAliveRequest(session=first.session, seen="1:9,2:9")))
     await refused(api.sessions("End", spb.EndRequest(session=first.session)))
+    assert (await refused(api.acquire(name, session=first.session))).reason == "SESSION_LOST"
     news = await api.sessions("KeepAlive", spb.KeepAliveRequest(session=second.session, seen=second.seen))
     assert [lock.name for lock in news.lost] == [broken.name]
     assert await api.held(kept)
+
+
+async def test_keepalive_reports_more_lost_when_another_keepalive_has_acknowledged_a_loss(api, name):
+    made = await api.sessions("Create", spb.CreateRequest())
+    for suffix in ("kept", "broken"):
+        await api.acquire(f"{{{name}}}/{suffix}", session=made.session)
+    await api.locks("ForceRelease", pb.ForceReleaseRequest(name=f"{{{name}}}/broken"))
+    news = await api.sessions("KeepAlive", spb.KeepAliveRequest(session=made.session, seen=made.seen))
+    assert (len(news.lost), news.more_lost) == (1, False)
+    await api.sessions("KeepAlive", spb.KeepAliveRequest(session=made.session, seen=news.seen))
+    late = await api.sessions("KeepAlive", spb.KeepAliveRequest(session=made.session, seen=made.seen))
+    assert (len(late.lost), late.more_lost) == (0, True)
+
+
+async def test_copy_of_a_released_acquire_gets_no_second_token(api, name):
+    await api.release(await api.acquire(name, request_id=name))
+    assert (await refused(api.acquire(name, request_id=name))).reason == "NOT_HELD"
+
+
+@pytest.mark.parametrize(("request_id", "definite"), [("", "true"), ("deploy-7", "false")])
+async def test_refusal_of_a_steal_is_definite_only_without_a_request_id(channel, api, name, request_id, definite):
+    stranger = Api(channel, "hf_unknown")
+    for call in (
+        stranger.acquire(name, steal=True, request_id=request_id),
+        api.acquire(name, steal=True, request_id=request_id, session="not a session"),
+        stranger.locks("ForceRelease", pb.ForceReleaseRequest(name=name, request_id=request_id)),
+    ):
+        assert (await refused(call)).details["ErrorInfo"].metadata["definite"] == definite
 
 
 async def test_an_attached_session_lives_as_long_as_its_stream(api: Api, sdk: holdfast.Client, name: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from hashlib import blake2b
 from random import getrandbits
 from typing import Any, Final
@@ -19,7 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Overloaded, Unauthenticated
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.servers.connections import AddressLimit
-from holdfast.v1.locks_pb2 import AcquireRequest
+from holdfast.v1.locks_pb2 import AcquireRequest, BatchRequest, ForceReleaseRequest
 
 from ..meta.directory import Directory, Gone
 from ..operations import Caller, Operations
@@ -33,6 +33,8 @@ LOOKS: Final = ("Get", "List", "Check", "Watch")
 """How the names of rpcs begin that change nothing."""
 PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End")
 """Rpcs that holders need to keep or to let go of what they have."""
+TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch")
+"""Rpcs that may take a lock from its holder."""
 BEARER: Final = "bearer "
 REQUEST_ID_CHARS_MAX: Final = 255
 MESSAGE_S: Final = 30.0
@@ -121,11 +123,13 @@ class Calls:
             message = None
             caller = trace = None
             status = "OK"
+            is_admitted = False
             _set_request_id(context)
             try:
-                caller = await self._caller(context)
+                caller = self._caller(context)
                 trace = self._begin_trace(method, context, caller)
                 with self._noted(caller, priority=method.name in PRIORITY_RPCS):
+                    is_admitted = True
                     message = await first_of(context, MESSAGE_S)
                     answer = await run(caller.heard(), message)
                     # Whose deadline has passed takes no answer any more, also before the library has heard of it.
@@ -133,7 +137,10 @@ class Calls:
                     return answer
             except BaseException as error:
                 status, taken_back = _status_name(error), message is None or is_taken_back(method, message)
-                await self._abort(context, caller, trace, error, taken_back=taken_back)
+                if not is_admitted and isinstance(error, HoldfastError):
+                    message = await self._message_of_refused(context)
+                definite = (taken_back or not isinstance(error, _CutOff)) and not _may_have_robbed(method, message)
+                await self._abort(context, caller, trace, error, definite=definite)
                 raise
             finally:
                 self._report(method, context, caller, trace, status)
@@ -146,7 +153,7 @@ class Calls:
             status = "OK"
             _set_request_id(context)
             try:
-                caller = await self._caller(context)
+                caller = self._caller(context)
                 trace = self._begin_trace(method, context, caller)
                 with self._noted(caller, priority=method.name in PRIORITY_RPCS) as task:
                     asked = each_readable(given) if method.client_streaming else await first_of(context, MESSAGE_S)
@@ -163,7 +170,10 @@ class Calls:
                 raise
             except BaseException as error:
                 status = _status_name(error)
-                await self._abort(context, caller, trace, error, taken_back=is_taken_back(method, given))
+                if caller is None and isinstance(error, HoldfastError):
+                    await self._message_of_refused(context)
+                definite = is_taken_back(method, given) or not isinstance(error, _CutOff)
+                await self._abort(context, caller, trace, error, definite=definite)
                 raise
             finally:
                 self._report(method, context, caller, trace, status)
@@ -220,32 +230,34 @@ class Calls:
 
     # Who calls.
 
-    async def _caller(self, context: Context) -> Caller:
-        """Raises :class:`Unauthenticated`, :class:`Forbidden`, and not before the first message of a caller: who is
-        still writing it may be told by his library that this failed, instead of why the call was refused."""
+    def _caller(self, context: Context) -> Caller:
+        """Authenticate the call. Raises :class:`Unauthenticated` or :class:`Forbidden`."""
+        return self._operations.caller(_key_of(context), address_of(context.peer()))
+
+    async def _message_of_refused(self, context: Context) -> Any:
+        """Wait briefly for the first message of a call that is refused, and return it or None.
+
+        A client that is still writing it may be told by its library that the write failed, instead of the reason."""
         address = address_of(context.peer())
+        if not self._strangers.enter(address):
+            return None
         try:
-            return self._operations.caller(_key_of(context), address)
-        except HoldfastError:
-            if self._strangers.enter(address):
-                try:
-                    with suppress(TimeoutError):
-                        await asyncio.wait_for(context.read(), FIRST_MESSAGE_S)
-                finally:
-                    self._strangers.leave(address)
-            raise
+            return await asyncio.wait_for(context.read(), FIRST_MESSAGE_S)
+        except TimeoutError:
+            return None
+        finally:
+            self._strangers.leave(address)
 
     # How it ends.
 
     async def _abort(
-        self, context: Context, caller: Caller | None, trace: Trace | None, error: BaseException, *, taken_back: bool
+        self, context: Context, caller: Caller | None, trace: Trace | None, error: BaseException, *, definite: bool
     ) -> None:
         """Does not return, but for a call that is over already."""
         if isinstance(error, asyncio.CancelledError | grpc.aio.AbortError):
             return
-        definite = True
         if isinstance(error, _CutOff):
-            error, definite = error.why, taken_back
+            error = error.why
         if not isinstance(error, HoldfastError):
             log.exception("a gRPC call failed", exc_info=error, extra=_described(context, caller) | log_fields(trace))
             await context.abort(grpc.StatusCode.INTERNAL, "this call failed: see the router's log")
@@ -295,6 +307,19 @@ def is_taken_back(method: MethodDescriptor, message: Any) -> bool:
     """Whether nothing is left of a call that is cut off; of others it is not known what was done by then. Who was
     stolen from has lost the lock also if the thief never gets it."""
     return method.name.startswith(LOOKS) or (isinstance(message, AcquireRequest) and not message.steal)
+
+
+def _may_have_robbed(method: MethodDescriptor, message: Any) -> bool:
+    """Tell whether an earlier copy of this call may have taken a lock from its holder. ``message`` is None if it was
+    not read."""
+    if isinstance(message, BatchRequest):
+        parts = (part for one in message.operations for part in (one.acquire, one.force_release))
+        return any(_may_have_robbed(method, part) for part in parts)
+    if isinstance(message, AcquireRequest):
+        return message.steal and bool(message.request_id)
+    if isinstance(message, ForceReleaseRequest):
+        return bool(message.request_id)
+    return message is None and method.name in TAKING_RPCS
 
 
 def reader(kind: type[Message]) -> Callable[[bytes], Message | _Unreadable]:

@@ -29,7 +29,7 @@ from ..operations.callers import uncancel
 from ..operations.error_statuses import IdempotencyConflict
 from ..operations.holdings import Holding
 from ..operations.request_limits import CallLimit
-from ..operations.requests import HoldLock, Watch
+from ..operations.requests import HoldLock, Watch, takes_from_holder
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer
 from . import docs_page, event_stream, openapi, responses
@@ -147,7 +147,8 @@ class Application:
             handler, params = self._paths.find(scope["method"], path.decode("ascii", "replace"))
             return await handler(Request(scope, receive, params))
         except HoldfastError as error:
-            return responses.refused(error)
+            # The body is unread, so a request with a key may be the copy of a steal.
+            return responses.refused(error, definite=all(name != b"idempotency-key" for name, _ in scope["headers"]))
         except HTTPException as error:
             return responses.of_http(error)
 
@@ -332,6 +333,7 @@ class Application:
         except HoldfastError as error:
             was_cut_off = error is self._ended.get(task)  # Also when another copy of the request carried it out.
             definite = not was_cut_off or endpoint.is_taken_back(asked)
+            definite &= not (caller.request and takes_from_holder(asked))
             replayed = is_copy and not isinstance(error, IdempotencyConflict)
             return responses.refused(error, definite=definite, replayed=replayed)
         except HTTPException as error:

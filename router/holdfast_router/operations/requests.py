@@ -395,6 +395,14 @@ class Batch(Asked, frozen=True, kw_only=True):
     operations: Annotated[list[Operation], Meta(min_length=1, max_length=BATCH_OPERATIONS_MAX)]
 
 
+def takes_from_holder(asked: object) -> bool:
+    """Tell whether a request steals or breaks a lock. If it has a request id, none of its errors is definite: an
+    earlier copy may have taken the lock through another router."""
+    if isinstance(asked, Batch):
+        return any(map(takes_from_holder, asked.operations))
+    return isinstance(asked, Break) or (isinstance(asked, Acquire) and asked.steal)
+
+
 ModeName = Literal["exclusive", "shared", "permits"]
 _MODES: Final[dict[int, ModeName]] = {
     int(Mode.EXCLUSIVE): "exclusive",

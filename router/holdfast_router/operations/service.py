@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from hashlib import blake2b
 from itertools import zip_longest
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from holdfast.clock import boottime_ms
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
-from holdfast.errors import HoldfastError, NotHeld
+from holdfast.errors import HoldfastError, NotHeld, after_a_change
 from holdfast.protocol.administration import LOOKS, AdminRequest, AdminResult, BreakLock
 from holdfast.protocol.changes import CHANGE_ID_BYTES
 from holdfast.protocol.errors import NotFound
@@ -60,6 +61,7 @@ from .requests import (
     SessionKept,
     SessionList,
     Watch,
+    takes_from_holder,
 )
 from .resumable import HoldSecrets
 from .sessions import SessionOperations
@@ -267,21 +269,22 @@ class Operations:
     # Many.
 
     async def _carry_out(self, caller: Caller, asked: Operation) -> Result:
-        match asked:
-            case Acquire():
-                return await self._acquire(caller, asked)
-            case Release():
-                return await self._locks.release(caller, asked)
-            case Renew():
-                return await self._locks.renew(caller, asked)
-            case Get():
-                return await self._locks.get(caller, asked)
-            case Check():
-                return await self._locks.check(caller, asked)
-            case Break():
-                return await self._break(caller, asked)
-            case KeepSession():
-                return await self._sessions.keep(caller, asked)
+        with after_a_change() if caller.request and takes_from_holder(asked) else nullcontext():
+            match asked:
+                case Acquire():
+                    return await self._acquire(caller, asked)
+                case Release():
+                    return await self._locks.release(caller, asked)
+                case Renew():
+                    return await self._locks.renew(caller, asked)
+                case Get():
+                    return await self._locks.get(caller, asked)
+                case Check():
+                    return await self._locks.check(caller, asked)
+                case Break():
+                    return await self._break(caller, asked)
+                case KeepSession():
+                    return await self._sessions.keep(caller, asked)
 
     async def batch(self, caller: Caller, asked: Batch, requests: Sequence[bytes] = ()) -> list[Result | HoldfastError]:
         """Carry out operations concurrently, with the answers in their order. Errors are returned as answers, except a
