@@ -1,26 +1,39 @@
 # Every target installs what it needs into .venv first; the first command ever typed may be any of them.
-PYTHON ?= python3.11
+# .venv is made with PYTHON, by default the first of these that is Python 3.11 or later and can make environments.
+PYTHONS := python3 python python3.15 python3.14 python3.13 python3.12 python3.11
+IS_USABLE := -c 'import sys, ensurepip, venv; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1
+PYTHON ?= $(shell for each in $(PYTHONS); do $$each $(IS_USABLE) && echo $$each && exit; done; echo python3)
 BIN := .venv/bin
+PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
+INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 SOURCES := setup.py clientsdk shard router tests loadtests infra
 .DEFAULT_GOAL := help
 # Tests start hundreds of processes; without bytecode on disk each would compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-# What serves, without the tools of development.
-.venv/serves: pyproject.toml constraints.txt
-	@command -v $(PYTHON) >/dev/null || { echo "Holdfast needs Python 3.11 as '$(PYTHON)'; or say: make PYTHON=/path/to/python3.11 $(MAKECMDGOALS)"; exit 1; }
-	@echo "Installing Holdfast into .venv ..."
+# An existing .venv keeps its Python. To change that, run make clean first.
+.venv/bin/pip:
+	@$(PYTHON) $(IS_USABLE) || { echo "Holdfast needs Python 3.11 or later with the module venv (Debian: apt install python3-venv), and '$(PYTHON)' is not that. To name another: make PYTHON=/path/to/python3 $(MAKECMDGOALS)"; exit 1; }
 	@$(PYTHON) -m venv .venv
-	@$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[server]'
+
+# What serves, without the tools of development.
+.venv/serves: pyproject.toml constraints.txt | .venv/bin/pip
+	@echo "Installing Holdfast into .venv ..."
+	@$(INSTALL) -e '.[server]'
 	@touch $@
 
 .venv/installed: .venv/serves
 	@echo "Installing the tools of development into .venv ..."
-	@$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'
+	@$(INSTALL) -e '.[dev]'
 	@touch $@
 
 .venv/load-installed: .venv/installed
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,load]'
+	$(INSTALL) -e '.[dev,load]'
+	@touch $@
+
+# atheris has wheels for some versions of Python on Linux. Elsewhere it is built from its source, which needs clang.
+.venv/fuzz-installed: .venv/installed
+	$(INSTALL) -e '.[dev,fuzz]'
 	@touch $@
 
 # What is measured runs as anybody installs it, compiled: from a wheel of the checkout, unpacked beside the packages of
@@ -33,7 +46,7 @@ COMPILED := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
 	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Not compiled, so it takes more CPU. Is there a C compiler? $(BIN)/pip wheel -v --no-deps -w dist . tells."
 	@mv .venv/compiling $@  # as old as the sources that were read: what changed meanwhile is newer
 
-.PHONY: help install up test browser monitoring stores slow elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+.PHONY: help install up test browser optional holders digests soak monitoring stores slow elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
 help:  ## What there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -43,30 +56,44 @@ up: .venv/serves  ## Run the service here: three nodes, two groups, one router
 	$(BIN)/holdfast up
 
 # Each worker takes tests that lie together: those of a folder share a cluster, which else all would start.
-test: .venv/installed  ## All fast tests, five at a time, for many wait
-	$(BIN)/python -m pytest -n 5 --dist worksteal -m 'not long'
+test: .venv/installed  ## Run all fast tests; those that need an optional program are skipped without it
+	$(PYTEST) -n 5 --dist worksteal -m 'not long'
 
 # Beside Debian's chromium and chromium-driver.
 browser: .venv/installed  ## Install what judges the console's accessibility, for its tests in a browser
 	npm install --silent --no-save --prefix .venv axe-core@4.14.1
 
+optional: browser .venv/fuzz-installed  ## Run only the fast tests that need optional programs; .ci/run lists their packages
+	$(INSTALL) matplotlib
+	$(PYTEST) -n 3 --dist loadfile -m 'needs and not long'
+
+holders: .venv/installed  ## Run every scenario over every way to hold a lock
+	$(PYTEST) -n 4 --dist worksteal tests/holders
+
+# OTHER_PYTHON: the interpreter of another .venv, which writes the logs of the newest level for this one to replay.
+digests: .venv/installed  ## Check that logs have the same digests under this Python as where they were written
+	HOLDFAST_TEST_OTHER_PYTHON='$(OTHER_PYTHON)' $(PYTEST) tests/released/test_logs.py tests/released/test_python_versions.py tests/protocol/test_characters.py
+
 .venv/validators-installed: .venv/serves
-	$(PYTHON) -m venv .venv/validators
+	$(BIN)/python -m venv .venv/validators
 	.venv/validators/bin/pip install --quiet --disable-pip-version-check kubernetes-validate==1.37.0
 	@touch $@
 
 # Each file has a cluster of its own, and mostly waits. infra/README.md lists the programs that the tests need.
 monitoring: .venv/installed .venv/validators-installed  ## Prometheus watches a cluster: each alert on its fault, each query; infra/ by its own tools
-	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(BIN)/python -m pytest -n 3 --dist loadfile -m long tests/monitoring
+	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/monitoring
 
 stores: .venv/installed  ## Stop a lock holder 200 times before real stores (needs minio on PATH); the test kit under xdist
-	$(BIN)/python -m pytest -m long tests/fencing tests/kit
+	$(PYTEST) -m long tests/fencing tests/kit
 
-slow: .venv/installed  ## Tests with real clusters that mostly wait: restarts, upgrades, older releases
-	$(BIN)/python -m pytest -n 3 -m long tests/integration tests/recipes tests/released tests/loadtests tests/agent/test_telemetry.py
+slow: .venv/installed  ## Run the long tests that no other target runs: restarts, upgrades, older releases, faults, load
+	$(PYTEST) -n 3 -m 'long and not soak' $(addprefix --ignore=tests/,holders monitoring fencing kit installation)
+
+soak: .venv/installed  ## Search for many minutes: the reference model, schedules of Raft and agents, generated requests
+	$(PYTEST) -n 2 -m soak
 
 elsewhere: .venv/installed  ## Install the wheel and from git in fresh environments, and use them there
-	$(BIN)/python -m pytest -n 2 --dist loadfile tests/installation
+	$(PYTEST) -n 2 --dist loadfile tests/installation
 
 check: .venv/installed  ## Lint, format, types, layers
 	$(BIN)/ruff check $(SOURCES)
@@ -110,11 +137,11 @@ SEEDS ?= 10000
 sim: .venv/installed  ## Simulate the whole system, SEEDS=10000 times, on from where it stopped; replay one: .venv/bin/python -m tests.simulation replay SEED
 	$(BIN)/python -m tests.simulation many --seeds $(SEEDS)
 
-fuzz: .venv/installed  ## Any bytes to everything that reads bytes, led by coverage, for SECONDS=60
+fuzz: .venv/fuzz-installed  ## Any bytes to everything that reads bytes, led by coverage, for SECONDS=60
 	$(BIN)/python -m tests.fuzz -max_total_time=$(or $(SECONDS),60)
 
 api: .venv/installed  ## Requests made up from the OpenAPI document, 200 for each operation
-	$(BIN)/python -m pytest -m long tests/contract
+	$(PYTEST) -m long tests/contract
 
 coverage: .venv/installed  ## Branch coverage of the state machines and the engine by their fast tests; at least 95 %
 	$(BIN)/python -m coverage run -m pytest -m 'not long' --timeout=300 tests/machine tests/raft tests/fuzz
