@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from holdfast.protocol.levels import HARDENED
 from tests.simulation.lines import Call, Fields, Front, Grpc, Http, NoAnswer, Refused, ask
 from tests.simulation.watch import Terms
 
@@ -13,7 +15,7 @@ if TYPE_CHECKING:
     from tests.simulation.loop import Process
     from tests.simulation.plan import Step
     from tests.simulation.watch import Ask
-    from tests.simulation.workload import Applier, Worker
+    from tests.simulation.workload import Applier
 
 COPIES_MAX = 4
 """So often a request is sent, at most."""
@@ -21,8 +23,6 @@ ANSWER_S = 3.0
 """How long an answer is awaited, besides what the lock is."""
 SOON_S = (0.002, 0.03, 0.5)
 """After which a copy is sent though the one before may still be answered."""
-KEEPALIVES_S = (0.001, 0.05, 0.3)
-"""Between two of a session: much more often than is needed, to meet whatever else happens to it."""
 UNDESERVED = {
     "invalid-argument", "bad-request", "unauthenticated", "forbidden", "idempotency-key-reused", "not-found",
     "internal",
@@ -30,14 +30,12 @@ UNDESERVED = {
 """Codes that nobody here has earned."""
 SUPERSEDED = "rejected"
 """What a copy is told when a later one waits in its place."""
-UNAVAILABLE = "unavailable"
-"""A router that says so has not reached the group, and knows nothing of copies that went through another router."""
+WORTH_ANOTHER = {"lock-timeout", "unavailable"}
+"""Refusals after which a client may try again under the same id."""
+RECENT = 4
+"""How many of its last requests a caller may repeat."""
 NEVER = {"quota-exceeded", "already-held", "capacity-mismatch"}
 """Refusals of what was never in the queue."""
-
-
-Key = tuple[str, int]
-"""Name and token: two names may have the same token."""
 
 
 Clocks = tuple[float, float]
@@ -89,8 +87,16 @@ class Grant:
         return max(self.lease.remaining(), self._session.remaining() if self._session is not None else 0.0)
 
 
-async def without_sdk(application: Applier, process: Process) -> Callable[[str], Worker]:
-    return lambda who: Caller(application, process, who)
+@dataclass(frozen=True, slots=True)
+class _Granted:
+    """An acquire with a request id that was granted, kept so that it can be sent again."""
+
+    front: Front
+    request: bytes
+    who: str
+    grant: Grant
+    starts: tuple[int, ...]
+    """How often each router had been started."""
 
 
 class Caller:
@@ -107,6 +113,7 @@ class Caller:
         self._front: Front = self._http
         self._copies: list[Call] = []
         """Of the acquire that this step makes."""
+        self._granted: deque[_Granted] = deque(maxlen=RECENT)
 
     async def do(self, step: Step, number: int) -> None:
         self._what = f"{self._who}.{number}.{self._process.name}"
@@ -115,21 +122,30 @@ class Caller:
         try:
             await getattr(self, step.what)(step)
         except Refused as refused:
-            if refused.code in UNDESERVED:
-                self._watch.violate("only what is wrong is refused", f"{self._what}: {refused.code}")
+            self._check_deserved(refused)
             self._watch.world.count(f"outcome: {refused.code}")
         except NoAnswer:
             self._watch.world.count("outcome: no answer")
 
+    def _check_deserved(self, refused: Refused) -> None:
+        if refused.code in UNDESERVED:
+            self._watch.violate("only what is wrong is refused", f"{self._what}: {refused.code}")
+
     # Asking.
 
+    def _request_id(self, what: str) -> str:
+        return f"{self._what}/{what}/{self._chance.getrandbits(32)}"
+
+    def _level(self, name: str) -> int:
+        return self._watch.levels[self._watch.group_of(name)]
+
     async def _ask(
-        self, what: str, fields: Fields, *, again: bool, wait_s: float = 0.0, method: str = "POST"
+        self, what: str, fields: Fields, *, again: bool, wait_s: float = 0.0, method: str = "POST", once: str = ""
     ) -> tuple[Fields, Clocks]:
         """The answer, and when the copy left that it belongs to. With ``again`` it is sent again while there is none,
-        through any router. Raises :class:`Refused`, :class:`NoAnswer`."""
+        through any router, under the id ``once`` or a new one. Raises :class:`Refused`, :class:`NoAnswer`."""
         self._watch.call()
-        once = f"{self._what}/{what}/{self._chance.getrandbits(32)}" if again else ""
+        once = once or (self._request_id(what) if again else "")
         request = self._front.request(what, fields, once, method)
         copies: dict[asyncio.Future[bytes | None], Clocks] = {}
         calls = []
@@ -152,7 +168,8 @@ class Caller:
                     try:
                         return self._front.answer(what, copy.result()), sent
                     except Refused as refused:
-                        if refused.code != SUPERSEDED or not copies:
+                        retries = left and refused.code in WORTH_ANOTHER and self._chance.random() < 0.3
+                        if not retries and (refused.code != SUPERSEDED or not copies):
                             raise
             raise NoAnswer
         finally:
@@ -169,12 +186,12 @@ class Caller:
         terms = Terms(more.get("mode", "exclusive"), wait_ms=COPIES_MAX * (wait_s + ANSWER_S) * 1000, confirms=False)
         asked = self._watch.asks(self._process, grant, terms, self._what)
         # As in the first release, the end of one copy may free there what another was told.
-        again = again and self._watch.levels[self._watch.group_of(grant.name)] >= 2
+        level = self._level(grant.name)
+        once = self._request_id("acquire") if again and level >= 2 else ""
         try:
-            told, sent = await self._ask("acquire", fields, again=again, wait_s=wait_s)
+            told, sent = await self._ask("acquire", fields, again=bool(once), wait_s=wait_s, once=once)
         except Refused as refused:
-            is_blind = refused.code == UNAVAILABLE and len(self._copies) > 1
-            if refused.definite and "steal" in more and not is_blind:
+            if refused.definite and "steal" in more:
                 self._watch.changed_nothing(self._what)
             if refused.definite and refused.code in NEVER and len(self._copies) == 1:
                 asked.rejected()
@@ -187,6 +204,10 @@ class Caller:
         grant.token, grant.id = told["token"], told["lock_id"]
         grant.lease.extend(sent, told)
         asked.granted()
+        if once and level >= HARDENED:
+            self._watch.granted_once[grant.name, self._what] = grant.token
+            request, starts = self._front.request("acquire", fields, once), tuple(each.starts for each in self._routers)
+            self._granted.append(_Granted(self._front, request, self._what, grant, starts))
         return asked
 
     async def _release(self, grant: Grant) -> None:
@@ -231,59 +252,38 @@ class Caller:
         finally:
             await self._release(grant)
 
-    async def session(self, step: Step) -> None:
-        """Several locks under one lease, which is kept alive while more are asked for."""
-        self._front = self._http
-        told, sent = await self._ask("sessions", {"ttl_ms": int(step.ttl * 1000)}, again=True)
-        lease = Lease(self._process)
-        lease.extend(sent, told)
-        session = told["session"]
-        grants: dict[Key, Grant] = {}
-        keeping = asyncio.ensure_future(self._keep(session, lease, grants))
-        try:
-            for name in sorted({step.name, f"name-{step.number}", f"name-{(step.number + 1) % 3}"}):
-                grant = Grant(name, self._process, lease)
-                await self._acquire(grant, step, again=step.flag or step.number < 2, session=session)
-                grants[(grant.name, grant.token)] = grant
-            await self._stay(step)
-        finally:
-            keeping.cancel()
-            for grant in grants.values():
-                grant.lost = True
-            await self._ask(f"sessions/{session}", {}, again=True, method="DELETE")
-        self._watch.world.count("state: session ended over HTTP")
-
-    async def _keep(self, session: str, lease: Lease, grants: dict[Key, Grant]) -> None:
-        """As http.md says: what is ``lost`` is dropped; if that may not be all, what was had and is not listed."""
-        seen = ""
-        while True:
-            await asyncio.sleep(self._chance.choice(KEEPALIVES_S))
-            before = set(grants)
-            try:
-                told, sent = await self._ask(f"sessions/{session}/keepalive", {"seen": seen}, again=False)
-            except NoAnswer:
-                continue
-            except Refused as refused:
-                if refused.code != "session-lost":
-                    continue
-                for grant in grants.values():
-                    grant.lost = True
-                return
-            seen = told["seen"]
-            gone = _keys(told["lost"])
-            if told["more_lost"] and "locks" in told:
-                gone |= before - _keys(told["locks"])
-            for key in gone & set(grants):
-                grants[key].lost = True
-                self._watch.world.count("state: lost from a session over HTTP")
-            lease.extend(sent, told)
-
     async def rob(self, step: Step) -> None:
         """A steal; who is refused for certain has robbed nobody."""
         grant = Grant(step.name, self._process)
         await self._acquire(grant, step, again=step.flag or step.number < 2, steal=True, reason="drill")
         await self._stay(step)
         await self._release(grant)
+
+    async def repeat(self, step: Step) -> None:
+        """Send a late copy of an acquire that was granted, as a proxy's retry would. It must not get another grant."""
+        if not self._granted:
+            return
+        watch, at = self._watch, self._chance.randrange(len(self._routers))
+        steals = [each for each in self._granted if each.who in watch.robbers]
+        first, router = self._chance.choice(steals or self._granted), self._routers[at]
+        name, token = first.grant.name, first.grant.token
+        was_released = (name, token) in watch.released
+        watch.call()
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                told = first.front.answer("acquire", await ask(Call(), router.host, first.front.port, first.request))
+        except TimeoutError:
+            raise NoAnswer from None
+        except Refused as refused:
+            if refused.definite:
+                watch.changed_nothing(first.who)
+            if refused.code == "not-held":
+                watch.world.count("state: late copy refused")
+                if router.starts > first.starts[at]:
+                    watch.world.count("state: late copy refused through a restarted router")
+            raise
+        if told["token"] != token or (was_released and told["expires_in_ms"]):
+            watch.violate("a request is granted once", f"a copy of {first.who}, which had token {token}, got {told}")
 
     async def dismiss(self, step: Step) -> None:
         """A release of what somebody else has."""
@@ -299,7 +299,3 @@ async def _answer_if_any(call: Call, host: str, port: int, request: bytes) -> by
         return await ask(call, host, port, request)
     except NoAnswer:
         return None
-
-
-def _keys(locks: list[Fields]) -> set[Key]:
-    return {(lock["name"], lock["token"]) for lock in locks}

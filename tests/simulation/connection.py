@@ -45,11 +45,15 @@ class Path:
 
 
 class Item:
-    __slots__ = ("data", "kind")
+    __slots__ = ("data", "kind", "written_at")
 
-    def __init__(self, kind: str, data: bytes = b"") -> None:
+    def __init__(self, kind: str, data: bytes = b"", written_at: float = 0.0) -> None:
         self.kind = kind
         self.data = data
+        self.written_at = written_at
+
+    def part(self, start: int, stop: int | None = None) -> Item:
+        return Item(DATA, self.data[start:stop], self.written_at)
 
 
 class Half(asyncio.Transport):
@@ -75,6 +79,10 @@ class Half(asyncio.Transport):
         self._unsent_bytes = 0
         self.wrote = False
         """Whether anything was ever written here, and may have arrived."""
+        self.peer_wrote_at = 0.0
+        """When the peer wrote the data that was delivered last."""
+        self._ended_here = False
+        """Whether this process closed the connection, or its kernel gave up on a silent peer."""
         self._held: deque[Item] = deque()
         """Arrived while reading is paused."""
         self._reading = True
@@ -100,6 +108,11 @@ class Half(asyncio.Transport):
         """Whether its process knows that it has ended."""
         return self._over
 
+    @property
+    def seems_hung_up(self) -> bool:
+        """Whether the peer or the network has ended the connection. The process cannot tell which."""
+        return self.is_closing() and not self._ended_here
+
     def is_closing(self) -> bool:
         return self._ending or self._over
 
@@ -109,7 +122,7 @@ class Half(asyncio.Transport):
     def write(self, data: bytes) -> None:  # type: ignore[override]
         if not self._ending and not self._over:
             self.wrote = True
-            self._send(Item(DATA, bytes(data)))
+            self._send(Item(DATA, bytes(data), self._world.now))
 
     def pause_reading(self) -> None:
         self._reading = False
@@ -121,7 +134,7 @@ class Half(asyncio.Transport):
 
     def close(self) -> None:
         if not self._ending and not self._over:
-            self._ending = True
+            self._ending = self._ended_here = True
             self._send(Item(END))
             if not self._stalled:
                 self.process.call(self._lost, None)
@@ -131,7 +144,7 @@ class Half(asyncio.Transport):
             self._stalled.clear()
             self._unsent_bytes = 0
             if not self._ending:
-                self._ending = True
+                self._ending = self._ended_here = True
                 self._send(Item(RESET))
             self.process.call(self._lost, None)
 
@@ -152,7 +165,7 @@ class Half(asyncio.Transport):
                 return
             if path.repeats and path.chance.random() < path.repeats:
                 self._world.count("fault: write repeated")
-                self._fly(Item(DATA, item.data))
+                self._fly(item.part(0))
         self._fly(item)
 
     def _fly(self, item: Item) -> None:
@@ -176,6 +189,7 @@ class Half(asyncio.Transport):
         if item in self._stalled:
             self._stalled.clear()
             self._unsent_bytes = 0
+            self._ended_here = True
             self.end(TimeoutError("nothing was acknowledged"))
 
     def mended(self) -> None:
@@ -204,8 +218,8 @@ class Half(asyncio.Transport):
             chance = self.path.chance
             if item.kind == DATA and len(item.data) > 1 and chance.random() < SPLIT_CHANCE:
                 at = chance.randrange(1, len(item.data))
-                peer.process.call(peer._take, Item(DATA, item.data[:at]))
-                item = Item(DATA, item.data[at:])
+                peer.process.call(peer._take, item.part(0, at))
+                item = item.part(at)
             peer.process.call(peer._take, item)
         elif item.kind == DATA:
             self._network.unheard(self)
@@ -222,6 +236,7 @@ class Half(asyncio.Transport):
         if self._protocol is None:
             self._lost(None)  # given up before it was opened
         elif item.kind == DATA:
+            self.peer_wrote_at = item.written_at
             self._protocol.data_received(item.data)
         elif item.kind == END:
             self._lost(None)
@@ -266,7 +281,7 @@ class Half(asyncio.Transport):
             item = self._flying.pop()
         if item.kind == DATA and len(item.data) > 1 and chance.random() < 0.7:
             self._world.count("fault: reset in mid frame")
-            self._fly(Item(DATA, item.data[: chance.randrange(1, len(item.data))]))
+            self._fly(item.part(0, chance.randrange(1, len(item.data))))
         self._ending = True
         self._stalled.clear()
         error = ConnectionResetError("connection reset by the network")

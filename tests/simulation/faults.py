@@ -12,6 +12,7 @@ from holdfast_shard.raft import MultiRaftHost, NotLeader
 from tests.simulation.disk import SimDisk
 from tests.simulation.plan import Fault
 from tests.simulation.processes import DAMAGE, DRIFT, SECTOR_BYTES, Machine, NodeMachine, RouterMachine
+from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.workload import Applier
 from tests.simulation.world import Violation
 
@@ -212,6 +213,17 @@ class Nemesis:
         router.kill(power=fault.amount < 0.3)
         self._after(RESTART_S + fault.seconds, self._start, router)
 
+    def terminate_router(self, fault: Fault) -> None:
+        router = self._router(fault)
+        router.terminate()
+        self._after(fault.seconds, self._start_when_ended, router)
+
+    def _start_when_ended(self, router: RouterMachine) -> None:
+        if router.is_stopping:
+            self._after(LOOK_S, self._start_when_ended, router)
+        else:
+            self._start(router)
+
     def pause_router(self, fault: Fault) -> None:
         self._pause(self._router(fault), fault)
 
@@ -225,6 +237,11 @@ class Nemesis:
         application = self._application(fault)
         application.machine.end()
         self._after(2.0 + fault.seconds, self._start, application)
+
+    def restart_agent(self, fault: Fault) -> None:
+        machine = self._application(fault).machine
+        if isinstance(machine, TunnelMachine):
+            machine.restart_agent(fault.seconds)
 
     def pause_client(self, fault: Fault) -> None:
         """Often for longer than its leases last."""

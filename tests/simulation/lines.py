@@ -6,29 +6,19 @@ One request is one connection: who hangs up, times out or is cut off does so wit
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
-import grpc
 import msgspec
-from google.rpc.error_details_pb2 import ErrorInfo
-from google.rpc.status_pb2 import Status
 
-from holdfast.servers.connections import Acceptor, AddressLimit
+from holdfast.servers.connections import Acceptor
 from holdfast.v1 import locks_pb2 as pb
-from holdfast_router.grpc.calls import Calls
-from holdfast_router.grpc.locks import LockService
-from holdfast_router.grpc.server import CALLS_MAX
-from holdfast_router.grpc.statuses import DETAILS, duration_of
+from holdfast_router.grpc.statuses import duration_of
 from holdfast_router.grpc.translation import MODES_BACK
 from holdfast_router.http.connection import Exchange
-from holdfast_router.operations.request_limits import CallLimit
 from tests.simulation.connection import Half
-
-if TYPE_CHECKING:
-    from holdfast_router.process import Router
+from tests.simulation.rpcs import GRPC_PORT, framed, take_frame
 
 HTTP_PORT = 8421
-GRPC_PORT = 8422
 
 
 class NoAnswer(Exception):
@@ -41,19 +31,19 @@ class Call(asyncio.Protocol):
     def __init__(self) -> None:
         self.half: Half | None = None
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._came = bytearray()
+        self.came = bytearray()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.half = cast(Half, transport)
 
     def data_received(self, data: bytes) -> None:
-        self._came += data
+        self.came += data
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.answer.done():
             return
-        if exc is None and self._came:
-            self.answer.set_result(bytes(self._came))
+        if exc is None and self.came:
+            self.answer.set_result(bytes(self.came))
         else:
             self.answer.set_exception(NoAnswer())
 
@@ -84,6 +74,45 @@ async def ask(call: Call, host: str, port: int, request: bytes) -> bytes:
     finally:
         if call.half is not None:
             call.half.close()
+
+
+class Stream(Call):
+    """A request whose response is read while it arrives."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pieces: asyncio.Queue[tuple[bytes, float]] = asyncio.Queue()
+
+    async def open(self, host: str, port: int, request: bytes) -> None:
+        """Connect and send the request. Raises :class:`NoAnswer`."""
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: self, host, port)
+        except OSError:
+            raise NoAnswer from None
+        self.write(request)
+
+    def write(self, data: bytes) -> None:
+        assert self.half is not None
+        self.half.write(data)
+
+    def hang_up(self) -> None:
+        if self.half is not None:
+            self.half.close()
+
+    def data_received(self, data: bytes) -> None:
+        assert self.half is not None
+        self._pieces.put_nowait((data, self.half.peer_wrote_at))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._pieces.put_nowait((b"", 0.0))
+
+    async def read(self) -> float:
+        """Add the next piece to ``came``, and return when the router wrote it. Raises :class:`NoAnswer` at the end."""
+        data, written_at = await self._pieces.get()
+        if not data:
+            raise NoAnswer
+        self.came += data
+        return written_at
 
 
 class Refused(Exception):
@@ -130,7 +159,7 @@ _RPCS: Final = {"acquire": "Acquire", "release": "Release", "renew": "Renew"}
 
 
 class Grpc:
-    """Locks only; what is of use here to callers of any front."""
+    """Translates the lock operations that callers use over either interface."""
 
     port = GRPC_PORT
 
@@ -150,16 +179,15 @@ class Grpc:
             message = pb.RenewRequest(grant=others, **times)
         else:
             message = pb.ReleaseRequest(grant=others)
-        body = msgspec.msgpack.encode((self._key, _RPCS[what], message.SerializeToString()))
-        return len(body).to_bytes(4, "big") + body
+        return self.frame(_RPCS[what], message)
+
+    def frame(self, rpc: str, message: Any) -> bytes:
+        return framed((self._key, rpc, message.SerializeToString()))
 
     def answer(self, what: str, came: bytes) -> Fields:
-        try:
-            code, definite, message = msgspec.msgpack.decode(came, type=tuple[str, bool, bytes])
-        except msgspec.DecodeError:
-            raise NoAnswer from None
-        if code:
-            raise Refused(code, definite)
+        message = take_response(bytearray(came))
+        if message is None:
+            raise NoAnswer
         if what == "acquire":
             grant = pb.AcquireResponse.FromString(message).grant
             expires_in_ms = grant.expires_in.ToMilliseconds()
@@ -172,85 +200,15 @@ class Grpc:
 Front = Http | Grpc
 
 
-class _Context:
-    """What handlers use of ``grpc.aio.ServicerContext``."""
-
-    def __init__(self, key: str, message: object) -> None:
-        self._key = key
-        self._message = message
-        self._trailing: object = ()
-        self.refusal = b""
-
-    async def read(self) -> object:
-        return self._message
-
-    def time_remaining(self) -> None:
-        """Callers set no deadline; they hang up."""
-
-    def peer(self) -> str:
-        return "ipv4:10.0.0.1:5000"
-
-    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        return (("authorization", f"Bearer {self._key}"),)
-
-    def set_trailing_metadata(self, trailing: object) -> None:
-        self._trailing = trailing
-
-    def trailing_metadata(self) -> object:
-        return self._trailing
-
-    async def abort(self, code: grpc.StatusCode, details: str = "", trailing: Any = ()) -> None:
-        self.refusal = dict(trailing).get(DETAILS, b"")
-        raise grpc.aio.AbortError(details)
-
-
-class _RpcConnection(asyncio.Protocol):
-    """The server's end of one call. Who hangs up ends it."""
-
-    def __init__(self, handlers: grpc.GenericRpcHandler) -> None:
-        self._handlers = handlers
-        self._came = bytearray()
-        self._transport: asyncio.Transport
-        self._task: asyncio.Task[None] | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-
-    def data_received(self, data: bytes) -> None:
-        self._came += data
-        if self._task is None and len(self._came) >= 4 + int.from_bytes(self._came[:4] or b"\xff", "big"):
-            key, rpc, message = msgspec.msgpack.decode(self._came[4:], type=tuple[str, str, bytes])
-            self._task = asyncio.get_running_loop().create_task(self._serve(key, rpc, message), name=rpc)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    async def _serve(self, key: str, rpc: str, message: bytes) -> None:
-        found = cast(Any, self._handlers.service(_Details(f"/{LockService.DESCRIPTOR.full_name}/{rpc}")))
-        context = _Context(key, found.request_deserializer(message))
-        try:
-            told = found.response_serializer(await found.stream_unary(None, context))
-            answer = ("", False, told)
-        except grpc.aio.AbortError:
-            code, definite = _why(context.refusal)
-            answer = (code, definite, b"")
-        self._transport.write(msgspec.msgpack.encode(answer))
-        self._transport.close()
-
-
-class _Details(grpc.HandlerCallDetails):
-    def __init__(self, method: str) -> None:
-        self.method = method
-        self.invocation_metadata = ()
-
-
-def _why(refusal: bytes) -> tuple[str, bool]:
-    if not refusal:
-        return "internal", False
-    info = ErrorInfo()
-    Status.FromString(refusal).details[0].Unpack(info)
-    return info.reason.lower().replace("_", "-"), info.metadata["definite"] == "true"
+def take_response(came: bytearray) -> bytes | None:
+    """Remove the next gRPC response from ``came`` if it is complete. Raises :class:`Refused` for an error status."""
+    frame = take_frame(came)
+    if frame is None:
+        return None
+    code, definite, message = frame
+    if code:
+        raise Refused(code, definite)
+    return cast(bytes, message)
 
 
 def is_cut(exchange: Exchange) -> bool:
@@ -263,11 +221,3 @@ async def listen(acceptor: Acceptor, host: str, port: int) -> tuple[str, int]:
     server = await asyncio.get_running_loop().create_server(acceptor._connection, host, port)
     acceptor.close = server.close  # type: ignore[method-assign]
     return host, port
-
-
-async def serve_rpcs(router: Router, host: str) -> None:
-    """gRPC's own server is threads and sockets of C; its calls are carried out here as it would."""
-    calls = Calls(router.operations, router.directory, AddressLimit(CALLS_MAX, CALLS_MAX), CallLimit(CALLS_MAX))
-    handlers = calls.handlers(LockService.DESCRIPTOR, LockService(router.operations).methods)
-    acceptor = Acceptor(lambda: _RpcConnection(handlers), tls=None, on_failed=lambda *_: None)
-    await acceptor.listen(host, GRPC_PORT)

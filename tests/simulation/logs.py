@@ -7,31 +7,26 @@ what clients believe, against what they were told, and against the rows before.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (
     EventKind,
-    Kind,
     Mode,
-    Options,
     Reason,
-    Status,
-    decode_answer_list,
-    decode_attributed,
     decode_raw_list,
 )
 from holdfast.protocol.messages import Refusal
-from holdfast.protocol.names import slot_of
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Replica
+from tests.simulation.entries import Entries, Place, operations_of, row_of
 from tests.simulation.processes import DRIFT
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 from tests.simulation.world import Violation
@@ -46,36 +41,6 @@ ROUNDING_MS = 1.001
 PASSED_OVER_MAX = 2
 """Of two tenants each has every other turn."""
 
-Place = tuple[int, int]
-"""(client, seq) of an operation."""
-
-_PLAIN = Options()
-
-
-class Operation(NamedTuple):
-    """One operation of a log entry, with its answer."""
-
-    tenant: int
-    place: Place
-    kind: int
-    name: str
-    lease: int
-    token: int
-    options: Options
-    status: int
-    answered_token: int
-
-
-def _operations_of(frames: list[bytes], result: EntryResult) -> Iterator[Operation]:
-    for frame, encoded in zip(frames, result.answers, strict=True):
-        for stamped, answers in zip(decode_attributed(frame), decode_answer_list(encoded), strict=True):
-            batch = stamped.batch
-            for at, seq in enumerate(batch.seqs):
-                yield Operation(
-                    stamped.tenant, (batch.client, seq), batch.kinds[at], batch.names[at], batch.leases[at],
-                    batch.tokens[at], batch.options.get(at, _PLAIN), answers.statuses[at], answers.tokens[at],
-                )  # fmt: skip
-
 
 @dataclass(slots=True)
 class _Log:
@@ -86,13 +51,8 @@ class _Log:
     lead_ms: float = float("-inf")
     """Largest lead of real time, stretched by the drift, over the group clock: it may not shrink."""
     queues: dict[str, list[Place]] = field(default_factory=dict)
-    answers: dict[tuple[int, int, int], tuple[int, int]] = field(default_factory=dict)
-    """(status, token) of each operation when it was applied first."""
     tokens: dict[str, set[int]] = field(default_factory=dict)
     """Every token that a name ever had."""
-    holds: dict[str, list[range]] = field(default_factory=dict)
-    """The tokens of each present hold of a name."""
-    last_token: int = 0
     places: dict[str, Place] = field(default_factory=dict)
     """Which acquire got the name last."""
     neighbours: int = 0
@@ -129,6 +89,7 @@ class Logs:
         """By group, after the last entry that anybody has applied."""
         self._world = watch.world
         self._logs: dict[int, _Log] = {}
+        self._entries: dict[int, Entries] = {}
         self._proposed: dict[tuple[int, int, int], float] = {}
         """(group, term, index) -> when."""
         self._leaders: dict[tuple[int, int], int] = {}
@@ -251,12 +212,12 @@ class Logs:
                 why = self._refused.get(bytes(raw))
                 if why is not None:
                     self._violate("what is rejected never happens", f"group {group}, entry {index}, refused as: {why}")
-        operations = list(_operations_of(parsed[2], result))
-        ours = [each for each in operations if each.tenant == TENANT]
+        operations = list(operations_of(parsed[2], result))
         names = {event.name for event in result.events} | {each.name for each in operations}
-        steals = {each.place for each in ours if each.options.steal}
-        self._robbers(ours, result)
-        self._once(group, log, index, operations)
+        steals = {each.place for each in operations if each.tenant == TENANT and each.options.steal}
+        if group not in self._entries:
+            self._entries[group] = Entries(self._watch, group)
+        self._entries[group].check(machine, index, operations, result.events)
         for event in result.events:
             if event.kind == EventKind.GRANTED:
                 world.count("state: waiter granted")
@@ -266,7 +227,6 @@ class Logs:
                 world.count(f"state: {EventKind(event.kind).name.lower()}, {Reason(event.reason).name.lower()}")
                 if event.reason == Reason.EXPIRED and world.network.cuts:
                     world.count("state: expired under a partition")
-        self._taken_at_once(log, machine, ours, result)
         for name in sorted(names - {""}):
             self._name(log, machine, name, steals)
         self._kept(group, machine, index)
@@ -305,38 +265,6 @@ class Logs:
             text = f"group {group}, entry {index}: {log.passed_over} entries have freed another tenant's locks only"
             self._violate("tenants take turns", text)
 
-    def _robbers(self, operations: list[Operation], result: EntryResult) -> None:
-        robbed = {event.name for event in result.events if event.reason == Reason.STOLEN}
-        for each in operations:
-            if each.options.steal and each.name in robbed and each.status in (Status.OK, Status.QUEUED):
-                self._watch.robbers.add(each.options.metadata.decode())
-
-    def _taken_at_once(self, log: _Log, machine: LockMachine, operations: list[Operation], result: EntryResult) -> None:
-        """Record the holds that an operation with ``now`` has ended, including those granted by the same entry."""
-        tenant = machine._lock_table.tenants.get(TENANT)
-        before, log.last_token = log.last_token, tenant.last_token if tenant is not None else 0
-        for name in sorted({each.name for each in operations if each.options.now and each.status == Status.OK}):
-            present = _tokens_of(row_of(machine, name))
-            granted = [each.answered_token for each in operations if each.kind == Kind.ACQUIRE and each.name == name]
-            granted += [event.token for event in result.events if event.name == name]
-            new = [range(token, token + 1) for token in sorted(set(granted)) if token > before]
-            for tokens in (*log.holds.get(name, ()), *new):
-                if not any(kept.start in tokens for kept in present):
-                    self._watch.robberies.add(name, tokens)
-
-    def _once(self, group: int, log: _Log, index: int, operations: list[Operation]) -> None:
-        """Check that a repeated operation gets its first answer, unless the client has cancelled it meanwhile."""
-        for each in operations:
-            (client, seq), answer = each.place, (each.status, each.answered_token)
-            if not seq or each.status == Status.CANCELLED or each.status >= Status.UNREGISTERED:
-                continue
-            first = log.answers.setdefault((each.tenant, client, seq), answer)
-            if first is not answer:
-                self._world.count("state: operation repeated")
-            if first != answer:
-                text = f"group {group}, entry {index}: client {client}, {seq}: {first}, then {answer}"
-                self._violate("an operation happens once", text)
-
     def _clock(self, group: int, log: _Log, machine: LockMachine, index: int, term: int) -> None:
         """No lease ends earlier than its TTL / (1 + drift): group time passes no faster than that."""
         lead_ms = self._proposed[group, term, index] * 1000 * (1 + DRIFT) - machine.clock_ms
@@ -363,7 +291,6 @@ class Logs:
         before = log.queues.get(name, [])
         queue = [] if lock is None or lock.queue is None else list(lock.queue)
         log.queues[name] = queue
-        log.holds[name] = _tokens_of(lock)
         held = None if lock is None else lock.held
         self._watch.delegated.setdefault(name, [None]).append(held.token if isinstance(held, DelegatedHold) else None)
         if lock is None:
@@ -380,6 +307,8 @@ class Logs:
                 continue
             if known and hold.token < max(known):
                 self._violate("tokens rise", f"{name}: {hold.token} after {max(known)}")
+            if self._watch.granted_once.get((name, hold.metadata.decode()), hold.token) != hold.token:
+                self._violate("a request is granted once", f"{name} was granted again to {hold.metadata.decode()}")
             place = (hold.lease.client.number, hold.seq)
             if is_delegated:
                 self._world.count("state: delegated")
@@ -451,14 +380,3 @@ class Logs:
         for item in (*lock.holders, *(lock.queue or {}).values()):
             if self._watch.is_void(lock.name, item.metadata.decode()):
                 self._violate("what is taken back stays away", f"{lock.name}: {item.metadata.decode()}")
-
-
-def _tokens_of(lock: Lock | None) -> list[range]:
-    return [
-        range(hold.token, (hold.last_token if isinstance(hold, DelegatedHold) else hold.token) + 1)
-        for hold in (lock.holders if lock is not None else ())
-    ]
-
-
-def row_of(machine: LockMachine, name: str) -> Lock | None:
-    return machine._lock_table.tables[slot_of(TENANT, name)].get(TENANT, {}).get(name)

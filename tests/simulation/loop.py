@@ -163,6 +163,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     get_debug = bool
     """False, without a frame: every handle and future asks."""
 
+    def get_task_factory(self) -> None:
+        """Starlette streams a response in a task group of anyio, which asks for this."""
+
     def is_running(self) -> bool:
         return self._process.alive
 

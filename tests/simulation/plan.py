@@ -48,6 +48,8 @@ class Client:
     agent: bool = False
     skew: float = 0.0
     """Seconds by which its wall clock is ahead."""
+    tunnel: bool = False
+    """Whether its SDK reaches the routers through an agent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ class Plan:
     client makes up for it. 0: all steps are done."""
     nodes: int = 3
     level: int = NEWEST
-    """At which the cluster begins; an operator raises one that is older."""
+    """The level at which the cluster begins."""
     freed_max: int = FREED_PER_ENTRY_MAX
     """Holds and waiters that one entry frees."""
     listed_max: int = 0
@@ -84,6 +86,8 @@ class Plan:
     neighbour: bool = False
     """Whether another tenant floods the same groups."""
     recipes: tuple[str, ...] = ()
+    upgrades: bool = True
+    """Whether the operator raises an older cluster to the newest level during the run."""
 
     @property
     def faults_end(self) -> float:
@@ -99,7 +103,10 @@ STEPS = {
     "reentrant": 2, "delayed": 2, "release_elsewhere": 3, "dismiss": 3, "together": 6, "force_now": 1,
 }  # fmt: skip
 
-CALLER_STEPS = {"take": 30, "abandon": 5, "take_shared": 8, "prolong": 6, "rob": 3, "dismiss": 3, "session": 8}
+CALLER_STEPS = {
+    "take": 20, "abandon": 4, "take_shared": 6, "prolong": 4, "rob": 4, "dismiss": 4, "session": 5, "attach": 5,
+    "revive": 2, "repeat": 8, "keep": 7, "keep_resumable": 10,
+}  # fmt: skip
 """Of those without an SDK."""
 
 AGENT_STEPS = {
@@ -121,14 +128,16 @@ FAULT_KINDS = {
     "isolate_router": 4, "slow": 5, "noise": 6, "reset": 8, "fail_sync": 4, "fill_disk": 3, "power_in_write": 7,
     "power_in_election": 5, "rot": 3, "kill_router": 5, "pause_router": 8, "kill_client": 5, "exit_client": 5,
     "pause_client": 8, "freeze_client": 6, "cut_client": 6, "wall_clock": 4, "suspend": 5, "slew": 4,
-    "deafen_router": 10,
+    "deafen_router": 10, "terminate_router": 5,
 }  # fmt: skip
 
 TOTALS = (0, 0, 0, 0, 0, 3, 5)
 """Locks that the tenant may hold: in most runs as many as it likes, in some so few that shares have to move."""
 
 NODES = (1, *(3,) * 17, 5, 5)
-LEVELS = (1, NEWEST, NEWEST, NEWEST)
+LEVELS = (1, 1, 2, 3, COORDINATING, COORDINATING, *(NEWEST,) * 9)
+UPGRADED_SHARE = 0.75
+"""The share of older clusters that rise to the newest level."""
 FREED_MAX = (1, 2, *(FREED_PER_ENTRY_MAX,) * 4)
 LISTED_MAX = (1, 2, 0, 0, 0, 0)
 
@@ -137,6 +146,12 @@ NEIGHBOUR_SHARE = 0.2
 SIEGE_SHARE = 0.02
 """Of the runs: a session is cut off for longer than a minute, while others take the locks of its long leases."""
 SIEGE_S = 70.0
+
+ROBBED_AGENT_SHARE = 0.06
+"""The share of runs in which an agent is cut off, and goes on granting a name that is then taken with ``now``."""
+ROBBED = "robbed"
+TUNNEL_SHARE = 0.3
+"""The share of clients with recipes that connect through an agent."""
 
 NEEDS_PEERS = {"cut_pair", "noise", "power_in_election", "rot", "transfer"}
 
@@ -149,7 +164,7 @@ TTLS_S = ((0.3, 0.6, 1.0, 2.0), (0.3, 0.6, 1.0, 2.0), (1.0, 10.0, 30.0, 60.0, 36
 LEFT_BEHIND = {"abandon", "delayed", "overstay"}
 """Steps that let others wait for a lease to run out: their leases are short."""
 
-LASTING = {"hold", "hold_shared", "permits", "session", "block", "reentrant"}
+LASTING = {"hold", "hold_shared", "permits", "session", "block", "reentrant", "attach", "keep", "keep_resumable"}
 """Steps some of which hold on for so long that their leases have to be renewed."""
 
 LONG = {
@@ -246,9 +261,12 @@ def make_plan(seed: int) -> Plan:
         freed_max,
         chance.choice(LISTED_MAX),
         neighbour,
+        upgrades=chance.random() < UPGRADED_SHARE,
     )
     if chance.random() < SIEGE_SHARE:
         plan = _with_siege(plan)
+    elif chance.random() < ROBBED_AGENT_SHARE:
+        plan = with_robbed_agent(plan, chance.choice(("steal_now", "force_now")))
     recipes = random.Random(f"{seed}/recipes")
     if seed >= RECIPES_FROM and recipes.random() < RECIPES_SHARE:
         plan = _with_recipes(plan, recipes, lasts, ttls)
@@ -264,7 +282,7 @@ def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[f
     per_worker = RECIPE_STEPS_PER_RUN // (WORKERS * sum(each.sdk for each in clients))
 
     def meddle(step: Step) -> Step:
-        if step.what in ("permits", "session") or chance.random() >= meddling:
+        if step.what in ("permits", "session", "attach") or chance.random() >= meddling:
             return step
         return replace(step, name=chance.choice(names))
 
@@ -274,14 +292,22 @@ def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[f
     def client(before: Client) -> Client:
         workers = [tuple(map(meddle, steps)) for steps in before.workers]
         workers += [worker() for _ in range(WORKERS if before.sdk else 0)]
-        return replace(before, workers=tuple(workers), skew=chance.choice((-SKEW_S, 0.0, 0.0, 0.1, SKEW_S)))
+        skew, tunnel = chance.choice((-SKEW_S, 0.0, 0.0, 0.1, SKEW_S)), before.sdk and chance.random() < TUNNEL_SHARE
+        return replace(before, workers=tuple(workers), skew=skew, tunnel=tunnel)
 
+    clients = tuple(map(client, clients))
+    restarts = (
+        Fault(round(1.0 + chance.random() * lasts, 3), "restart_agent", at, seconds=round(chance.random(), 3))
+        for at, each in enumerate(clients)
+        if each.tunnel
+    )
     return replace(
         plan,
-        clients=tuple(map(client, clients)),
+        clients=clients,
+        faults=(*plan.faults, *restarts),
         recipes=recipes,
         total=plan.total and plan.total + MARKS_ROOM,
-        level=plan.level if plan.level == NEWEST else chance.choice((plan.level, COORDINATING - 1)),
+        upgrades=plan.upgrades or plan.level < COORDINATING,
     )
 
 
@@ -324,6 +350,18 @@ def _with_siege(plan: Plan) -> Plan:
     drawn = (replace(fault, first=1) if fault.what == "cut_client" else fault for fault in plan.faults)
     faults = (*drawn, Fault(1.5, "cut_client", seconds=SIEGE_S, amount=1.0))
     return replace(plan, clients=(replace(besieged, workers=workers), *others), faults=faults, listed_max=1)
+
+
+def with_robbed_agent(plan: Plan, robbery: str) -> Plan:
+    """Add an agent whose program acquires one name again and again, and a client that takes the name with ``now``."""
+    # The program is slow, so that the agent's first range of tokens outlasts the recall.
+    again = Step("hold", ROBBED, ttl=30.0, wait=0.2, hold=0.2, think=0.02, number=1)
+    ordinary = replace(again, wait=1.0)
+    agent = Client(False, ((replace(again, think=1.0), *(again,) * 24),), agent=True)
+    robber = Client(True, ((replace(ordinary, what=robbery, wait=5.0, think=2.1), *(ordinary,) * 4),))
+    # Faults choose clients by their position, so the drawn ones may now hit the new clients as well.
+    cut = Fault(2.0, "cut_client", len(plan.clients), seconds=4.0, amount=1.0)
+    return replace(plan, clients=(*plan.clients, agent, robber), faults=(*plan.faults, cut))
 
 
 def _step(

@@ -22,8 +22,9 @@ from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.journal import JournalDamaged, JournalFailed
 from holdfast_shard.raft.snapshots import SnapshotDamaged
 from tests.simulation.disk import SimDisk
-from tests.simulation.lines import HTTP_PORT, serve_rpcs
+from tests.simulation.lines import HTTP_PORT
 from tests.simulation.loop import Process
+from tests.simulation.rpcs import serve_rpcs
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -158,6 +159,16 @@ class RouterMachine(Machine):
     def __init__(self, world: World, number: int, formation: FormationFile) -> None:
         super().__init__(world, f"router{number}")
         self._formation = formation
+        self._terminated: Process | None = None
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._terminated is not None and self._terminated.alive
+
+    def terminate(self) -> None:
+        if self.process is not None and signal.SIGTERM in self.process.loop.signals:
+            self._terminated = self.process
+        super().terminate()
 
     def start(self) -> None:
         process = self.boot()
@@ -184,11 +195,14 @@ class ClientMachine(Machine):
         self.key = key
         self._link: Link | None = None
 
+    @property
+    def address(self) -> Address:
+        return Address(tuple((router.host, ROUTER_PORT) for router in self.routers), tls=False)
+
     def connect(self, process: Process) -> Connecting:
-        address = Address(tuple((router.host, ROUTER_PORT) for router in self.routers), tls=False)
         rng = self.world.stream(f"sdk of {process.name}")
         self._link = Link(
-            address, self.key, TIMEOUT_S, None, clock_ms=process.boottime_ms, wall=process.wall_ms, rng=rng,
+            self.address, self.key, TIMEOUT_S, None, clock_ms=process.boottime_ms, wall=process.wall_ms, rng=rng,
             lookup=known_by_name,
         )  # fmt: skip
         self._link.says_farewell = False  # at the end of the real process, over the real network

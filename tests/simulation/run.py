@@ -6,6 +6,7 @@ import contextlib
 import gc
 import logging
 import random
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -28,7 +29,6 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.connection import Exchange
 from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Formation, new_formation
 from tests.simulation.agents import with_agent
-from tests.simulation.callers import without_sdk
 from tests.simulation.faults import Nemesis
 from tests.simulation.idle import Idle
 from tests.simulation.lines import is_cut, listen
@@ -36,9 +36,19 @@ from tests.simulation.logs import Logs
 from tests.simulation.neighbours import Neighbour
 from tests.simulation.operators import Operator
 from tests.simulation.plan import Plan, Step
-from tests.simulation.processes import NODE_PORT, ClientMachine, NodeMachine, RouterMachine
+from tests.simulation.processes import (
+    DAMAGE,
+    DISK_TROUBLE,
+    NODE_PORT,
+    ClientMachine,
+    NodeMachine,
+    RouterMachine,
+    known_by_name,
+)
 from tests.simulation.recipes.workload import Recipes
+from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import NEIGHBOUR, Watch
+from tests.simulation.without_sdk import without_sdk
 from tests.simulation.workload import Applier
 from tests.simulation.world import Violation, World
 
@@ -48,7 +58,6 @@ OPERATOR_KEY = f"hf_operatorsaaa_{'o' * SECRET_CHARS}"
 LISTED = (
     "holdfast.core.session.HOLDS_PAGE_MAX",
     "holdfast.core.session.LOST_REMEMBERED_MAX",
-    "holdfast_router.operations.sessions.LOST_REMEMBERED_MAX",
     "holdfast_shard.machine.inspection.HOLDS_PAGE_MAX",
     "holdfast_shard.machine.lock_table.REMEMBERED_MAX",
 )
@@ -145,7 +154,7 @@ class Run:
         self.recipes = Recipes(self.watch, plan)
         self.applications = [
             Applier(
-                ClientMachine(world, f"client{number}", self.routers, KEY),
+                (TunnelMachine if client.tunnel else ClientMachine)(world, f"client{number}", self.routers, KEY),
                 client.workers,
                 self.watch,
                 with_agent if client.agent else self.recipes.with_sdk if client.sdk else without_sdk,
@@ -156,7 +165,7 @@ class Run:
 
         self.idle = Idle(self.watch, self.logs, (*self.nodes, *self.routers))
         machine = ClientMachine(world, "operator", self.routers, KEY)
-        self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.level < NEWEST)
+        self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.upgrades and plan.level < NEWEST)
 
         self.neighbour = Neighbour(ClientMachine(world, "neighbour", self.routers, NEIGHBOUR_KEY))
 
@@ -189,12 +198,22 @@ class Run:
         patches = contextlib.ExitStack()
         patches.enter_context(mock.patch.object(Exchange, "is_cut", property(is_cut)))
         patches.enter_context(mock.patch.object(Acceptor, "listen", listen))
+        patches.enter_context(mock.patch.object(logging.Logger, "_log", self._logged))
+        patches.enter_context(mock.patch("holdfast.agent.tunnel.addresses_of", known_by_name))
         patches.enter_context(mock.patch("holdfast.protocol.limits.FREED_PER_ENTRY_MAX", self.plan.freed_max))
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:
             random.seed(f"{self.plan.seed}/global")
             yield
+
+    def _logged(self, level: int, message: str, arguments: object, exc_info: Any = None, **_: object) -> None:
+        """Fail the run for an exception that a server has caught and logged, because no code expected it."""
+        error = sys.exception() if exc_info is True else exc_info
+        if isinstance(error, Exception) and not isinstance(error, DISK_TROUBLE + DAMAGE):
+            violation = Violation("nothing goes unhandled", f"logged {message!r}: {error!r}")
+            violation.__cause__ = error
+            self.world.violate(violation)
 
     def _dispatch(self, group: int) -> GroupDispatch:
         logs = self.logs
@@ -270,7 +289,7 @@ class Run:
 def run(plan: Plan, *, trace: bool = False) -> Verdict:
     """Never raises for what the run finds."""
     disabled = logging.root.manager.disable
-    logging.disable(logging.CRITICAL)
+    logging.disable(logging.WARNING)
     collects = gc.isenabled()
     gc.disable()
     this = Run(plan, trace=trace)

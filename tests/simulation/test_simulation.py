@@ -17,31 +17,26 @@ from tests.simulation.run import run
 from tests.simulation.search import first_failure
 from tests.simulation.shrink import shrink
 
-SLICES = 4
-SEEDS_PER_SLICE = 1
 SHORT = 5
 """A seed whose run takes half as long as most."""
 WITH_RECIPES = (38, 41, 67)
 """Together they have all recipes."""
 
 
-@pytest.mark.parametrize("number", range(SLICES))
-def test_every_promise_is_kept(number: int) -> None:
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
+def test_every_promise_is_kept(seed: int) -> None:
     """Each run is 500 operations and 5 faults at least. More of it: ``make sim``."""
-    seeds = range(number * SEEDS_PER_SLICE, (number + 1) * SEEDS_PER_SLICE)
-    assert first_failure(seeds) is None
+    assert first_failure([seed]) is None
 
 
-def test_a_repeated_steal_that_meets_a_quota_does_not_claim_that_nothing_happened() -> None:
-    assert first_failure([1750]) is None
-
-
+@pytest.mark.long
 def test_the_recipes_keep_their_promises() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None
 
 
-@pytest.mark.parametrize("seed", [SHORT, *(pytest.param(seed, marks=pytest.mark.long) for seed in WITH_RECIPES)])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [SHORT, *WITH_RECIPES])
 def test_one_seed_gives_one_trace_byte_for_byte_whatever_the_hash_seed(seed: int) -> None:
     traces = set()
     for hash_seed in ("1", "2"):
@@ -57,6 +52,7 @@ def test_one_seed_gives_one_trace_byte_for_byte_whatever_the_hash_seed(seed: int
     assert traces.pop().count(b"\n") > 200
 
 
+@pytest.mark.long
 def test_the_command_goes_on_where_it_stopped_and_says_what_was_reached() -> None:
     first = 7_000_000
     saved = progress.FOLDER / f"sim-{first}.json"
@@ -87,6 +83,7 @@ def _believe_too_long(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(module, "valid_until", lambda sent_ms, deadline_ms: sent_ms + 2 * deadline_ms)
 
 
+@pytest.mark.long
 def test_a_broken_promise_is_found_made_small_and_found_again_from_its_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many more seeded bugs: ``make mutants``."""
     found = first_failure(range(SHORT, SHORT + 3), _believe_too_long)

@@ -137,6 +137,7 @@ class Watch:
     def __init__(self, world: World, formation: Formation) -> None:
         self.world = world
         self._owners = unpack_slots(formation.slots)
+        self.first_level = formation.first_level
         self.levels = {record.group: formation.first_level for record in formation.groups}
         """By group, as of the last entry that anybody has applied."""
         self._asks: dict[str, list[Ask]] = {}
@@ -155,6 +156,8 @@ class Watch:
         """When the callers of those went, over HTTP or gRPC."""
         self.robbers: set[str] = set()
         """Acquires that took a lock from its holder."""
+        self.granted_once: dict[tuple[str, str], int] = {}
+        """The tokens of acquires whose request ids the group has to remember, by name and metadata."""
         self.never: set[tuple[str, str]] = set()
         self.released: set[tuple[str, int]] = set()
         self.delegated: dict[str, list[int | None]] = {}

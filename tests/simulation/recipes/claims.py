@@ -113,7 +113,7 @@ class Claims(Recipe):
             self.watch.ended[program.who] = program.process
 
     async def _work(self, program: Program, step: Step, claim: holdfast.Claim, called: float, ask: Ask) -> None:
-        """``number``: with 0 the work is left undone, with 3 it is offered again meanwhile."""
+        """With ``number`` 0 the work is left undone, with 2 ``done`` does not wait, with 3 it is offered again."""
         name, token, began = ask.lock.name, ask.lock.token, self.world.now
         order = self._orders[name]
         self.reached("claimed from a list" if step.names else "claimed by a prefix")
@@ -126,10 +126,13 @@ class Claims(Recipe):
             await self.offer(program, replace(step, names=(name,)))
             self.reached("offered again while claimed")
         order.served = max(order.served, began)
-        was_held = claim.held
+        if step.number == 2:
+            await claim.done(wait=False)
+            self.reached("work done without waiting")
+            return
         await claim.done()
         self.reached("work done")
-        if was_held and token > order.done_token:
+        if token > order.done_token:
             order.done_called, order.done_token = called, token
 
     async def when_calm(self, program: Program) -> None:
@@ -147,6 +150,20 @@ class Claims(Recipe):
             await asyncio.sleep(LOOK_S)
             if self._waiting:
                 await self._feed(program)
+        await self._finish_without_waiting(program)
+
+    async def _finish_without_waiting(self, program: Program) -> None:
+        """Check that without faults ``done(wait=False)`` withdraws the offer and frees the name."""
+        client, program = program.client, self.another(program)
+        prefix = f"unawaited {program.who}/"
+        await client.offer(name := f"{prefix}order")
+        async with client.claim_any(prefix=prefix, wait=SOON_S, metadata=program.who) as claim:
+            await claim.done(wait=False)
+        deadline = self.world.now + SOON_S
+        while (info := await client.get(name)).holders or info.marks:
+            if self.world.now > deadline:
+                self.watch.violate("work that is done stays done", f"after done(wait=False) there is {info}")
+            await asyncio.sleep(10 * LOOK_S)
 
     async def _feed(self, program: Program) -> None:
         before, name = self._waiting, f"{ORDERS}{self.another(program).who}"

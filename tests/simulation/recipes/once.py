@@ -48,8 +48,7 @@ class Jobs(Recipe):
             if step.flag:
                 raise JobFailed
             job.finished = max(job.finished, once.window)
-            if once.held:
-                finished.append(once.token)
+            finished.append(ask.lock.token)
 
         try:
             await self.under(program, once, body)

@@ -17,6 +17,7 @@ from tests.simulation.recipes.lock_sets import LockSets
 from tests.simulation.recipes.once import Jobs
 from tests.simulation.recipes.program import Program, Recipe
 from tests.simulation.recipes.trees import Trees
+from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import Watch
 from tests.simulation.workload import Applier, SdkWorker, Worker
 from tests.simulation.world import Violation
@@ -85,6 +86,8 @@ class _Worker:
         recipe, program = self._recipes[step.recipe], self._program.named(f"{self._who}.{number}")
         recipe.world.note(f"{program.who} {step}")
         recipe.watch.call()
+        if isinstance(program.application.machine, TunnelMachine):
+            recipe.reached("recipe through an agent")
         patience = asyncio.timeout(step.patience)
         try:
             async with patience:

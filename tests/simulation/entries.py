@@ -1,0 +1,156 @@
+"""Checks of the operations in each log entry against their answers and the rows after the entry."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from holdfast.protocol.frames import (
+    BY_HOLDER,
+    FOR_OTHER,
+    Event,
+    Kind,
+    MarkKind,
+    Options,
+    Reason,
+    Status,
+    decode_answer_list,
+    decode_attributed,
+)
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.names import slot_of
+from holdfast_shard.machine import EntryResult, LockMachine
+from holdfast_shard.machine.rows import DelegatedHold, Lock
+from tests.simulation.watch import TENANT, Watch
+
+Place = tuple[int, int]
+"""(client, seq) of an operation."""
+
+_PLAIN = Options()
+
+
+class Operation(NamedTuple):
+    """One operation of a log entry, with its answer."""
+
+    tenant: int
+    place: Place
+    kind: int
+    name: str
+    lease: int
+    token: int
+    wait: int
+    options: Options
+    status: int
+    answered_token: int
+
+
+def operations_of(frames: list[bytes], result: EntryResult) -> Iterator[Operation]:
+    for frame, encoded in zip(frames, result.answers, strict=True):
+        for stamped, answers in zip(decode_attributed(frame), decode_answer_list(encoded), strict=True):
+            batch = stamped.batch
+            for at, seq in enumerate(batch.seqs):
+                yield Operation(
+                    stamped.tenant, (batch.client, seq), batch.kinds[at], batch.names[at], batch.leases[at],
+                    batch.tokens[at], batch.waits[at], batch.options.get(at, _PLAIN), answers.statuses[at],
+                    answers.tokens[at],
+                )  # fmt: skip
+
+
+class Entries:
+    """Sees each entry of one group once, when the first replica has applied it."""
+
+    def __init__(self, watch: Watch, group: int) -> None:
+        self._watch = watch
+        self._world = watch.world
+        self._group = group
+        self._answers: dict[tuple[int, Place], tuple[int, int]] = {}
+        """The first status and token that each operation got, by tenant and place."""
+        self._holds: dict[str, list[range]] = {}
+        """The tokens of each hold of a name before the entry."""
+        self._last_token = 0
+        self._have_robbed: set[bytes] = set()
+        """The request ids of steals that have robbed a holder at level 5 or later."""
+
+    def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
+        self._check_repeated(index, operations)
+        ours = [each for each in operations if each.tenant == TENANT]
+        self._check_steals(machine, ours, events)
+        self._note_robberies(machine, ours, events)
+        if machine.level >= HARDENED:
+            for each in ours:
+                if each.status == Status.OK:
+                    self._check_effect(machine, each)
+        for name in {each.name for each in ours} | {event.name for event in events}:
+            self._holds[name] = _tokens_of(row_of(machine, name))
+
+    def _check_repeated(self, index: int, operations: list[Operation]) -> None:
+        """Check that a repeated operation gets its first answer, unless the client has cancelled it meanwhile."""
+        for each in operations:
+            answer = (each.status, each.answered_token)
+            if not each.place[1] or each.status == Status.CANCELLED or each.status >= Status.UNREGISTERED:
+                continue
+            first = self._answers.setdefault((each.tenant, each.place), answer)
+            if first is not answer:
+                self._world.count("state: operation repeated")
+            if first != answer:
+                text = f"group {self._group}, entry {index}: operation {each.place} got {first}, then {answer}"
+                self._watch.violate("an operation happens once", text)
+
+    def _check_steals(self, machine: LockMachine, operations: list[Operation], events: list[Event]) -> None:
+        """Record the steals that have robbed a holder, and check that no copy of one robs another."""
+        for name in sorted({event.name for event in events if event.reason == Reason.STOLEN}):
+            accepted = (each for each in operations if each.name == name and each.status in (Status.OK, Status.QUEUED))
+            steals = [each.options for each in accepted if each.options.steal]
+            self._watch.robbers.update(steal.metadata.decode() for steal in steals)
+            # With several steals in one entry, the events do not say which of them robbed.
+            if len(steals) == 1 and steals[0].request and machine.level >= HARDENED:
+                if steals[0].request in self._have_robbed:
+                    self._watch.violate("a steal robs once", f"{steals[0].metadata.decode()} has robbed {name} again")
+                self._have_robbed.add(steals[0].request)
+
+    def _note_robberies(self, machine: LockMachine, operations: list[Operation], events: list[Event]) -> None:
+        """Record the holds that an operation with ``now`` has ended, including those granted by the same entry."""
+        tenant = machine._lock_table.tenants.get(TENANT)
+        before, self._last_token = self._last_token, tenant.last_token if tenant is not None else 0
+        for name in sorted({each.name for each in operations if each.options.now and each.status == Status.OK}):
+            present = _tokens_of(row_of(machine, name))
+            granted = {each.answered_token for each in operations if each.kind == Kind.ACQUIRE and each.name == name}
+            granted |= {event.token for event in events if event.name == name}
+            new = [range(token, token + 1) for token in sorted(granted) if token > before]
+            for tokens in (*self._holds.get(name, ()), *new):
+                if not any(kept.start in tokens for kept in present):
+                    self._watch.robberies.add(name, tokens)
+
+    def _check_effect(self, machine: LockMachine, done: Operation) -> None:
+        """Check the operations of level 5. That ``FOR_OTHER`` only revokes is checked against the holder's belief."""
+        if done.kind == Kind.SEAL:
+            self._world.count("state: session sealed")
+        elif done.kind == Kind.RELEASE and done.lease == FOR_OTHER:
+            self._world.count("state: released for a third party")
+        elif done.kind == Kind.RELEASE and done.lease == BY_HOLDER:
+            self._world.count("state: released with the holder's proof")
+            self._check_freed(machine, done)
+        elif done.kind == Kind.FINISH:
+            self._world.count(f"state: {MarkKind(done.lease).name.lower()} finished in one step")
+            self._check_freed(machine, done)
+            lock = row_of(machine, done.name)
+            mark = None if lock is None else lock.mark(int(MarkKind.WINDOW))
+            if done.lease == MarkKind.WINDOW and (mark is None or mark.value < done.wait):
+                self._watch.violate("a success is recorded", f"{done.name} has no mark of window {done.wait}")
+
+    def _check_freed(self, machine: LockMachine, done: Operation) -> None:
+        lock = row_of(machine, done.name)
+        if lock is not None and lock.hold_of(done.token) is not None:
+            text = f"{done.name} is still held with token {done.token} after {Kind(done.kind).name}"
+            self._watch.violate("what was released stays released", text)
+
+
+def _tokens_of(lock: Lock | None) -> list[range]:
+    return [
+        range(hold.token, (hold.last_token if isinstance(hold, DelegatedHold) else hold.token) + 1)
+        for hold in (lock.holders if lock is not None else ())
+    ]
+
+
+def row_of(machine: LockMachine, name: str) -> Lock | None:
+    return machine._lock_table.tables[slot_of(TENANT, name)].get(TENANT, {}).get(name)

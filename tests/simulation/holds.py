@@ -1,0 +1,199 @@
+"""Clients of ``POST /v1/hold``, in both modes.
+
+They rely on the lock for as long as ``docs/http.md`` allows: also after ``lost`` and after the end of the stream, until
+they release it or reach the last deadline that they were told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from holdfast.protocol.levels import HARDENED
+from tests.simulation.callers import ANSWER_S, COPIES_MAX, Caller, Clocks, Grant, clocks
+from tests.simulation.lines import Fields, Http, NoAnswer, Refused, Stream
+from tests.simulation.processes import DRIFT
+from tests.simulation.watch import Terms
+
+if TYPE_CHECKING:
+    from tests.simulation.loop import Process
+    from tests.simulation.plan import Step
+
+RENEWED_S = 0.5
+"""How much longer some holders stay, so that short leases are renewed."""
+STOPPING_S = (0.0, 0.02, 0.2)
+"""How long a holder needs to stop its work after ``lost``."""
+STREAMS_S = (0.01, 0.1, 1.0)
+"""How long a proxy lets the stream of a resumable hold live."""
+AGAIN_S = 0.02
+_EVENT = re.compile(rb"event: (\w+)\ndata: (.*)\n\n")
+
+
+class _Event(NamedTuple):
+    name: str
+    fields: Fields
+
+
+class _Events(Stream):
+    def __init__(self, process: Process, front: Http) -> None:
+        super().__init__()
+        self._front = front
+        self.sent = clocks(process)
+        self.written_at = 0.0
+        """When the router wrote the latest event."""
+        self._parsed = 0
+
+    async def next(self) -> _Event:
+        """Return the next event. Raises :class:`Refused` for an error response, and :class:`NoAnswer` at the end."""
+        while (found := _EVENT.search(self.came, self._parsed)) is None:
+            try:
+                self.written_at = await self.read()
+            except NoAnswer:
+                if not self.came.startswith(b"HTTP/1.1 200"):
+                    self._front.answer("hold", bytes(self.came))
+                raise
+        self._parsed = found.end()
+        return _Event(found[1].decode(), msgspec.json.decode(found[2]))
+
+
+class _Hold(Grant):
+    def __init__(self, name: str, process: Process) -> None:
+        super().__init__(name, process)
+        self._process = process
+        self.stream: _Events
+        self.secret = ""
+        """Only a resumable hold has one."""
+
+    def remaining(self) -> float:
+        """The other mode rests on the assumption that only the holder ends the connection."""
+        if self.token and not self.secret and self.stream.half is not None and self.stream.half.peer.seems_hung_up:
+            return 0.0
+        return super().remaining()
+
+    def extend(self, told: Fields) -> None:
+        self.lease.extend(self.stream.sent if self.secret else self._written(), told)
+
+    def _written(self) -> Clocks:
+        """The other mode also assumes that events arrive at once, so their delay is taken off here."""
+        delay_ms = (self._process.world.now - self.stream.written_at) * 1000 * (1 + DRIFT)
+        boottime_ms, wall_ms = clocks(self._process)
+        return boottime_ms - delay_ms, wall_ms - delay_ms
+
+
+class HoldCaller(Caller):
+    async def keep(self, step: Step) -> None:
+        """Hold a lock by a connection, and hang up to release it."""
+        await self._hold(step, {})
+
+    async def keep_resumable(self, step: Step) -> None:
+        """Hold a lock through one connection after the other. Below level 5 the router grants the other mode."""
+        await self._hold(step, {"resumable": True})
+
+    async def _hold(self, step: Step, mode: Fields) -> None:
+        self._front = self._http
+        hold = _Hold(step.name, self._process)
+        await self._get(hold, step, mode)
+        stay_s = 0.0 if self._application.hurry else step.hold + (RENEWED_S if step.number == 3 else 0.0)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(stay_s):
+                    await (self._follow_and_resume(hold, step) if hold.secret else self._follow_to_the_end(hold))
+                    await asyncio.sleep(self._chance.choice(STOPPING_S))
+            if hold.secret:
+                released = self._watch.releases(hold.name, hold.token)
+                hold.lost = True
+                await self._ask("release", {"lock_id": hold.id, "secret": hold.secret}, again=True)
+                released()
+        finally:
+            hold.lost = True
+            hold.stream.hang_up()
+
+    async def _open(self, hold: _Hold, path: str, fields: Fields, once: str = "") -> _Event:
+        self._watch.call()
+        stream = hold.stream = _Events(self._process, self._http)
+        try:
+            router = self._chance.choice(self._routers)
+            await stream.open(router.host, self._http.port, self._http.request(path, fields, once))
+            return await stream.next()
+        except BaseException:
+            stream.hang_up()
+            raise
+
+    async def _get(self, hold: _Hold, step: Step, mode: Fields) -> None:
+        wait_s = min(step.wait if step.wait is not None else 5.0, 5.0)
+        fields = {"name": hold.name, "ttl_ms": int(step.ttl * 1000), "wait_ms": int(wait_s * 1000), **mode}
+        terms = Terms(wait_ms=COPIES_MAX * (wait_s + ANSWER_S) * 1000)
+        asked = self._watch.asks(self._process, hold, terms, self._what)
+        asked.runs_out = True  # A router that dies, or a release that gets no response, leaves the lock to expire.
+        once = self._request_id("hold") if mode and step.flag and self._watch.first_level >= HARDENED else ""
+        copies: list[_Events] = []
+        event = None
+        try:
+            while event is None and len(copies) < (COPIES_MAX if once else 1):
+                try:
+                    async with asyncio.timeout(wait_s + ANSWER_S):
+                        event = await self._open(hold, "hold", {**fields, "metadata": self._what}, once)
+                except (TimeoutError, NoAnswer):
+                    pass
+                finally:
+                    copies.append(hold.stream)
+            if event is None or event.name != "granted":
+                hold.stream.hang_up()
+                raise NoAnswer
+        except (Refused, NoAnswer):
+            asked.taken_back(copies)
+            raise
+        hold.token, hold.id, hold.secret = (
+            event.fields["token"],
+            event.fields["lock_id"],
+            event.fields.get("secret", ""),
+        )
+        hold.extend(event.fields)
+        asked.granted()
+        self._count(
+            "resumable hold" if hold.secret else "hold fell back to a connection" if mode else "hold by a connection"
+        )
+
+    async def _follow(self, hold: _Hold, event: _Event | None = None) -> bool:
+        """Read the stream to its end. Return whether the lock was lost."""
+        with contextlib.suppress(NoAnswer):
+            event = event or await hold.stream.next()
+            while event.name == "kept":
+                hold.extend(event.fields)
+                self._count("hold renewed by its router")
+                event = await hold.stream.next()
+            if event.name == "lost":
+                has_left = event.fields["reason"] == "left"
+                self._count("hold left by its router" if has_left else "hold told of its loss")
+                return not has_left
+        return False
+
+    async def _follow_to_the_end(self, hold: _Hold) -> None:
+        if not await self._follow(hold):
+            await asyncio.sleep(hold.remaining())
+
+    async def _follow_and_resume(self, hold: _Hold, step: Step) -> None:
+        fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}
+        is_open = True
+        while hold.held:
+            try:
+                async with asyncio.timeout(self._chance.choice(STREAMS_S)):
+                    event = None if is_open else await self._open(hold, "hold/resume", fields)
+                    if event is not None and event.name == "kept":
+                        self._count("hold resumed")
+                    if await self._follow(hold, event):
+                        return
+            except (TimeoutError, NoAnswer):
+                pass
+            except Refused as refused:
+                self._check_deserved(refused)
+            hold.stream.hang_up()
+            is_open = False
+            await asyncio.sleep(AGAIN_S)
+
+    def _count(self, state: str) -> None:
+        self._watch.world.count(f"state: {state}")

@@ -1,0 +1,83 @@
+"""Short plans that reach one rare state each, without a search through seeds. Seeded bugs are tried on them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.protocol.levels import COORDINATING, NEWEST
+from tests.simulation.plan import Client, Fault, Plan, Step, with_robbed_agent
+from tests.simulation.run import run
+
+START_S = 1.0
+"""The cluster serves by then."""
+
+
+def _client(*steps: Step, sdk: bool = False) -> Client:
+    return Client(sdk, (steps,))
+
+
+def _plan(*clients: Client, faults: tuple[Fault, ...] = (), seconds: float = 3.0) -> Plan:
+    """Steps keep their pauses until the last fault, so this adds a harmless one after ``seconds``."""
+    return Plan(1, groups=1, routers=2, clients=clients, faults=(*faults, Fault(seconds, "slew")), nodes=1)
+
+
+def _check(plan: Plan, *states: str) -> None:
+    verdict = run(plan)
+    assert verdict.violation == ""
+    assert [state for state in states if not verdict.counts[f"state: {state}"]] == []
+
+
+def test_holder_that_is_cut_off_hears_of_its_loss() -> None:
+    holder = _client(Step("hold", "a", ttl=0.3, hold=1.5, think=START_S, number=1), sdk=True)
+    _check(_plan(holder, faults=(Fault(1.3, "cut_client", seconds=1.5, amount=1.0),)), "loss reported")
+
+
+@pytest.mark.parametrize("robbery", ["steal_now", "force_now"])
+def test_agent_that_is_cut_off_grants_nothing_after_now(robbery: str) -> None:
+    _check(
+        with_robbed_agent(_plan(), robbery), "delegated hold taken at once", "granted after a hold was taken at once"
+    )
+
+
+@pytest.mark.parametrize("step", ["keep", "keep_resumable"])
+@pytest.mark.parametrize("level", [COORDINATING, NEWEST])
+def test_hold_over_http_outlasts_its_routers(step: str, level: int) -> None:
+    holder = _client(Step(step, "a", ttl=10.0, hold=3.0, think=START_S))
+    faults = tuple(Fault(1.5, "terminate_router", router, seconds=0.1) for router in range(2))
+    plan = replace(_plan(holder, faults=faults, seconds=5.0), level=level, upgrades=False)
+    is_resumable = step == "keep_resumable" and level == NEWEST
+    _check(plan, "hold resumed" if is_resumable else "hold left by its router")
+
+
+@pytest.mark.parametrize("step", ["keep", "keep_resumable"])
+def test_hold_over_http_is_only_revoked_by_a_third_party(step: str) -> None:
+    holder = _client(Step(step, "a", ttl=10.0, hold=1.0, think=START_S))
+    other = _client(Step("dismiss", "a", think=START_S + 0.3))
+    _check(replace(_plan(holder, other), routers=1), "released for a third party", "hold told of its loss")
+
+
+def test_late_copy_of_a_steal_is_refused_by_restarted_routers() -> None:
+    holder = _client(*(Step("hold", "a", ttl=10.0, hold=1.0, think=START_S, number=1),) * 2, sdk=True)
+    thief = _client(Step("rob", "a", think=START_S + 0.3), Step("repeat", "a", think=1.6))
+    faults = tuple(Fault(2.2, "kill_router", router, amount=1.0) for router in range(2))
+    _check(_plan(holder, thief, faults=faults, seconds=4.5), "late copy refused through a restarted router")
+
+
+def test_ended_session_is_refused_beside_its_successor() -> None:
+    steps = (Step("revive", "a", think=0.1, flag=bool(number % 2)) for number in range(10))
+    _check(_plan(_client(*steps)), "session sealed", "ended session refused beside its successor")
+
+
+def test_attached_session_hears_of_every_steal() -> None:
+    owner = _client(*(Step("attach", "name-0", ttl=0.6, hold=1.2),) * 4)
+    thief = _client(*(Step("force", f"name-{number % 2}", think=0.5) for number in range(10)), sdk=True)
+    _check(_plan(owner, thief, seconds=6.0), "session kept by Attach", "lost from an attached session")
+
+
+def test_work_is_done_without_waiting_through_an_agent() -> None:
+    offer = Step("offer", "", recipe="claims", names=("orders/1",), think=START_S)
+    worker = replace(_client(offer, Step("claim", "", recipe="claims", number=2), sdk=True), tunnel=True)
+    plan = replace(_plan(worker, seconds=1.5), recipes=("claims",))
+    _check(plan, "recipe through an agent", "work done without waiting", "claims checked after the faults")
