@@ -5,21 +5,32 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
+import threading
 from collections.abc import Iterator
 from typing import Final
 
 import holdfast
+import holdfast.sync
+from holdfast.protocol.limits import SETTLE_MS_MAX
 
 from .agents import Agent
+from .awaitable import awaitable
 from .events import Absent, now
 from .forker import TTL_S
 from .link_faults import CUT_S, both_ways, deaf, unheard
 from .network import HUB
 from .process_faults import STOP_S_MAX
+from .recorder import Recorder, Wish
 from .scene import FaultFailed, Scene
+from .worker import TIMEOUT_S
+from .workload import LOOK_S
 
 FREED_S: Final = TTL_S / 2
 """Longer than other faults keep the service from answering, and too short for the lease to run out."""
+ROBBED_TTL_S: Final = 30.0
+"""Long enough for an agent's lease to outlast a recall that it does not answer."""
+ROBBED_HOLD_S: Final = 0.2
+"""Long enough for the agent's first range of tokens to outlast the recall."""
 
 
 @contextlib.contextmanager
@@ -63,15 +74,53 @@ async def reload_agent(scene: Scene) -> None:
             scene.say("went on as before")
 
 
-async def cut_agent_from_routers(scene: Scene) -> None:
-    with _absent(scene) as agent, contextlib.ExitStack() as mending:
+@contextlib.contextmanager
+def _cut_off(scene: Scene, agent: Agent) -> Iterator[None]:
+    with contextlib.ExitStack() as mending:
         way = scene.chance.choice((both_ways, unheard, deaf))
         scene.say(way.__name__)
         for router in agent.routers:
             for link in way(HUB, router):
                 agent.links.cut(*link)
                 mending.callback(agent.links.mend, *link)
+        yield
+
+
+async def cut_agent_from_routers(scene: Scene) -> None:
+    with _absent(scene) as agent, _cut_off(scene, agent):
         await scene.pause(*CUT_S)
+
+
+async def rob_cut_off_agent(scene: Scene) -> None:
+    """Take a name with ``now`` from an agent that grants it again and again, and then compete with the agent for it."""
+    number, stopping = f"{scene.chance.getrandbits(32):x}", threading.Event()
+    wish = Wish(f"robbed/{number}", ttl=ROBBED_TTL_S, wait=1.0)
+    async with holdfast.connect(scene.cluster.urls, scene.cluster.api_key, timeout=TIMEOUT_S, lazy=True) as client:
+        with _absent(scene) as agent:
+            local = Recorder(f"local{number}", scene.workers.write, agent.number)
+            robber = Recorder(f"robber{number}", scene.workers.write)
+            with holdfast.sync.connect(agent.url, scene.cluster.api_key, timeout=TIMEOUT_S, lazy=True) as blocking:
+                cycling = _cycle(awaitable(blocking), local, wish, stopping)
+                tasks = [asyncio.create_task(asyncio.to_thread(asyncio.run, cycling))]
+                try:
+                    await scene.pause(0.3, 0.6)
+                    with _cut_off(scene, agent):
+                        with contextlib.suppress(holdfast.HoldfastError):  # Other faults go on.
+                            await robber.force(client, wish.name, at_once=True)
+                        tasks.append(asyncio.create_task(_cycle(client, robber, wish, stopping)))
+                        await scene.pause(0.5, SETTLE_MS_MAX / 1000)
+                finally:
+                    stopping.set()
+                    await asyncio.gather(*tasks)
+
+
+async def _cycle(client: holdfast.Client, recorder: Recorder, wish: Wish, stopping: threading.Event) -> None:
+    while not stopping.is_set():
+        with contextlib.suppress(holdfast.HoldfastError):  # It is in the history.
+            grant = await recorder.acquire(client, wish)
+            await asyncio.sleep(ROBBED_HOLD_S)
+            await recorder.release(grant)
+        await asyncio.sleep(LOOK_S)
 
 
 async def kill_parent(scene: Scene) -> None:

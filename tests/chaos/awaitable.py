@@ -9,7 +9,9 @@ from typing import Any, Final, cast
 
 import holdfast.sync
 
-AWAITED: Final = frozenset({"acquire", "release", "renew", "steal", "check", "get", "force_release", "end"})
+AWAITED: Final = frozenset(
+    {"acquire", "release", "renew", "steal", "check", "get", "force_release", "end", "offer", "done"}
+)
 
 
 class _Awaitable:

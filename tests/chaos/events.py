@@ -14,6 +14,9 @@ from pathlib import Path
 
 import msgspec
 
+LISTENING_S = 0.1
+"""The pause between two ``Silent`` events of a holder."""
+
 
 def now() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -28,6 +31,7 @@ class Op(StrEnum):
     CHECK = "check"
     GET = "get"
     FORCE = "force"
+    OFFER = "offer"
 
 
 class Mode(StrEnum):
@@ -76,6 +80,14 @@ class Called(msgspec.Struct, frozen=True, tag="called", omit_defaults=True):
     agent: int = 0
     """Of an acquire: the number of the agent that is asked to hold it; 0 for none."""
     renews: bool = True
+    way: str = ""
+    """How an acquire holds its lock, if not through a plain lock object of the SDK."""
+    ends_with_process: bool = False
+    """Whether the router releases this lock as soon as its connection ends."""
+    window: float = 0.0
+    """The window of a job that this acquire runs."""
+    finishes: bool = False
+    """Whether this release also records that the work is done."""
 
 
 class Returned(msgspec.Struct, frozen=True, tag="returned", omit_defaults=True):
@@ -96,6 +108,13 @@ class Believed(msgspec.Struct, frozen=True, tag="believed"):
     id: str
     at: float
     until_s: float
+
+
+class Silent(msgspec.Struct, frozen=True, tag="silent"):
+    """A holder that only listens was running at ``at``, and ``lost`` or ``on_lost`` had not reported a loss."""
+
+    id: str
+    at: float
 
 
 class Added(msgspec.Struct, frozen=True, tag="added"):
@@ -121,7 +140,7 @@ class Absent(msgspec.Struct, frozen=True, tag="absent"):
     killed: bool = False
 
 
-Event = Called | Returned | Believed | Added | Killed | Absent
+Event = Called | Returned | Believed | Silent | Added | Killed | Absent
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(Event).decode
 

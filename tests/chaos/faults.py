@@ -82,5 +82,6 @@ FAULTS = (
     Fault(agent_faults.stop_agent, Lane.AGENTS, 2),
     Fault(agent_faults.reload_agent, Lane.AGENTS, 2),
     Fault(agent_faults.cut_agent_from_routers, Lane.AGENTS, 2),
+    Fault(agent_faults.rob_cut_off_agent, Lane.AGENTS, 2),
     Fault(agent_faults.kill_parent, Lane.AGENTS, 2),
 )

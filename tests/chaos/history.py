@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
 
-from .events import Absent, Added, Believed, Called, Event, Killed, Mode, Op, Outcome, Returned, Shown
+from .events import Absent, Added, Believed, Called, Event, Killed, Mode, Op, Outcome, Returned, Shown, Silent
 
 
 @dataclass(slots=True)
@@ -36,6 +36,12 @@ class Call:
     """Of an acquire: when its holder looked, and until when it might believe then; 0 for no longer."""
     agent: int = 0
     renews: bool = True
+    way: str = ""
+    ends_with_process: bool = False
+    window: float = 0.0
+    finishes: bool = False
+    silences: list[float] = field(default_factory=list)
+    """When the holder found that no loss had been reported."""
 
     @property
     def process(self) -> str:
@@ -66,7 +72,8 @@ class History:
                 self.calls[event.id] = Call(
                     event.id, event.op, event.name, event.at, mode=event.mode, permits=event.permits,
                     capacity=event.capacity, hold=event.hold, token=event.token, tries=event.tries, takes=event.takes,
-                    now=event.now, agent=event.agent, renews=event.renews,
+                    now=event.now, agent=event.agent, renews=event.renews, way=event.way,
+                    ends_with_process=event.ends_with_process, window=event.window, finishes=event.finishes,
                 )  # fmt: skip
             case Returned():
                 call = self.calls[event.id]
@@ -74,6 +81,8 @@ class History:
                 call.token, call.holds, call.shown = event.token or call.token, event.holds, event.shown
             case Believed():
                 self.calls[event.id].looks.append((event.at, event.until_s))
+            case Silent():
+                self.calls[event.id].silences.append(event.at)
             case Added():
                 self.added[event.set].append(event.element)
             case Killed():
@@ -108,6 +117,15 @@ class History:
     def grants(self) -> int:
         return sum(call.granted for call in self.calls.values())
 
+    def ways(self) -> Counter[str]:
+        """Count the grants of each way to hold a lock other than the plain one."""
+        return Counter(call.way for call in self.calls.values() if call.granted and call.way)
+
+    def open_offers(self) -> set[str]:
+        """Return the names whose offer was acknowledged and that no worker has tried to finish."""
+        offered = {call.name for call in self.calls.values() if call.op == Op.OFFER and call.outcome == Outcome.OK}
+        return offered - {call.name for call in self.calls.values() if call.finishes}
+
     def gaps(self, since: float, until: float, instants: Iterable[float]) -> list[float]:
         """Longest time without any grant that began within half a second after each of ``instants`` or spans it."""
         grants = {call.ended for call in self.calls.values() if call.granted and since <= call.ended <= until}
@@ -123,8 +141,8 @@ def believed_until(grant: Call, release: Call | None, *, taken: bool, killed: fl
 
     ``release``: its first release, called right after a look. ``taken``: somebody asked to take the name away, so that
     belief may have ended before the deadline without a line written. Then the last look counts. Else a holder that was
-    killed or stopped would have believed until its deadline, and nobody could know better. Only an agent
-    can: it releases what it renews for a process as soon as that is ``killed``.
+    killed or stopped would have believed until its deadline, and nobody could know better. Only an agent,
+    or a router that holds the lock for a connection, releases it as soon as the process is ``killed``.
     """
     seen, until = grant.ended, grant.ended
     over = release is not None or taken
@@ -133,6 +151,6 @@ def believed_until(grant: Call, release: Call | None, *, taken: bool, killed: fl
             seen, until = max(seen, at), max(until, deadline)
         else:
             over = True
-    if grant.agent and grant.renews:
+    if (grant.agent and grant.renews) or grant.ends_with_process:
         until = max(seen, min(until, killed))
     return seen if over else until

@@ -1,12 +1,14 @@
 """What no run may show. Each rule is a function from the calls of one name to broken promises, in words.
 
-1. One holder, by what the holders themselves believed; sharing and capacity likewise. Who takes a lock with ``now`` is
-   the exception, and is judged by tokens alone.
+1. One holder, by what the holders themselves believed; sharing and capacity likewise. A call with ``now`` excuses
+   the one holder that it robbed, and no grant that was requested after it.
 2. Linearizable (``linearizable``).
 3. Tokens rise, and none is granted twice.
 4. No acknowledged grant is lost while it is believed.
 5. What failed for certain had no effect, and no call had one twice.
 6. A free lock is not refused.
+7. A holder that listens hears of its loss when another client has the lock, at the latest.
+8. Work whose ``done`` was acknowledged is not started again.
 
 Agents are excused what their page says: the locks of a killed process are free at once, names that an agent kept stay
 closed while a fault keeps it from answering, and so do those that were held through one that was killed.
@@ -16,11 +18,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from math import inf
 
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
 
-from .events import Absent, Mode, Op, Outcome, Shown
+from .events import LISTENING_S, Absent, Mode, Op, Outcome, Shown
 from .history import Call, History, believed_until
 from .linearizable import Grant, Read, fault_in
 
@@ -32,6 +35,8 @@ BACK_S = 4.0
 """After its absence an agent answers again within this, or the longest lease of a run has ended."""
 CLOSED_S = 10.0
 """After a kill of an agent its leases end within this, even if an election prolongs them."""
+SILENCES_MAX = round(1.0 / LISTENING_S)
+"""A report may need a second on a busy machine. Silences are counted, not timed: a stopped process records none."""
 
 
 @dataclass(slots=True)
@@ -55,6 +60,8 @@ def _of_name(calls: list[Call], history: History) -> Iterator[str]:
     forced = [call for call in calls if call.now and call.takes and call.outcome != Outcome.FAILED]
     yield from _one_holder(beliefs, forced)
     yield from _tokens_rise(beliefs)
+    yield from _losses_reported(beliefs)
+    yield from _done_once(beliefs)
     yield from _grants_kept(beliefs, calls, forced)
     closed = list(_closed_by_agents(calls, beliefs, history.absences))
     claimed = [(belief.acquire.ended, belief.closed_until_s) for belief in beliefs if belief.closed_until_s > -inf]
@@ -121,6 +128,7 @@ def _meets(call: Call, times: list[tuple[float, float]]) -> bool:
 def _one_holder(beliefs: list[Belief], forced: list[Call]) -> Iterator[str]:
     """A sweep over who believed, in the order in which belief began."""
     believing: list[Belief] = []
+    victims: dict[str, Belief] = {}
     for belief in sorted(beliefs, key=lambda belief: belief.acquire.ended):
         acquire = belief.acquire
         believing = [other for other in believing if other.until_s > acquire.ended]
@@ -130,7 +138,7 @@ def _one_holder(beliefs: list[Belief], forced: list[Call]) -> Iterator[str]:
         for other in believing[:-1]:
             if {acquire.mode, other.acquire.mode} in ({Mode.SHARED}, {Mode.PERMITS}):
                 continue
-            if not _excused(other, belief, forced):
+            if not _excused(other, belief, forced, victims):
                 yield (
                     f"two holders of {acquire.name!r}: {other.acquire} believed until {other.until_s:.6f}, "
                     f"{acquire} from {acquire.ended:.6f}"
@@ -140,10 +148,40 @@ def _one_holder(beliefs: list[Belief], forced: list[Call]) -> Iterator[str]:
             yield f"{used} of {acquire.capacity} permits of {acquire.name!r} believed held at {acquire.ended:.6f}"
 
 
-def _excused(one: Belief, other: Belief, forced: list[Call]) -> bool:
-    """Whether somebody took the name with ``now`` from whichever of the two was first, and gave it to the other."""
+def _excused(one: Belief, other: Belief, forced: list[Call], victims: dict[str, Belief]) -> bool:
+    """Return whether a call with ``now`` may have robbed the earlier of the two holders.
+
+    Such a call robs one exclusive holder at most, even if its outcome is unknown. ``victims`` records which.
+    """
     first, second = sorted((one, other), key=lambda belief: belief.acquire.token)
-    return any(call.ended >= first.acquire.began and call.began <= second.acquire.ended for call in forced)
+    robbers = [call for call in forced if call.ended >= first.acquire.began and call.began <= second.acquire.ended]
+    if first.acquire.mode != Mode.EXCLUSIVE:
+        return bool(robbers)
+    if any(victims.get(call.id) is first for call in robbers):
+        return True
+    unused = [call for call in robbers if call.id not in victims]
+    if unused:
+        victims[min(unused, key=lambda call: call.ended).id] = first
+    return bool(unused)
+
+
+def _losses_reported(beliefs: list[Belief]) -> Iterator[str]:
+    """Holders that listen have exclusive names, which no call takes with ``now``."""
+    for belief, following in pairwise(beliefs):
+        late = [at for at in belief.acquire.silences if at > following.acquire.ended]
+        if len(late) > SILENCES_MAX:
+            yield f"the loss of {belief.acquire} was not reported until {late[-1]:.6f}, after {following.acquire}"
+
+
+def _done_once(beliefs: list[Belief]) -> Iterator[str]:
+    """A name is offered once, and a job has one success in each window."""
+    done: dict[float, Call] = {}
+    for belief in beliefs:
+        acquire, release = belief.acquire, belief.release
+        if acquire.way and acquire.window in done:
+            yield f"{acquire} started work again that was done by {done[acquire.window]}"
+        if release is not None and release.finishes and release.outcome == Outcome.OK:
+            done[acquire.window] = release
 
 
 def _tokens_rise(beliefs: list[Belief]) -> Iterator[str]:

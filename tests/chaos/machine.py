@@ -1,11 +1,12 @@
-"""What tests of faults need of the machine. In CI a missing tool is a failure; elsewhere the test is skipped."""
+"""What tests of faults need of the machine."""
 
 from __future__ import annotations
 
-import os
 from functools import lru_cache
 
 import pytest
+
+from tests import optional
 
 from .faults import Need, missing_needs
 
@@ -16,5 +17,4 @@ def _missing() -> dict[Need, str]:
 
 
 def needs(*wanted: Need) -> pytest.MarkDecorator:
-    why = "; ".join(_missing()[need] for need in wanted if need in _missing())
-    return pytest.mark.skipif(bool(why) and "CI" not in os.environ, reason=why)
+    return optional.needs(lambda: "; ".join(_missing()[need] for need in wanted if need in _missing()))

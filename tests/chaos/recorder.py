@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from itertools import count
+from typing import TYPE_CHECKING, Any, cast
 
 import holdfast
 from holdfast.errors import LockTimeout, Rejected, Unavailable
 
-from .events import Believed, Called, Event, Mode, Op, Outcome, Returned, Shown, now
+from .events import Believed, Called, Event, Mode, Op, Outcome, Returned, Shown, Silent, now
+
+if TYPE_CHECKING:
+    from .fronts import FrontLock
 
 LOCAL_TIMEOUT_S = 0.45
 """So much later than asked for, the SDK itself ends a wait whose end it did not hear of. What it then takes back may
@@ -44,6 +48,7 @@ class Wish:
     ttl: float = 10.0
     wait: float | None = 30.0
     renew: bool = True
+    way: str = ""
 
 
 @dataclass(slots=True)
@@ -60,7 +65,7 @@ class Recorder:
         call = self._new()
         self.write(Called(
             call, Op.ACQUIRE, wish.name, now(), wish.mode, wish.permits, wish.capacity, tries=wish.wait == 0,
-            agent=self.agent if session is None else 0, renews=wish.renew,
+            agent=self.agent if session is None else 0, renews=wish.renew, way=wish.way,
         ))  # fmt: skip
         if wish.mode == Mode.PERMITS:
             lock: holdfast.Lock = client.semaphore(
@@ -76,11 +81,49 @@ class Recorder:
 
     async def steal(self, client: holdfast.Client, wish: Wish, *, at_once: bool) -> Grant:
         call = self._new()
-        self.write(Called(call, Op.ACQUIRE, wish.name, now(), wish.mode, takes=True, now=at_once, agent=self.agent))
+        self.write(
+            Called(
+                call, Op.ACQUIRE, wish.name, now(), wish.mode, takes=True, now=at_once, agent=self.agent, way=wish.way
+            )
+        )
         asked = client.steal(
             wish.name, ttl=wish.ttl, wait=wish.wait, metadata=call, reason="chaos", now=at_once, renew=wish.renew
         )
         return await self._granted(call, asked, wish)
+
+    async def acquire_without_sdk(self, lock: FrontLock, wish: Wish) -> Grant:
+        call = self._new()
+        self.write(Called(call, Op.ACQUIRE, wish.name, now(), way=wish.way, ends_with_process=lock.ends_with_process))
+        return await self._granted(call, cast("Awaitable[holdfast.Lock]", lock.acquire(call)), wish)
+
+    def recipe_granted(self, lock: holdfast.Lock, began: float, recipe: str, window: float = 0.0) -> Grant:
+        """Record an acquire after its grant, because a claim has no name before. Raises if it is lost already."""
+        returned, call = now(), self._new()
+        grant = Grant(call, lock, lock.token, lock.id)
+        way = f"{recipe} through an agent" if self.agent else recipe
+        self.write(Called(call, Op.ACQUIRE, grant.name, began, way=way, window=window))
+        self.write(Returned(call, returned, Outcome.OK, token=grant.token))
+        self.look(grant)
+        return grant
+
+    async def offer(self, client: holdfast.Client, prefix: str) -> None:
+        """Offer a name that is never offered again."""
+        call = self._new()
+        self.write(Called(call, Op.OFFER, prefix + call, now()))
+        await self._answered(call, client.offer(prefix + call), definite=False)
+
+    async def finish(self, grant: Grant, *, wait: bool = True) -> None:
+        """Call ``done``. Without ``wait`` its outcome stays unknown."""
+        self.look(grant)
+        call, recipe = self._about(grant, Op.RELEASE, finishes=True), cast(Any, grant.lock)
+        if wait:
+            await self._answered(call, recipe.done(), definite=False)
+        else:
+            await recipe.done(wait=False)
+            self.write(Returned(call, now(), Outcome.UNKNOWN, "not awaited"))
+
+    def heard_nothing(self, grant: Grant, at: float) -> None:
+        self.write(Silent(grant.call, at))
 
     async def _granted(self, call: str, asked: Awaitable[holdfast.Lock], wish: Wish) -> Grant:
         began = now()
@@ -160,7 +203,7 @@ class Recorder:
         self.write(Called(call, Op.FORCE, name, now(), takes=True, now=at_once))
         await self._answered(call, client.force_release(name, reason="chaos", now=at_once), definite=True)
 
-    async def _answered(self, call: str, asked: Awaitable[None], *, definite: bool) -> None:
+    async def _answered(self, call: str, asked: Awaitable[object], *, definite: bool) -> None:
         """``definite``: a rejection says that the operation will not be carried out later either."""
         try:
             await asked
@@ -169,10 +212,11 @@ class Recorder:
             raise
         self.write(Returned(call, now(), Outcome.OK))
 
-    def _about(self, grant: Grant, op: Op) -> str:
+    def _about(self, grant: Grant, op: Op, *, finishes: bool = False) -> str:
         call = self._new()
         self.write(Called(
             call, op, grant.name, now(), grant.mode, grant.permits, grant.capacity, grant.call, grant.token,
+            finishes=finishes,
         ))  # fmt: skip
         return call
 

@@ -25,11 +25,12 @@ from .judge import violations
 from .nemesis import Nemesis, Span
 from .network import Network
 from .proxy import Proxies
+from .recipes import JOB, ORDERS
 from .recorder import Recorder, Wish
 from .scene import READY_S
 from .sets import Set, SetStore
 from .workers import Workers
-from .workload import CAPACITY, HOME, NAMES
+from .workload import CAPACITY, HOME, LISTENED, NAMES
 
 HOSTS: Final = 4
 """Three nodes and the second router."""
@@ -91,7 +92,10 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     cluster = ChaosCluster(plan.directory / "cluster", links=links, routers=2, clocks=libfaketime())
     with cluster, ExitStack() as running:
         agents = [running.enter_context(Agent(number, cluster)) for number in range(1, plan.agents + 1)]
-        workers = Workers(clients, cluster.guardian, cluster.urls, cluster.api_key, plan.seed, plan.callers, agents)
+        fronts = {"HOLDFAST_HTTP_URL": cluster.http_url, "HOLDFAST_GRPC": cluster.grpc_address}
+        workers = Workers(
+            clients, cluster.guardian, cluster.urls, cluster.api_key, plan.seed, plan.callers, agents, fronts
+        )
         SetStore(workers.store).close()
         faults = [fault for fault in FAULTS if fault.need not in missing and (agents or fault.lane != Lane.AGENTS)]
         nemesis = Nemesis(cluster, workers, faults, plan.seed, plan.enough)
@@ -143,14 +147,15 @@ class _Run:
             self._broken("the cluster is not whole after the faults", error)
         for wrong in await asyncio.to_thread(self._workers.finish, FINISH_S):
             self._broken("a client did not come to an end", wrong)
-        used = History.of(read_events(self._workers.histories())).by_name()
+        history = History.of(read_events(self._workers.histories()))
         recorder = Recorder("end", EventFile(self._workers.directory / "worker-end.jsonl"))
         async with holdfast.connect(self._cluster.urls, self._cluster.api_key) as client:
             names = [*(Wish(name, mode, CAPACITY, CAPACITY, wait=HAD_S) for name, mode in NAMES)]
-            names += [Wish(f"set/{name}", wait=HAD_S) for name in Set]
-            names += [Wish(name, wait=HAD_S) for name in used if name.startswith(HOME)]
+            names += [Wish(name, wait=HAD_S) for name in (*(f"set/{name}" for name in Set), *LISTENED, JOB)]
+            names += [Wish(name, wait=HAD_S) for name in history.by_name() if name.startswith(HOME)]
             for at in range(0, len(names), HAD_AT_ONCE):
                 await asyncio.gather(*(self._have(client, recorder, wish) for wish in names[at : at + HAD_AT_ONCE]))
+            await self._finish_offers(client, recorder, history.open_offers())
         await asyncio.gather(*map(self._end_agent, self._workers.agents))
         await self._replicas_agree()
 
@@ -167,6 +172,16 @@ class _Run:
             await recorder.release(await recorder.acquire(client, wish))
         except HoldfastError as error:
             self._broken(f"{wish.name!r} could not be had after the faults", error)
+
+    async def _finish_offers(self, client: holdfast.Client, recorder: Recorder, offers: set[str]) -> None:
+        try:
+            while offers:
+                began = now()
+                claim = await client.claim_any(prefix=ORDERS, wait=HAD_S).acquire()
+                offers.discard(claim.name)
+                await recorder.finish(recorder.recipe_granted(claim, began, "claim"))
+        except HoldfastError as error:
+            self._broken(f"{len(offers)} acknowledged offers, such as {min(offers, default='')!r}, are lost", error)
 
     async def _replicas_agree(self) -> None:
         ends = now() + EVEN_S

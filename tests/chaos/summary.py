@@ -16,6 +16,7 @@ def summary(report: Report) -> str:
     history = report.history
     lines = [f"{len(history.calls)} calls, {history.grants()} grants in {report.ended - report.began:.0f} s"]
     lines.append(f"through agents: {report.by_agents} grants, {report.local} of them local")
+    lines.append("other ways: " + ", ".join(f"{way} {grants}" for way, grants in sorted(history.ways().items())))
     lines.append(f"{'operation':<12}" + "".join(f"{outcome:>10}" for outcome in Outcome))
     for op, outcomes in sorted(history.counts().items()):
         lines.append(f"{op:<12}" + "".join(f"{outcomes[outcome]:>10}" for outcome in Outcome))

@@ -26,7 +26,7 @@ def _silent(what: str) -> None:
 @pytest.fixture
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     with ChaosCluster(tmp_path / "cluster", shape=Shape(3, 1, 3)) as cluster:
-        workers = Workers(tmp_path, cluster.guardian, cluster.url, cluster.api_key, "none", 0)
+        workers = Workers(tmp_path, cluster.guardian, cluster.url, cluster.api_key, "none", 0, (), {})
         yield Scene(cluster, workers, random.Random(7), _silent)
 
 

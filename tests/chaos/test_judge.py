@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 
 import pytest
@@ -92,6 +93,48 @@ def bad_writer_beside_a_reader() -> list[Call]:
 
 def bad_more_permits_than_there_are() -> list[Call]:
     return [permits(*A, seen=3.0, permits=2), permits(*B, seen=3.0, permits=2)]
+
+
+def bad_holder_that_began_after_a_robbery() -> list[Call]:
+    return [force(0.0, 0.1, now=True), grant("a", 1, 0.2, 1.0, seen=3.0), grant(*B, seen=2.5)]
+
+
+def bad_two_holders_robbed_by_one_call() -> list[Call]:
+    later = [grant("c", 3, 4.0, 4.1, seen=6.0), grant("d", 4, 4.5, 5.0, seen=5.5)]
+    return [grant(*A, seen=3.0), force(1.4, inf, Outcome.UNKNOWN, now=True), grant(*B, seen=2.5), *later]
+
+
+def silent_from(since: float, times: int) -> Call:
+    return replace(grant(*A), silences=[since + number / 10 for number in range(times)])
+
+
+def bad_loss_is_not_reported() -> list[Call]:
+    return [silent_from(1.0, 30), grant(*B, seen=2.5)]
+
+
+def good_loss_is_reported_before_the_next_grant() -> list[Call]:
+    return [silent_from(1.0, 9), grant(*B, seen=2.5)]
+
+
+def good_loss_is_reported_after_a_stop() -> list[Call]:
+    return [silent_from(9.0, 2), grant(*B, seen=2.5)]
+
+
+def work_twice(outcome: Outcome, window: float) -> list[Call]:
+    first, second = replace(grant(*A), way="once"), replace(grant(*B), way="once", window=window)
+    return [first, replace(release(first, 1.5, 1.6, outcome), finishes=True), second]
+
+
+def bad_work_is_started_after_it_was_done() -> list[Call]:
+    return work_twice(Outcome.OK, 0.0)
+
+
+def good_work_is_started_after_an_unanswered_done() -> list[Call]:
+    return work_twice(Outcome.UNKNOWN, 0.0)
+
+
+def good_job_runs_in_the_next_window() -> list[Call]:
+    return work_twice(Outcome.OK, 1.0)
 
 
 def bad_token_falls() -> list[Call]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -21,17 +20,20 @@ def _silent(nemesis: Nemesis) -> None:
     pass
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
-def test_sixteen_faults_break_no_promise(tmp_path: Path) -> None:
+def test_sixteen_faults_break_no_promise(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1)
     report = make(plan, _silent)
     if report.violations:
         keep(plan, report)
     assert report.violations == []
-    if "CI" in os.environ:
+    if request.config.getoption("--no-skips"):
         assert report.missing == {}, "CI has all that every fault needs"
     assert len(report.spans) >= FAULTS
     assert report.history.grants() > 500
     assert len({span.fault for span in report.spans}) >= 5
     assert report.added[Set.GUARDED] > 0
+    ways = {f"{way}{through}" for way in ("listening", "claim", "once") for through in ("", " through an agent")}
+    assert set(report.history.ways()) == {"hold", "resumable hold", "attach", *ways}
     assert report.by_agents > report.local > 0

@@ -17,9 +17,10 @@ import holdfast.sync
 
 from .awaitable import awaitable
 from .events import Added, EventFile
+from .recipes import RecipeCaller
 from .recorder import Recorder
 from .sets import Set, SetStore
-from .workload import Adder, Caller
+from .workload import Adder, Caller, Listener
 
 TIMEOUT_S = 4.0
 
@@ -44,6 +45,8 @@ def callers(
         caller = Caller(client, recorder, chance(number), stopping, options.agents)
         yield caller.run_at_home() if options.agent and number % 2 == 0 else caller.run()
     yield from map(add, Set)
+    yield Listener(client, recorder, chance("listener"), stopping).run()
+    yield RecipeCaller(client, recorder, chance("recipes"), stopping).run()
 
 
 async def work(options: argparse.Namespace) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -19,6 +19,7 @@ from .agents import Agent
 from .events import EventFile, Killed, now
 
 CONNECT_S: Final = 30.0
+_WORKER: Final = "tests.chaos.worker"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,8 @@ class Workers:
         api_key: str,
         seed: str,
         callers: int,
-        agents: Sequence[Agent] = (),
+        agents: Sequence[Agent],
+        fronts: Mapping[str, str],
     ) -> None:
         self.directory = directory
         self.store = directory / "sets.sqlite"
@@ -50,8 +52,10 @@ class Workers:
         self.write = EventFile(directory / "worker-faults.jsonl")
         self._url = url
         self._api_key = api_key
-        self._ways: list[tuple[str, int]] = []
-        """Of each slot: its URL, and the number of its agent or 0."""
+        self._fronts = fronts
+        """The environment variables with the addresses of HTTP and gRPC."""
+        self._ways: list[tuple[str, int, str]] = []
+        """The URL of each slot, the number of its agent or 0, and its module."""
         self._seed = seed
         self._callers = callers
         self._numbers = count(1)
@@ -59,9 +63,12 @@ class Workers:
         self._fallen: list[str] = []
 
     def start(self, workers: int) -> None:
-        """So many without an agent, and two for each agent, of which one turns to routers while there is none."""
-        self._ways = [(self._url, 0)] * workers
-        self._ways += [(url, agent.number) for agent in self.agents for url in (agent.url, f"{agent.url},{self._url}")]
+        """Start so many without an agent, one without the SDK, and two for each agent.
+
+        One of those two turns to the routers while its agent is gone."""
+        self._ways = [(self._url, 0, _WORKER)] * workers + [(self._url, 0, "tests.chaos.front_worker")]
+        for agent in self.agents:
+            self._ways += [(url, agent.number, _WORKER) for url in (agent.url, f"{agent.url},{self._url}")]
         self.running = [self._spawn(*way) for way in self._ways]
         self._await(self.running)
 
@@ -115,13 +122,14 @@ class Workers:
     def histories(self) -> list[Path]:
         return sorted(self.directory.glob("worker-*.jsonl"))
 
-    def _spawn(self, url: str, agent: int, module: str = "tests.chaos.worker") -> ServerProcess:
+    def _spawn(self, url: str, agent: int, module: str) -> ServerProcess:
         number = next(self._numbers)
         history = self.directory / f"worker-{number}.jsonl"
         arguments = [module, "--number", str(number), "--seed", self._seed]
         arguments += ["--callers", str(self._callers), "--history", str(history), "--store", str(self.store)]
         arguments += ["--agent", str(agent), "--agents", str(len(self.agents))]
         environment = ["env", f"HOLDFAST_URL={url}", f"HOLDFAST_API_KEY={self._api_key}"]
+        environment += [f"{name}={value}" for name, value in self._fronts.items()]
         log = self.directory / f"worker-{number}.log"
         worker = ServerProcess(f"worker {number}", arguments, log, self._guardian, environment)
         worker.start()

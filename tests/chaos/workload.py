@@ -13,7 +13,7 @@ from typing import Final
 import holdfast
 from holdfast.errors import HoldfastError
 
-from .events import Mode, now
+from .events import LISTENING_S, Mode, now
 from .recorder import Grant, Recorder, Wish
 from .sets import Set, SetStore, StaleToken
 
@@ -39,6 +39,9 @@ HOME_S: Final = 2.0
 """Then there are new ones, because an agent does not keep a name again for a long time after a recall."""
 VISITS: Final = 0.3
 """So many of the other callers' choices are such names, which makes the service recall them."""
+LISTENED: Final = tuple(f"listened/{number}" for number in range(4))
+"""Names of holders that only listen. There are fewer names than holders, so a lost lock has a new holder at once."""
+LISTEN_S: Final = 4.0
 
 
 @dataclass(slots=True)
@@ -184,6 +187,36 @@ class Caller:
                 elif asked < 0.1:
                     await self.recorder.get(self.client, grant.name)
             await asyncio.sleep(min(LOOK_S, max(ends - now(), 0.0)))
+
+
+@dataclass(slots=True)
+class Listener:
+    """Holds locks and relies on ``lost`` and ``on_lost`` alone. Reading ``held`` could make the SDK notice a loss."""
+
+    client: holdfast.Client
+    recorder: Recorder
+    chance: random.Random
+    stopping: threading.Event
+
+    async def run(self) -> None:
+        way = "listening through an agent" if self.recorder.agent else "listening"
+        while not self.stopping.is_set():
+            wish = Wish(self.chance.choice(LISTENED), ttl=self.chance.choice(TTLS_S[:2]), wait=LISTEN_S, way=way)
+            with contextlib.suppress(HoldfastError):  # It is in the history.
+                if self.chance.random() < 0.2:
+                    grant = await self.recorder.steal(self.client, wish, at_once=False)
+                else:
+                    grant = await self.recorder.acquire(self.client, wish)
+                await self._listen(grant)
+                await self.recorder.release(grant)
+            await asyncio.sleep(self.chance.random() * 0.1)
+
+    async def _listen(self, grant: Grant) -> None:
+        called, lost, ends = threading.Event(), grant.lock.lost, now() + LISTEN_S
+        grant.lock.on_lost(lambda _: called.set())
+        while (at := now()) < ends and not self.stopping.is_set() and not (called.is_set() and lost.is_set()):
+            self.recorder.heard_nothing(grant, at)
+            await asyncio.sleep(LISTENING_S)
 
 
 @dataclass(slots=True)
