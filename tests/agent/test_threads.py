@@ -608,3 +608,32 @@ def test_a_wrong_key_is_shown_once(agent: RunningAgent, caplog: pytest.LogCaptur
 async def test_the_asyncio_client_takes_the_same_address(shared: RunningAgent) -> None:
     async with holdfast.connect(url_of(shared), shared.key) as client, client.lock("jobs/13") as lock:
         assert lock.held
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_loss_is_reported_without_a_call_when_the_agent_is_killed_or_stopped(agent, operator, number):
+    name, called = f"silent/{number}", threading.Event()
+    with holdfast.sync.connect(url_of(agent), agent.key, timeout=2) as client:
+        lock = client.lock(name, ttl=1).acquire()
+        lost = lock.lost
+        lock.on_lost(lambda reason: called.set())
+        agent.process.send_signal(number)
+        try:
+            assert lost.wait(LOST_S)
+            assert called.wait(LOST_S)
+        finally:
+            agent.stop(signal.SIGKILL)
+
+
+def test_close_in_another_thread_ends_the_block_with_lock_lost(shared):
+    client = holdfast.sync.connect(url_of(shared), shared.key)
+    with pytest.raises(LockLost, match="closed"), client.lock("closed/1") as lock, ThreadPoolExecutor(1) as pool:
+        lost = lock.lost
+        pool.submit(client.close).result(LONG_S)
+        assert lost.wait(LOST_S)
+
+
+def test_release_by_id_frees_an_unrenewed_lock_after_its_program_exited(shared, operator):
+    program = "import holdfast.sync; print(holdfast.sync.connect().lock('handed', ttl=3600, renew=False).acquire().id)"
+    operator.release(output_of(shared, program))
+    assert not operator.get("handed").held

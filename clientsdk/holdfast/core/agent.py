@@ -390,16 +390,16 @@ class AgentCore:
     async def farewell(self) -> None:
         """Hand over the locks that are not renewed, so that a release by LockID frees them at once."""
         until_ms = self.clock() + min(FAREWELL_MS, self.timeout_ms)
-        left = {key: hold for key, hold in [*self.held.items()] if hold.hand_over()}
-        self.held.update(left)  # A new agent has to adopt these locks before it can hand them over.
+        left = {key: hold for key, hold in [*self.held.items()] if hold.state is HELD and not hold.renews}
+        for hold in left.values():
+            hold.leave_to_its_caller()
         releases = [Release(*key) for key in left]
         while releases and (now_ms := self.clock()) < until_ms and self.transport.is_there():
             body = encode(releases[:CLAIMS_PER_MESSAGE])
             if not isinstance(await self.request(AgentMsg.HAND_OVER, body, now_ms, until_ms - now_ms), NotHeard):
                 del releases[:CLAIMS_PER_MESSAGE]
-        for key in left:
+        for key in left:  # Not before: a new agent has to adopt these locks before it can hand them over.
             self.held.pop(key, None)
-            self.lost.pop(key, None)
 
     async def close(self) -> None:
         """Notify the holders, cancel and release everything within ``timeout``, and disconnect."""

@@ -22,7 +22,7 @@ from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Releas
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
 
-from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, Releasing, Step
+from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing, Step
 from .backend import Backend
 from .lease import NO_REASON
 from .lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
@@ -76,7 +76,7 @@ class AgentHold:
     """A :class:`holdfast.core.backend.BackendHold`, and its own lease."""
 
     __slots__ = (
-        "__weakref__", "_alive_ms", "_asked_ms", "_id", "_is_handed_over", "_listener", "_look_ms", "_max_hold_ms",
+        "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms",
         "_releases_later", "_waiter", "core", "deadline_ms", "is_released", "name", "options", "reason", "refresh_ms",
         "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms", "wait_ms",
     )  # fmt: skip
@@ -124,7 +124,6 @@ class AgentHold:
         """From this time on, a check by the program gives the agent a sign of life."""
         self._releases_later = False
         """Whether the release of this lost lock must not wait for the agent."""
-        self._is_handed_over = False
 
     # Acquiring.
 
@@ -132,8 +131,7 @@ class AgentHold:
         core = self.core
         if self.reason:
             core.lost.pop((self.name, self.token), None)
-            self.reason, self.text = NO_REASON, ""
-            self._releases_later = self._is_handed_over = False
+            self.reason, self.text, self._releases_later = NO_REASON, "", False
         self._listener, self.token, self.is_released = listener, 0, False
         self._id = core.new_id()
         self.state = ASKED
@@ -145,16 +143,22 @@ class AgentHold:
         core = self.core
         began_ms = asked_ms = core.clock()
         left_ms = self.wait_ms
-        is_left_behind = False  # The request of a killed agent stays in the queue until its lease ends.
+        may_have_effect = False
         while self._id == number:
             request = Acquire(number, self.name, self.ttl_ms, left_ms, self._max_hold_ms, self.options, self.renews)
             body = encode(request) if trace is None else self._traced(request, trace)
             answer = await core.request(_ACQUIRE, body, asked_ms, left_ms + core.timeout_ms)
             if isinstance(answer, bytes):
-                self._granted(waiter, number, asked_ms, answer)
+                self._granted(number, asked_ms, answer)
+                if self.deadline_ms <= core.pool.read_ms and self._id == number:
+                    # The request waited in the socket for longer than the TTL, for example during a reload.
+                    await self._verify(self.token)
+                    self._expire_if_due()
+                if not waiter.done():
+                    waiter.set_result(None)
                 return
             if isinstance(answer, OutcomeUnknown) and not core.closing:
-                is_left_behind |= type(answer) is ConnectionLost
+                may_have_effect |= self._outlasts_cancel(answer)
                 await core.cancel(number)
             if self._id != number:
                 return
@@ -163,13 +167,21 @@ class AgentHold:
                 left_ms = max(int(began_ms + self.wait_ms - asked_ms), 0)
             error = self._final_error(answer, asked_ms - began_ms, left_ms)
             if error is not None:
-                if is_left_behind:
+                if may_have_effect:
                     error.definite = False
                 self._end_acquire()
                 fail(waiter, error)
                 return
             core.on_retry("unanswered", 1)
             number = self._id = core.new_id()
+
+    def _outlasts_cancel(self, error: OutcomeUnknown) -> bool:
+        """Return whether an unanswered ACQUIRE may have an effect that its CANCEL does not undo.
+
+        The request of a killed agent stays in the queue until its lease ends, and a steal may have robbed a holder."""
+        if isinstance(error, ConnectionLost):
+            return not isinstance(error, NotHeard)
+        return self.options is not None and self.options.steal
 
     def _final_error(self, error: HoldfastError, elapsed_ms: float, left_ms: int) -> HoldfastError | None:
         """Return the error that ends the acquire, or None if it is to be sent again."""
@@ -181,7 +193,7 @@ class AgentHold:
             return Unavailable(f"lock {self.name!r} could not be acquired; the request is cancelled: {error}")
         return LockTimeout(self.name, self.wait_ms / 1000) if self.wait_ms and not left_ms else None
 
-    def _granted(self, waiter: Waiter, number: int, asked_ms: float, answer: bytes) -> None:
+    def _granted(self, number: int, asked_ms: float, answer: bytes) -> None:
         core, held = self.core, decode_held(answer)
         if self._id != number:  # The acquire was given up, and its CANCEL may have gone to an earlier agent.
             core.release_later(self.name, held.token)
@@ -192,8 +204,6 @@ class AgentHold:
         core.asked.discard(self)
         self.state = HELD
         core.granted(self)
-        if not waiter.done():
-            waiter.set_result(None)
 
     def _end_acquire(self) -> None:
         self.core.asked.discard(self)
@@ -287,8 +297,11 @@ class AgentHold:
         core.pool.read_losses()
         if self.state is HELD and self.deadline_ms <= core.clock():
             core.start(self._verify(self.token))
-            if self.deadline_ms <= core.clock():
-                self.expire()
+            self._expire_if_due()
+
+    def _expire_if_due(self) -> None:
+        if self.deadline_ms <= self.core.clock():
+            self.expire()
 
     async def _verify(self, token: int) -> None:
         """Ask the agent about a lock whose deadline has passed, for as long as the answer may take."""
@@ -366,15 +379,6 @@ class AgentHold:
             # An agent that was only slow would go on renewing it for a program that has given it up.
             self.core.after(self.options.lock_delay_ms if self.options is not None else 0, release)
 
-    def hand_over(self) -> bool:
-        """Stop relying on the lock without releasing it, if an exiting program leaves it to others. Return whether it
-        does: a daemon thread may still be at work in a block."""
-        if self.renews or self.state is not HELD or getattr(self._listener, "in_block", False):
-            return False
-        self._is_handed_over = True
-        self.lose(Reason.RELEASED, "the program has ended")
-        return True
-
     # Releasing.
 
     @property
@@ -400,6 +404,10 @@ class AgentHold:
             listener.hold_lost(Reason.RELEASED, "")
         self.core.start(self._release(waiter, self.token, self.trace))
 
+    def leave_to_its_caller(self) -> None:
+        """Stop relying on the lock without releasing it: the program exits, and another one has the LockID."""
+        self.state, self._listener = IDLE, None
+
     async def _release(self, waiter: Waiter | None, token: int, trace: TraceContext | None) -> None:
         core, release = self.core, Release(self.name, token)
         body = encode(release) if trace is None else self._traced(release, trace)
@@ -416,8 +424,6 @@ class AgentHold:
         """Let the next holder have the lock before the last deadline that this process was given."""
         core = self.core
         if self.state is not LOST or core.closing:  # Closing releases every lock itself.
-            return
-        if self._is_handed_over:
             return
         if self._releases_later:
             core.release_later(self.name, self.token)

@@ -1,0 +1,80 @@
+"""Bugs of the SDK's client of the agent: its deadlines, its reclaims and its end."""
+
+from __future__ import annotations
+
+from math import inf
+
+from holdfast.agent.locks import OwnLock
+from holdfast.core.agent import AgentCore
+from holdfast.core.agent_hold import AgentHold
+from holdfast.core.agent_pool import Connection
+from holdfast.protocol.agent import Claim
+
+from .mutant import Mutant, Promise, Selection, Simulation, patch
+
+_RULES = Selection(("tests/agent/test_client_core.py",))
+
+_RECLAIM, _ABANDON = AgentCore._reclaim, OwnLock.abandon
+
+
+def _closes_silently(self: AgentCore) -> None:
+    self.closing = True
+    for hold in [*self.held.values()]:
+        hold.give_up()
+
+
+async def _reclaims_only_young_locks(self: AgentCore, connection: Connection, instance: str, until_ms: float) -> None:
+    held = self.held
+    self.held = {key: hold for key, hold in held.items() if hold.deadline_ms > self.clock()}
+    try:
+        await _RECLAIM(self, connection, instance, until_ms)
+    finally:
+        self.held = held
+
+
+async def _does_not_ask(self: AgentHold, token: int) -> None:
+    """Take a deadline that has passed for a loss."""
+
+
+async def _leaves_silently(self: AgentCore) -> None:
+    """Exit without a hand-over."""
+
+
+def _hands_over_after_a_kill(self: OwnLock) -> None:
+    self.process.hands_over = False
+    _ABANDON(self)
+
+
+MUTANTS = (
+    Mutant(
+        "an agent's client that waits for the agent to report a loss", Promise.TOLD,
+        patch(AgentHold, "expiry_ms", property(lambda self: inf)), (Simulation(), _RULES),
+    ),
+    Mutant(
+        "an agent's client that closes without notifying holders", Promise.TOLD,
+        patch(AgentCore, "_lose_all", _closes_silently), (_RULES,),
+    ),
+    Mutant(
+        "an agent's client whose timer restarts max_hold", Promise.NOTHING_LEFT,
+        lambda monkeypatch: monkeypatch.setattr(
+            "holdfast.core.agent.Claim", lambda instance, holds, passive: Claim(instance, holds)
+        ),
+        (_RULES,),
+    ),
+    Mutant(
+        "an agent's client that takes an old deadline for a loss", Promise.FULL_TIME,
+        patch(AgentHold, "_verify", _does_not_ask), (_RULES,),
+    ),
+    Mutant(
+        "an agent's client that reclaims only young locks", Promise.FULL_TIME,
+        patch(AgentCore, "_reclaim", _reclaims_only_young_locks), (_RULES,),
+    ),
+    Mutant(
+        "an agent's client that exits without handing over", Promise.FREE,
+        patch(AgentCore, "farewell", _leaves_silently), (_RULES,),
+    ),
+    Mutant(
+        "an agent that hands over the locks of a killed program", Promise.ONE_HOLDER,
+        patch(OwnLock, "abandon", _hands_over_after_a_kill), (_RULES,),
+    ),
+)  # fmt: skip
