@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from dataclasses import replace
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from msgspec.msgpack import decode
 
 import holdfast
 from holdfast.address import Address
-from holdfast.agent.core import SWEEP_MS, Agent, Process
+from holdfast.agent.core import SWEEP_MS, Agent
+from holdfast.agent.locks import OwnLock
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.upstream import TIMEOUT_S, KeyLink
-from holdfast.core.agent_refusals import error_of
+from holdfast.core.agent_hold import LOOK_LIMIT_MS
 from holdfast.core.lease import _Errand
 from holdfast.errors import (
     AlreadyHeld,
@@ -26,25 +29,15 @@ from holdfast.errors import (
 )
 from holdfast.info import lock_info
 from holdfast.protocol.agent import (
-    Acquire,
     AgentMsg,
-    Claim,
-    ClaimedHold,
-    Look,
-    Release,
-    decode_claimed,
-    decode_held,
-    decode_lock_refusal,
-    decode_lost,
     decode_seen,
 )
-from holdfast.protocol.frames import EventKind, Mode, Options, decode_events, encode
+from holdfast.protocol.frames import EventKind, Mode, Options, Reason, decode_events, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
-from holdfast.protocol.lockid import LockID
 from holdfast.protocol.messages import Msg
-from tests.simulation.callers import Clocks, Grant, clocks
+from tests.simulation.agent_links import SimulatedLink, SimulatedSocket
 from tests.simulation.processes import ROUTER_PORT, known_by_name
-from tests.simulation.watch import LATE_S, TENANT, Terms
+from tests.simulation.watch import LATE_S, Terms
 from tests.simulation.workload import POOL_CAPACITY, Worker, judged_get
 
 if TYPE_CHECKING:
@@ -60,12 +53,10 @@ MORE_MS = (TIMEOUT_S + LATE_S) * 1000
 RECALLS_LOST = 0.1
 STOP_S = 0.6
 """An agent is stopped for up to four times as long: beyond short leases, and the time to answer a recall."""
+LISTENING = 0.75
+"""The share of programs that listen for losses."""
 SETTLE_S = 0.001
 SETTLE_LOOKS = 200
-
-
-class AgentGone(Exception):
-    """It has ended before it answered."""
 
 
 async def with_agent(application: Applier, process: loop.Process) -> Callable[[str], Worker]:
@@ -81,7 +72,9 @@ class Machine:
         self.application = application
         self.process = process
         self.watch = application.watch
-        self.programs: list[Program] = []
+        self.sockets: dict[SimulatedSocket, None] = {}
+        self._inbox: deque[Callable[[], None]] = deque()
+        self.is_listening = False
         self.runs = 0
         self.is_up = asyncio.Event()
         self.agent: Agent
@@ -92,6 +85,19 @@ class Machine:
         if self.is_up.is_set():
             self.agent.sweep()
         self.process.loop.call_later(SWEEP_MS / 1000, self._sweep)
+
+    def deliver(self, event: Callable[[], None]) -> None:
+        """Let the agent handle a message or the end of a socket or program, in order and as soon as it runs."""
+        self._inbox.append(event)
+        self.process.loop.call_soon(self._handle_inbox)
+
+    def _handle_inbox(self) -> None:
+        while self._inbox and self.is_up.is_set():
+            self._inbox.popleft()()
+
+    def _go_on(self) -> None:
+        self.is_up.set()
+        self._handle_inbox()
 
     def _make_link(self) -> KeyLink:
         self.runs += 1
@@ -128,7 +134,8 @@ class Machine:
         self.link = self._make_link()
         await self._ready()
         self.agent = Agent(f"{self.process.name} {self.runs}")
-        self.is_up.set()
+        self.is_listening = True
+        self._go_on()
 
     def _drop_link(self) -> None:
         """As the end of its process does."""
@@ -146,18 +153,31 @@ class Machine:
         paused = [call.args[0].__self__ for _, _, call in core._later if getattr(call, "func", None) == core._repeat]
         names = {errand._name for errand in (*sent, *paused) if isinstance(errand, _Errand)}
         for (name, who), ask in self.watch.asked.items():
-            if name in names and ask.process is self.process and self.watch.left.pop((name, who), None) is not None:
-                ask.runs_out = True
+            if name in names and ask.process is self.process:
+                ask.runs_out |= self.watch.left.pop((name, who), None) is not None or ask.open
 
-    async def kill(self) -> None:
+    def _excuse_requests(self) -> None:
+        """Nobody can release what the agent held or awaited before its lease ends."""
+        for process in self.agent.processes.values():
+            for lock in (*process.asked.values(), *process.held.values()):
+                if isinstance(lock, OwnLock):
+                    key = lock.name, lock.hold.options.metadata.decode()
+                    self.watch.asked[key].runs_out = True
+                    self.watch.left.pop(key, None)
+
+    async def kill(self, down_s: float) -> None:
         if not self.is_up.is_set():
             return
         self.is_up.clear()
+        self.is_listening = False
         self.watch.world.count("state: agent killed")
         self._excuse_errands()
+        self._excuse_requests()
         self._drop_link()
-        for program in self.programs:
-            program.agent_died()
+        self._inbox.clear()
+        for socket in [*self.sockets]:
+            socket.reset()
+        await asyncio.sleep(down_s)
         await self.start()
 
     async def stop(self, seconds: float) -> None:
@@ -174,7 +194,7 @@ class Machine:
         await asyncio.sleep(seconds)
         del link.advance
         # Programs are heard first, before it knows what it has missed.
-        self.is_up.set()
+        self._go_on()
         self.process.loop.call_soon(transport.resume_reading)
         self.process.loop.call_soon(link.advance)
 
@@ -188,7 +208,7 @@ class Machine:
             if self.link.upstream.is_settled and all(process.is_settled for process in processes):
                 break
         else:
-            self.is_up.set()
+            self._go_on()
             return
         key = encode(self.link.upstream.save("", None))
         saved = [encode(process.save()) for process in processes]
@@ -200,201 +220,112 @@ class Machine:
         for before, state in zip(processes, saved, strict=True):
             after = self.agent.process(before.key, self.link.upstream, end_is_seen=True)
             after.resume(decode(state, type=SavedProcess), [*before.outlets])
-            for program in self.programs:
-                if program.process is before:
-                    program.process = after
         await self._ready()
         for process in self.agent.processes.values():
             process.upstream_ready()
         self.watch.world.count("state: agent reloaded")
-        self.is_up.set()
+        self._go_on()
 
 
 class Program:
-    """One process with one lock at a time, by ``docs/agent-protocol.md``."""
+    """One process with one lock at a time. It uses the SDK's lock objects and its client of the agent."""
 
     def __init__(self, machine: Machine, who: str) -> None:
         self._machine = machine
         self._application = machine.application
         self._watch = machine.watch
-        self._clocks = machine.process
+        self._process = machine.process
         self._who = who
         self._what = ""
-        self._numbers = count(1)
-        self._loop = machine.process.loop
-        machine.programs.append(self)
-        self._begin()
+        self._lives = count(1)
+        self._chance = self._watch.world.stream(f"program {who} of {machine.process.name}")
+        self._start()
 
-    def _begin(self) -> None:
-        self._key = next(self._numbers)
-        self.process: Process | None = None
-        self._instance = ""
-        self._answers: dict[int, asyncio.Future[bytes]] = {}
-        self._valid: dict[tuple[str, int], tuple[Grant, int, Ask]] = {}
-        """With their TTLs, by name and token."""
-        self._claimed: set[tuple[str, int]] = set()
+    def _start(self) -> None:
+        self._link = SimulatedLink(self._machine, f"{self._who}.{next(self._lives)}")
+        self._link.core.on_retry = self._retried
+        self._listens = self._chance.random() < LISTENING
+        self._asks: list[Ask] = []
 
     async def do(self, step: Step, number: int) -> None:
-        self._what = f"{self._who}.{number}.{self._clocks.name}"
+        self._what = f"{self._who}.{number}.{self._process.name}"
         self._watch.world.note(f"{self._what} {step.what} {step.name} by an agent")
-        try:
-            await getattr(self, step.what)(step)
-        except AgentGone:
-            self._watch.world.count("outcome: agent gone")
-
-    # The connection.
-
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
-        """The agent's."""
-        self._loop.call_soon(self._hear, kind, request, body)
-
-    def _hear(self, kind: int, request: int, body: bytes) -> None:
-        if kind == AgentMsg.LOST:
-            lost = decode_lost(body)
-            if (lost.name, lost.token) in self._valid:
-                self._valid[lost.name, lost.token][0].lost = True
-                self._watch.world.count("state: an agent told of a loss")
-            return
-        answer = self._answers.pop(request, None)
-        if answer is None or answer.done():
-            return
-        if kind == Msg.REFUSED:
-            answer.set_exception(error_of(decode_lock_refusal(body)))
-        else:
-            answer.set_result(body)
-
-    def agent_died(self) -> None:
-        """What it held for us can be given back by nobody before its leases end."""
-        for _, _, ask in self._valid.values():
-            ask.runs_out = True
-        self.process = None
-        answers, self._answers = self._answers, {}
-        for answer in answers.values():
-            if not answer.done():
-                answer.set_exception(AgentGone())
-
-    async def _ask(self, kind: AgentMsg, what: Any = None) -> tuple[bytes, Clocks]:
-        """The answer, and when it was asked for."""
-        if self.process is None:
-            await self._connect()
-        return await self._say(kind, what)
-
-    async def _say(self, kind: AgentMsg, what: Any) -> tuple[bytes, Clocks]:
-        sent = clocks(self._clocks)
-        await self._machine.is_up.wait()
-        if self.process is None:
-            raise AgentGone
-        number = next(self._numbers)
-        answer = self._answers[number] = self._loop.create_future()
-        self.process.message(self, int(kind), number, b"" if what is None else encode(what))
-        body = await answer
-        # The agent counts the wait by the lease clock. The wall clock only shows a stop of the machine, so what the
-        # lease clock has gained on it meanwhile is no extra time.
-        gained_ms = (self._clocks.boottime_ms() - sent[0]) * max(1 - 1 / self._clocks._rate, 0.0)
-        return body, (sent[0], sent[1] - gained_ms)
-
-    async def _connect(self) -> None:
-        machine = self._machine
-        await machine.is_up.wait()
-        if self.process is not None:
-            return
-        before, self._instance = self._instance, machine.agent.instance
-        self.process = machine.agent.process((self._who, self._key), machine.link.upstream, end_is_seen=True)
-        self.process.connected(self)
-        await self._say(AgentMsg.LISTEN, None)
-        held = {key: (grant, ttl) for key, (grant, ttl, _) in self._valid.items() if grant.held}
-        asks = {key: ask.who.encode() for key, (_, _, ask) in self._valid.items()}
-        if before and held:
-            self._claimed |= held.keys()  # whether that is answered or not
-            claim = Claim(before, [ClaimedHold(*key, ttl, metadata=asks[key]) for key, (_, ttl) in held.items()])
-            try:
-                body, sent = await self._say(AgentMsg.CLAIM, claim)
-            except holdfast.HoldfastError:
-                return
-            for (grant, _), told in zip(held.values(), decode_claimed(body), strict=True):
-                if told.remaining_ms:
-                    grant.lease.extend(sent, {"expires_in_ms": told.remaining_ms})
-                    self._watch.world.count("state: claimed from the next agent")
-                else:
-                    grant.lost = True
+        await getattr(self, step.what)(step)
 
     # Parts.
 
-    async def _acquire(
-        self, step: Step, mode: str = "exclusive", permits: int = 1, *, renews: bool = True, **more: Any
-    ) -> Grant:
+    def _ask(self, step: Step, mode: str = "exclusive", *, renews: bool = True, **more: Any) -> holdfast.Lock:
         wait_ms = WAIT_MS_MAX if step.wait is None else int(step.wait * 1000)
-        grant = Grant(step.name, self._clocks)
-        capacity = POOL_CAPACITY if mode == "permits" else 1
-        allowed_ms = wait_ms if wait_ms == WAIT_MS_MAX else wait_ms + MORE_MS
-        ask = self._watch.asks(self._clocks, grant, Terms(mode, permits, capacity, allowed_ms), self._what)
-        modes = {"exclusive": Mode.EXCLUSIVE, "shared": Mode.SHARED, "permits": Mode.PERMITS}
-        options = Options(int(modes[mode]), permits, capacity, self._what.encode(), **more)
-        asked = Acquire(next(self._numbers), step.name, int(step.ttl * 1000), wait_ms, 0, options, renews)
-        await self._answered(ask, grant, asked)
-        return grant
+        options = Options(int(Mode[mode.upper()]), metadata=self._what.encode(), **more)
+        lock = holdfast.Lock(self._link, step.name, int(step.ttl * 1000), wait_ms, options, None, renews)
+        terms = Terms(mode, options.permits, options.capacity, wait_ms if wait_ms == WAIT_MS_MAX else wait_ms + MORE_MS)
+        self._asks.append(self._watch.asks(self._process, lock, terms, self._what))
+        return lock
 
-    async def _answered(self, ask: Ask, grant: Grant, asked: Acquire) -> None:
-        try:
-            body, sent = await self._ask(AgentMsg.ACQUIRE, asked)
-        except (LockTimeout, Unavailable) as error:
-            ask.taken_back()
-            if error.definite and asked.options is not None and asked.options.steal:
-                self._watch.changed_nothing(self._what)
-            raise
-        except (QuotaExceeded, AlreadyHeld, CapacityMismatch):
-            ask.rejected()
-            raise
-        except LockLost:
-            ask.gone()
-            raise
-        except AgentGone:
-            self._left_to_run_out(ask)
-            raise
-        held = decode_held(body)
-        core = self._machine.link.core
-        grant.token, grant.id = held.token, LockID(TENANT, grant.name, held.token).text(core.signing_key)
-        grant.lease.extend(sent, {"expires_in_ms": held.remaining_ms})
-        self._valid[grant.name, grant.token] = grant, asked.ttl_ms, ask
-        ask.runs_out |= self.process is None  # the agent was killed just after it had answered
-        ask.granted()
-        self._watch.world.count("state: granted by an agent")
+    def _retried(self, reason: str, operations: int) -> None:
+        """Give the repeated acquire its own metadata, so that the checks can tell it from what the first one left."""
+        first = self._asks[-1]
+        lock, who = first.lock, f"{self._who}.again {len(self._asks)}.{self._what.removeprefix(self._who + '.')}"
+        first.given_up = True
+        self._failed(first)
+        lock._hold.options = msgspec.structs.replace(lock._hold.options, metadata=who.encode())
+        self._asks.append(self._watch.asks(self._process, lock, first.terms, who))
+        self._watch.world.count("state: acquire repeated at the next agent")
 
     @staticmethod
-    def _left_to_run_out(ask: Ask) -> None:
-        """The agent that is gone may have had it granted."""
-        ask.gone()
-        ask.runs_out = True
-
-    async def _stay(self, step: Step, grant: Grant) -> None:
-        await asyncio.sleep(0 if self._application.hurry else step.hold)
-        if step.flag and grant.held:
-            await self._look(grant)
-
-    async def _look(self, grant: Grant, *, renew: bool = False) -> None:
-        self._watch.call()
-        try:
-            body, sent = await self._ask(AgentMsg.LOOK, Look(grant.name, grant.token, renew))
-        except (LockLost, holdfast.NotHeld):
-            grant.lost = True
-        except (AgentGone, holdfast.HoldfastError):
-            pass
+    def _failed(ask: Ask) -> None:
+        """Require that nothing is left of the acquire, unless an agent was killed while it had it."""
+        if ask.runs_out:
+            ask.gone()
         else:
-            grant.lease.extend(sent, {"expires_in_ms": decode_held(body).remaining_ms})
+            ask.taken_back()
 
-    async def _release(self, grant: Grant) -> None:
-        key = (grant.name, grant.token)
-        released = self._watch.releases(*key)
-        grant.lost = True
-        self._valid.pop(key, None)
-        await self._ask(AgentMsg.RELEASE, Release(*key))
-        if key not in self._claimed:
-            released()  # else the name is closed until the lease of the former agent has ended
+    async def _acquire(self, lock: holdfast.Lock) -> holdfast.Lock:
+        earlier = len(self._asks) - 1
+        try:
+            await lock.acquire()
+        except (LockTimeout, Unavailable, asyncio.CancelledError) as error:
+            self._failed(self._asks[-1])
+            if getattr(error, "definite", False) and lock._hold.options.steal:
+                for ask in self._asks[earlier:]:
+                    self._watch.changed_nothing(ask.who)
+            raise
+        except (QuotaExceeded, AlreadyHeld, CapacityMismatch):
+            self._asks[-1].rejected()
+            raise
+        except LockLost:
+            self._asks[-1].gone()
+            raise
+        self._asks[-1].granted()
+        self._watch.world.count("state: granted by an agent")
+        if self._listens:
+            self._link.core.watch()
+            self._asks[-1].expect_report(lock, after_pause_s=LOOK_LIMIT_MS / 1000)
+            lock.on_lost(self._lost)
+        return lock
 
-    async def _hold(self, step: Step, mode: str = "exclusive", permits: int = 1) -> None:
-        grant = await self._acquire(step, mode, permits)
-        await self._stay(step, grant)
-        await self._release(grant)
+    def _lost(self, reason: Reason) -> None:
+        how = "told of a loss" if self._machine.is_up.is_set() else "was silent until the deadline"
+        self._watch.world.count(f"state: an agent {how}")
+
+    async def _stay(self, step: Step, lock: holdfast.Lock) -> None:
+        await asyncio.sleep(0 if self._application.hurry else step.hold)
+        if step.flag:
+            self._watch.call()
+            lock.remaining()  # This may send a LOOK.
+
+    async def _release(self, lock: holdfast.Lock) -> None:
+        released, ask = self._watch.releases(lock.name, lock._hold.token), self._asks[-1]
+        await lock.release()
+        if ask.runs_out:  # The name stays closed until the lease of the former agent has ended.
+            self._watch.world.count("state: claimed from the next agent")
+        else:
+            released()
+
+    async def _hold(self, step: Step, mode: str = "exclusive", **more: Any) -> None:
+        lock = await self._acquire(self._ask(step, mode, **more))
+        await self._stay(step, lock)
+        await self._release(lock)
 
     async def _read(self, name: str) -> None:
         for _ in range(3):
@@ -404,8 +335,11 @@ class Program:
             await asyncio.sleep(0 if self._application.hurry else 0.05)
 
     async def _get(self, name: str) -> holdfast.LockInfo:
-        body, _ = await self._ask(AgentMsg.GET, name)
-        return lock_info(decode_seen(body))
+        core = self._link.core
+        answer = await core.request(AgentMsg.GET, encode(name), core.clock(), core.timeout_ms)
+        if isinstance(answer, holdfast.HoldfastError):
+            raise answer
+        return lock_info(decode_seen(answer))
 
     # Steps.
 
@@ -416,7 +350,7 @@ class Program:
 
     async def hold_again(self, step: Step) -> None:
         """One after the other, of a name that others seldom want: most of them are granted by the agent itself."""
-        owner = "all agents" if step.flag else self._machine.process.name
+        owner = "all agents" if step.flag else self._process.name
         step = replace(step, name=f"{step.name} of {owner}", hold=step.hold / 4)
         for _ in range(4 + step.number):
             await self._hold(step)
@@ -427,73 +361,55 @@ class Program:
         await self._hold(step, "shared")
 
     async def permits(self, step: Step) -> None:
-        await self._hold(step, "permits", 1 + step.number % POOL_CAPACITY)
+        await self._hold(step, "permits", permits=1 + step.number % POOL_CAPACITY, capacity=POOL_CAPACITY)
 
     async def renew(self, step: Step) -> None:
-        grant = await self._acquire(step, renews=False)
-        for _ in range(step.number):
-            await asyncio.sleep(min(step.ttl * 0.3, 0.6))
-            await self._look(grant, renew=True)
-        await self._release(grant)
+        lock = await self._acquire(self._ask(step, renews=False))
+        try:
+            for _ in range(step.number):
+                await asyncio.sleep(min(step.ttl * 0.3, 0.6))
+                self._watch.call()
+                await lock.renew()
+        except holdfast.HoldfastError as error:
+            self._watch.world.count(f"outcome: {type(error).__name__}")
+        await self._release(lock)
 
     async def cancel(self, step: Step) -> None:
-        """Given up at any moment; its answer may be on the way."""
-        grant = Grant(step.name, self._clocks)
-        ask = self._watch.asks(self._clocks, grant, Terms(), self._what)
-        options = Options(metadata=self._what.encode())
-        asked = Acquire(next(self._numbers), step.name, int(step.ttl * 1000), WAIT_MS_MAX, 0, options)
-        instance = self._machine.agent.instance
-        asking = asyncio.ensure_future(self._ask(AgentMsg.ACQUIRE, asked))
-        await asyncio.wait([asking], timeout=step.hold)
-        try:
-            await self._ask(AgentMsg.CANCEL, asked.id)
-            if self._machine.agent.instance != instance:
-                raise AgentGone  # the next one knows nothing of it
-        except AgentGone:
-            self._left_to_run_out(ask)
-            raise
-        else:
-            ask.taken_back()
-        finally:
-            asking.cancel()
+        """Cancel an acquire at any moment; its response may be on the way."""
+        acquiring = asyncio.ensure_future(self._acquire(self._ask(replace(step, wait=None))))
+        await asyncio.sleep(0)  # It has begun.
+        await asyncio.wait([acquiring], timeout=step.hold)
+        acquiring.cancel()
+        await asyncio.wait([acquiring])
+        if not acquiring.cancelled():
+            await self._release(acquiring.result())
 
     async def steal(self, step: Step) -> None:
-        grant = await self._acquire(step, steal=True, reason="drill")
-        await self._stay(step, grant)
-        await self._release(grant)
+        await self._hold(step, steal=True, reason="drill")
 
     async def die(self, step: Step) -> None:
-        """The program ends in the middle of its work. ``flag``: a child that it has forked keeps its socket open."""
-        grant = await self._acquire(step)
-        await self._stay(step, grant)
-        for held, _, _ in self._valid.values():
-            held.lost = True
-        key = (self._who, self._key)
-        self._begin()
-        await self._machine.is_up.wait()
-        process = self._machine.agent.processes.get(key)
-        if process is not None:
-            if step.flag:
-                self._watch.world.count("state: a forked child outlived a program of an agent")
-            else:
-                process.disconnected(self)
-            process.ended()
-            self._watch.world.count("state: a program of an agent ended")
+        """The program ends in the middle of its work. ``flag``: a child that it has forked keeps its sockets open."""
+        await self._stay(step, await self._acquire(self._ask(step)))
+        for ask in self._asks:
+            ask.has_died = True
+        self._link.die(keeps_sockets=step.flag)
+        if step.flag:
+            self._watch.world.count("state: a forked child outlived a program of an agent")
+        self._watch.world.count("state: a program of an agent ended")
+        self._start()
 
     async def kill_agent(self, step: Step) -> None:
-        """While the program holds a lock."""
-        grant = await self._acquire(step)
-        await self._machine.kill()
-        await self._look(grant)
-        await self._stay(step, grant)
-        await self._release(grant)
+        """While the program holds a lock. ``flag``: the next agent is started late."""
+        lock = await self._acquire(self._ask(step))
+        await self._machine.kill(STOP_S * step.number if step.flag and not self._application.hurry else 0.0)
+        await self._stay(step, lock)
+        await self._release(lock)
 
     async def reload_agent(self, step: Step) -> None:
         """``flag``: when it has been stopped for a while."""
-        grant = await self._acquire(step)
+        lock = await self._acquire(self._ask(step))
         if step.flag and not self._application.hurry:
             await self._machine.stop(STOP_S * (1 + step.number))
-            await self._look(grant)
         await self._machine.reload()
-        await self._stay(step, grant)
-        await self._release(grant)
+        await self._stay(step, lock)
+        await self._release(lock)
