@@ -342,10 +342,14 @@ class Schedule:
         assert (counts["held"], counts["waiters"]) == (0, 0), counts
 
 
-LONG = (pytest.mark.long, pytest.mark.timeout(3600))
+SOAK = (pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600))
 
 
-@pytest.mark.parametrize("seeds", [range(12), range(12, 24), pytest.param(range(24, 2_000), marks=LONG)], ids=str)
+@pytest.mark.parametrize(
+    "seeds",
+    [range(12), pytest.param(range(12, 24), marks=pytest.mark.long), pytest.param(range(24, 2_000), marks=SOAK)],
+    ids=str,
+)
 def test_at_most_one_process_relies_on_a_lock(seeds: range) -> None:
     for seed in seeds:
         schedule = Schedule(seed)
