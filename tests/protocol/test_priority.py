@@ -17,6 +17,12 @@ def test_what_gives_back_or_keeps_has_priority_and_nothing_else(kind: Kind) -> N
     assert not all_priority(bytes([*PRIORITY, Kind.ACQUIRE]), {})
 
 
+def test_withdrawal_has_priority_only_with_a_token() -> None:
+    assert is_priority(Kind.WITHDRAW, None, token=7)
+    assert not is_priority(Kind.WITHDRAW, None, token=0)
+    assert is_priority(Kind.KEEPALIVE, None, token=0)
+
+
 def test_only_the_end_of_anothers_session_is_not() -> None:
     for kind in PRIORITY:
         assert is_priority(kind, Options(reason="done"))

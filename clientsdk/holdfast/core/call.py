@@ -6,12 +6,14 @@ from typing import Any
 
 from msgspec import Struct
 
-from holdfast.errors import ClientClosed, HoldfastError, Unavailable
-from holdfast.protocol.frames import FIRST_READ, Options, Status
+from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown, Unavailable
+from holdfast.protocol.frames import FIRST_READ, REFUSABLE, Kind, Options, Status, is_priority
 from holdfast.protocol.levels import COORDINATING
 
+from .channel import WriteChannel, earlier_write_unanswered
 from .client import ClientCore
 from .lease import ELSEWHERE_MS, GroupClient, valid_until
+from .order import ORDERED
 from .refusals import level_refusal, share_pause_ms
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext
@@ -36,11 +38,15 @@ class Nobody:
 
 
 class Call:
-    """The waiter's result is an :data:`Answer`. Without a ``group`` the name says which, also after it has moved."""
+    """The waiter's result is an :data:`Answer`. Without a ``group`` the name says which, also after it has moved.
+
+    To take a call back, cancel or settle its waiter. A write of an ``ORDERED`` kind is then left out if no copy of it
+    can have been carried out. Otherwise later writes to its name wait until it is answered.
+    """
 
     __slots__ = (
-        "_core", "_deadline_ms", "_group", "_kind", "_lease", "_name", "_options", "_token", "_trace", "_ttl_ms",
-        "_waiter",
+        "_core", "_deadline_ms", "_group", "_kind", "_lease", "_name", "_options", "_ordered_by", "_token", "_trace",
+        "_ttl_ms", "_waiter",
     )  # fmt: skip
 
     def __init__(
@@ -64,20 +70,58 @@ class Call:
         self._options = options
         self._group = group
         self._ttl_ms = ttl_ms
-        self._lease = lease
+        self._lease = REFUSABLE if kind == Kind.WITHDRAW and not token else lease
         self._trace = trace
         self._deadline_ms = core.clock() + core.timeout_ms
-        self._issue()
+        self._ordered_by: WriteChannel | None = None
+        """The channel that keeps it in order with other writes to its name."""
+        if kind in ORDERED and not is_priority(kind, options, token=token):
+            self._issue_in_order((group or core.group_of(name)).writes)
+        else:
+            self.issue()
 
-    def _issue(self) -> None:
-        if self._waiter.done():
-            return
-        if self._core.closing:
-            fail(self._waiter, ClientClosed("the client was closed"))
+    @property
+    def is_abandoned(self) -> bool:
+        return self._waiter.done()
+
+    def _issue_in_order(self, channel: WriteChannel) -> None:
+        self._ordered_by = channel
+        channel.order.enter(self._name, self, self._kind)
+        channel.issue_in_order(self._name)
+        if channel.order.is_waiting(self._name, self):
+            self._core.after(self._core.timeout_ms, self._stop_waiting)
+
+    def _stop_waiting(self) -> None:
+        if self._ordered_by is not None and self._ordered_by.order.is_waiting(self._name, self):
+            is_closed = self._core.closing
+            self._fail(ClientClosed("the client was closed") if is_closed else earlier_write_unanswered(self._name))
+
+    def _fail(self, error: HoldfastError) -> None:
+        """End a call that will never take effect."""
+        fail(self._waiter, error)
+        self._leave_order()
+
+    def _leave_order(self) -> None:
+        channel, self._ordered_by = self._ordered_by, None
+        if channel is not None:
+            channel.order.leave(self._name, self)
+            channel.issue_in_order(self._name)
+
+    def _repeat_after(self, pause_ms: float) -> None:
+        if self._ordered_by is not None:
+            self._ordered_by.order.joined(self._name, None)
+        self._core.repeat_after(pause_ms, self.issue)
+
+    def issue(self) -> None:
+        """Add the operation to its channel."""
+        if self._waiter.done() or self._core.closing:
+            self._fail(ClientClosed("the client was closed"))
             return
         group = self._group or self._core.group_of(self._name)
         channel = group.reads if self._kind >= FIRST_READ else group.writes
         batch = channel.call(self, self._kind, self._name, self._lease, self._token, self._ttl_ms, 0, self._options)
+        if self._ordered_by is not None:
+            self._ordered_by.order.joined(self._name, batch)
         if self._trace is not None:
             batch.trace_last(self._trace)
 
@@ -87,21 +131,23 @@ class Call:
         if status in (_MOVED, _UNREGISTERED) and self._core.clock() < self._deadline_ms:
             # A write waits in its channel for the new registration.
             at_once = status == _UNREGISTERED and kind < FIRST_READ
-            self._core.repeat_after(0.0 if at_once else ELSEWHERE_MS, self._issue)
+            self._repeat_after(0.0 if at_once else ELSEWHERE_MS)
         elif status == _MOVED:
             timeout_s = self._core.timeout_ms / 1000
-            fail(
-                self._waiter, Unavailable(f"who has lock {self._name!r} could not be found out within {timeout_s:g} s")
-            )
+            self._fail(Unavailable(f"who has lock {self._name!r} could not be found out within {timeout_s:g} s"))
         else:
             settle(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms))
+            self._leave_order()
 
     def result(self, status: int, token: int, deadline_ms: int, detail: Any, sent_ms: float) -> object:
         """What the waiter gets."""
         return (status, token, detail)
 
     def failed(self, kind: int, error: HoldfastError) -> None:
-        fail(self._waiter, error)
+        if isinstance(error, OutcomeUnknown):
+            fail(self._waiter, error)  # It is still under way.
+        else:
+            self._fail(error)
 
 
 class CoordinatingCall(Call):
@@ -109,24 +155,28 @@ class CoordinatingCall(Call):
 
     _out_of_share = 0
 
-    def _issue(self) -> None:
+    def issue(self) -> None:
         group = self._core.group_of(self._name)
         if group.level >= COORDINATING or self._core.closing:
-            super()._issue()
+            super().issue()
         elif (error := level_refusal(group, self._deadline_ms)) is not None:
-            fail(self._waiter, error)
+            self._fail(error)
         else:
-            self._core.repeat_after(ELSEWHERE_MS, self._issue)
+            self._repeat_after(ELSEWHERE_MS)
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         pause_ms = share_pause_ms(status, self._out_of_share, self._core.rng)
-        if pause_ms is not None and self._core.clock() + pause_ms < self._deadline_ms:
+        if pause_ms is not None and self._core.clock() + pause_ms < self._deadline_ms and not self._is_overtaken:
             self._out_of_share += 1
-            self._core.repeat_after(pause_ms, self._issue)
+            self._repeat_after(pause_ms)
         else:
             super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
+
+    @property
+    def _is_overtaken(self) -> bool:
+        return self._ordered_by is not None and self._ordered_by.order.is_overtaken(self._name, self)
 
 
 class LeaseAnswer(Struct, frozen=True):

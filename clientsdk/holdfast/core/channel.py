@@ -25,6 +25,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.messages import Msg, Refusal, Request
 from holdfast.protocol.tracing import encode_traced_request
 
+from .order import WriteOrder
 from .runtime import RETRY_MS_MAX, Runtime
 from .trace import TraceContext
 
@@ -35,11 +36,18 @@ _FULL_BYTES: Final = BATCH_BYTES_MAX - CLAIM_BYTES_MAX - 16_384
 """A batch takes no more once it is this large: whatever the last operation carries, it stays within bounds."""
 
 RELEASE: Final = int(Kind.RELEASE)
+_KEEPALIVE: Final = int(Kind.KEEPALIVE)
+_PARKED: Final = bytes([Kind.ACQUIRE, Kind.FINISH, Kind.WITHDRAW])
+"""Operations that wait for an abandoned write to their name, which could otherwise undo them."""
 BATCHES_IN_FLIGHT_MAX: Final = 2
 """A second one leaves when it is full: else it would cut the same operations into smaller batches, and every entry
 costs three nodes as much as a hundred operations (docs/adr/0008-batching.md). Nagle's rule, RFC 896."""
 OUT_LONG_MS: Final = 500.0
 """Or when the first has been out for so long that it may never be answered: keepalives must not wait for it."""
+KEEPALIVE_WAIT_PART: Final = 8
+KEEPALIVE_BATCHES_MAX: Final = 2
+"""A keepalive waits for the window for this part of its TTL at most, because a router may delay the batches in flight.
+Then keepalives leave in a batch of their own, and so many of those may exceed the window."""
 TIME_LEFT_MS_MIN: Final = 100.0
 OVERDUE_MS: Final = 2000.0
 """A router answers within the time that it was told; one that has not done so for this much longer never will."""
@@ -91,6 +99,10 @@ class _Nobody:
 
 
 NOBODY: Final[Caller] = _Nobody()
+
+
+def earlier_write_unanswered(name: str) -> Unavailable:
+    return Unavailable(f"an earlier write to {name!r} has not been answered, so this one was not sent: try again")
 
 
 class Batch:
@@ -173,16 +185,19 @@ class Batch:
 
     def priority(self, vouched: bool) -> list[int]:
         """Where operations stand that are never refused for load, and somebody waits for."""
-        callers, options = self.callers, self.options
+        callers, options, tokens = self.callers, self.options, self.tokens
         return [
             at
             for at, kind in enumerate(self.kinds)
-            if is_priority(kind, options.get(at), vouched=vouched) and callers[at] is not NOBODY
+            if is_priority(kind, options.get(at), token=tokens[at], vouched=vouched) and callers[at] is not NOBODY
         ]
 
     def shrink(self) -> list[int]:
         """Drop what nobody waits for; only while no copy can have been carried out. Returns the numbers of the rest."""
-        kept = [at for at, caller in enumerate(self.callers) if caller is not NOBODY]
+        return self.keep([at for at, caller in enumerate(self.callers) if caller is not NOBODY])
+
+    def keep(self, kept: list[int]) -> list[int]:
+        """Drop all operations but those at these positions. Return their numbers, if the batch has been sealed."""
         self.kinds = [self.kinds[at] for at in kept]
         self.names = [self.names[at] for at in kept]
         self.leases = [self.leases[at] for at in kept]
@@ -192,7 +207,7 @@ class Batch:
         self.options = {now: self.options[at] for now, at in enumerate(kept) if at in self.options}
         self.traces = {now: self.traces[at] for now, at in enumerate(kept) if at in self.traces}
         self.callers = [self.callers[at] for at in kept]
-        return [self.seqs[at] for at in kept]
+        return [self.seqs[at] for at in kept] if self.seqs else []
 
     @property
     def idle(self) -> bool:
@@ -236,6 +251,12 @@ class ReadChannel:
         self._in_flight: dict[int, Batch] = {}
         self.resend: list[Batch] = []
         """To be sent again, each at its time."""
+        self.order = WriteOrder()
+        self._issuing: str | None = None
+        self._parked: dict[str, Batch] = {}
+        """By name, unsent operations that wait for an abandoned write to that name."""
+        self._keepalives_due_ms = inf
+        """When the keepalives that wait for the window leave without the other operations."""
 
     @property
     def busy(self) -> bool:
@@ -245,7 +266,7 @@ class ReadChannel:
     @property
     def waiting(self) -> bool:
         """Whether something has yet to be sent for the first time."""
-        return bool(self.queue or self.urgent)
+        return bool(self.queue or self.urgent or self._parked)
 
     def call(
         self,
@@ -260,7 +281,12 @@ class ReadChannel:
     ) -> Batch:
         """Issue one operation; it is the last of the batch returned, and leaves with it: to send is asked for when a
         batch is begun, when it is full, and when there may be room for one that waits."""
-        if self.free_ms and is_priority(kind, options, vouched=self._runtime.vouched):
+        if kind == _KEEPALIVE:
+            self._expect_keepalive(ttl_ms)
+        batch: Batch | None
+        if self.order.lines and self._must_park(kind, name, token):
+            batch = self._park(name)
+        elif self.free_ms and is_priority(kind, options, token=token, vouched=self._runtime.vouched):
             batch = self._open_urgent
             if batch is None or batch.full:
                 batch = self._begin_urgent()
@@ -289,10 +315,119 @@ class ReadChannel:
         self._runtime.flush_soon()
         return batch
 
+    # The order of writes to one name.
+
+    def issue_in_order(self, name: str) -> None:
+        """Issue the writes to this name that no earlier write can overtake any more."""
+        if name == self._issuing:
+            return  # A write has failed while it was issued. The loop below goes on with the next one.
+        before, self._issuing = self._issuing, name
+        while True:
+            batch = self._open
+            write = self.order.next_to_issue(name, None if batch is None or batch.full else batch)
+            if write is None:
+                break
+            write.issue()
+        self._issuing = before
+        if name in self._parked and not self.order.has_abandoned(name):
+            self._unpark(self._parked.pop(name))
+
+    def _must_park(self, kind: int, name: str, token: int) -> bool:
+        if kind == RELEASE:
+            # It must not overtake the withdrawal that needs its token.
+            return name in self._parked and token in self._parked[name].tokens
+        if kind not in _PARKED or (kind == Kind.WITHDRAW and not token):
+            return False
+        return name in self._parked or self.order.has_abandoned(name)
+
+    def _park(self, name: str) -> Batch:
+        batch = self._parked.get(name)
+        if batch is None or batch.full:
+            if batch is not None:
+                self._unpark(batch)
+            now = self._runtime.clock()
+            batch = self._parked[name] = Batch(now, now + self._runtime.timeout_ms)
+            self._runtime.wake(now)  # The abandoned write may still be taken back.
+        return batch
+
+    def _unpark(self, batch: Batch) -> None:
+        is_urgent = len(batch.priority(self._runtime.vouched)) == len(batch.callers)
+        (self.urgent if is_urgent else self.queue).append(batch)
+        self._open = self._open_urgent = None  # Later operations must not join a batch that is ahead of it.
+        self._runtime.flush_soon()
+
+    def _drop_abandoned(self) -> None:
+        """Take back the ordered writes whose callers have gone, if no copy of them can have been carried out."""
+        dropped: list[tuple[Caller, int]] = []
+        refused = [batch for batch in self.resend if not batch.maybe and batch.client == self.client]
+        for batch in [*refused, *self.queue]:
+            kept: list[int] = []
+            for at, caller in enumerate(batch.callers):
+                write = self.order.issued(batch.names[at], caller)
+                if write is not None and write.is_abandoned:
+                    dropped.append((caller, batch.kinds[at]))
+                else:
+                    kept.append(at)
+            if len(kept) < len(batch.callers):
+                self._keep(batch, kept)
+        for caller, kind in dropped:
+            caller.failed(kind, Unavailable("the call was cancelled"))
+
+    def _keep(self, batch: Batch, kept: list[int]) -> None:
+        """Reduce a batch that is not in flight to the operations at these positions."""
+        if batch.sent_ms:
+            self._forget(batch)
+            if kept:
+                self._reseal(batch, batch.keep(kept), batch.sent_ms)
+            else:
+                self.resend.remove(batch)
+        elif kept:
+            batch.keep(kept)
+        else:
+            (self.urgent if batch in self.urgent else self.queue).remove(batch)
+            if batch is self._open:
+                self._open = None
+            elif batch is self._open_urgent:
+                self._open_urgent = None
+
+    # Keepalives behind batches that a router delays.
+
+    def _expect_keepalive(self, ttl_ms: int) -> None:
+        due_ms = self._runtime.now_ms + ttl_ms / KEEPALIVE_WAIT_PART
+        if due_ms < self._keepalives_due_ms:
+            self._keepalives_due_ms = due_ms
+            if self._in_flight:
+                self._runtime.wake(due_ms)
+
+    def _send_keepalives(self, now_ms: float) -> None:
+        """Send the keepalives that wait, although the window is full."""
+        if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX + KEEPALIVE_BATCHES_MAX:
+            return
+        self._keepalives_due_ms = inf
+        apart = Batch(now_ms, now_ms + self._runtime.timeout_ms)
+        for batch in [*self.urgent, *self.queue]:
+            kept: list[int] = []
+            for at, kind in enumerate(batch.kinds):
+                if kind == _KEEPALIVE and not apart.full:
+                    apart.add_from(batch, at)
+                    apart.deadline_ms = min(apart.deadline_ms, batch.deadline_ms)
+                else:
+                    kept.append(at)
+            if len(kept) < len(batch.callers):
+                self._keep(batch, kept)
+        if not apart.callers:
+            return
+        if self._seal(apart, now_ms):
+            self._send(apart, now_ms)
+        else:
+            self.urgent.appendleft(apart)
+
     # Sending.
 
     def flush(self, now_ms: float) -> None:
         """Send what the window has room for."""
+        if self.order.lines and self._may_send(now_ms):
+            self._drop_abandoned()
         if self.resend:
             for batch in [batch for batch in self.resend if batch.resend_ms <= now_ms]:
                 if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX:
@@ -319,6 +454,20 @@ class ReadChannel:
                     self._send(batch, now_ms)
                 else:
                     self._abandon(batch, unwritable)
+        if not (self.queue or self.urgent):
+            self._keepalives_due_ms = inf
+        elif self._keepalives_due_ms > now_ms:
+            self._runtime.wake(self._keepalives_due_ms)
+        elif self._in_flight:
+            self._send_keepalives(now_ms)
+
+    def _may_send(self, now_ms: float) -> bool:
+        """Return whether a batch with ordinary operations is about to leave."""
+        if any(batch.resend_ms <= now_ms for batch in self.resend):
+            return True
+        if not self.queue or self.free_ms > now_ms:
+            return False
+        return not self._in_flight or self._may_follow(self.queue[0], now_ms)
 
     def _may_follow(self, batch: Batch, now_ms: float) -> bool:
         """Whether it may leave although another is under way."""
@@ -508,11 +657,23 @@ class ReadChannel:
         batch.expired = True
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):
             caller.failed(kind, error)
+        if self.order.lines and isinstance(error, OutcomeUnknown):
+            # Their callers expect an answer to follow.
+            for caller, name in zip(batch.callers, batch.names, strict=True):
+                write = self.order.issued(name, caller)
+                if write is not None:
+                    self.order.leave(name, write)
+                    self.issue_in_order(name)
 
     # Time and trouble.
 
     def expire(self, now_ms: float) -> None:
         """Tell the callers whose deadline has passed."""
+        if self._parked:
+            self._drop_abandoned()
+            for name in [name for name, batch in self._parked.items() if batch.deadline_ms <= now_ms]:
+                if name in self._parked:
+                    self._abandon(self._parked.pop(name), earlier_write_unanswered(name))
         begun_ms = now_ms - self._runtime.timeout_ms / SHARED_TIME
         if self._open is not None and self._open.begun_ms <= begun_ms:
             self._open = None
@@ -564,13 +725,13 @@ class ReadChannel:
 
     def callers(self) -> list[Caller]:
         """Whoever waits for an answer."""
-        batches = (*self._in_flight.values(), *self.resend, *self.urgent, *self.queue)
+        batches = (*self._in_flight.values(), *self.resend, *self.urgent, *self.queue, *self._parked.values())
         return [caller for batch in batches for caller in batch.callers]
 
     def close(self, error: HoldfastError) -> None:
         """Nothing is sent any more. What was sent may have been carried out; ``error`` is what became of the rest."""
-        sent, unsent = [*self._in_flight.values(), *self.resend], [*self.urgent, *self.queue]
-        self._in_flight, self.resend, self.queue, self.urgent = {}, [], deque(), deque()
+        sent, unsent = [*self._in_flight.values(), *self.resend], [*self.urgent, *self.queue, *self._parked.values()]
+        self._in_flight, self.resend, self.queue, self.urgent, self._parked = {}, [], deque(), deque(), {}
         self._open = self._open_urgent = None
         for batch in sent:
             self._abandon(batch, OutcomeUnknown(f"{error} before the answer came"))
@@ -578,7 +739,9 @@ class ReadChannel:
             self._abandon(batch, error)
 
     def next_due_ms(self) -> float:
-        due = min((batch.deadline_ms for batch in (*self.urgent, *self.queue)), default=inf)
+        due = min((batch.deadline_ms for batch in (*self.urgent, *self.queue, *self._parked.values())), default=inf)
+        if self._keepalives_due_ms > self._runtime.now_ms:
+            due = min(due, self._keepalives_due_ms)
         if self.free_ms and self.queue:
             due = min(due, self.free_ms)
         for batch in (self._open, self._open_urgent):
@@ -620,8 +783,8 @@ class WriteChannel(ReadChannel):
     def unregister(self) -> None:
         """The group knows the number no more. What was to be sent under it would mean something else under another."""
         self.registered(0)
-        queue = (*self.urgent, *self.queue)
-        self.queue, self.urgent, self._open, self._open_urgent = deque(), deque(), None, None
+        queue = (*self.urgent, *self.queue, *self._parked.values())
+        self.queue, self.urgent, self._open, self._open_urgent, self._parked = deque(), deque(), None, None, {}
         for batch in queue:
             for caller, kind in zip(batch.callers, batch.kinds, strict=True):
                 caller.answered(kind, _UNREGISTERED, 0, 0, None, 0, 0.0)

@@ -518,8 +518,15 @@ PRIORITY: Final = bytes(
 that has seen by what stands for the session that it is its caller's own (``vouched``), all."""
 
 
-def is_priority(kind: int, options: Options | None, *, vouched: bool = False) -> bool:
-    """Whether one operation has priority."""
+REFUSABLE: Final = 1
+"""As the lease of a WITHDRAW without a token: its client treats it as an ordinary operation, so a router may refuse the
+batch. SDK 0.4.0 does not set it, and would not send the keepalives of a refused batch apart. Groups ignore it."""
+
+
+def is_priority(kind: int, options: Options | None, *, token: int | None = None, vouched: bool = False) -> bool:
+    """Return whether one operation has priority. A withdrawal with the token 0 has none: no holder needs it."""
+    if token == 0 and kind == Kind.WITHDRAW:
+        return False
     return kind in PRIORITY and (vouched or not (kind == Kind.END and options is not None and options.session))
 
 

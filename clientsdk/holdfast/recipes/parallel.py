@@ -151,7 +151,7 @@ async def ask_each(
                     exceeded = error
         finally:
             for _, call in calls:
-                settle(call)  # so that it is not tried again
+                settle(call)  # takes back the calls that have no answer
         # The wait for the rate may have left no time for a quota share to arrive. So ask again while that helps.
         if exceeded is not None and len(answers) == before:
             raise exceeded

@@ -1,0 +1,108 @@
+"""Keeps a client's writes to one name in order.
+
+A batch that is refused or lost is sent again, possibly behind newer ones. That does no harm to operations that name a
+grant by its token. Offers, withdrawals, proclaimed values and breaks overwrite each other, so such a write is issued
+only when no earlier one can overtake it any more.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from holdfast.protocol.frames import Kind
+
+_REPEATABLE: Final = bytes([Kind.MARK, Kind.WITHDRAW, Kind.UNMARK])
+"""Two writes of one of these kinds have the same effect in either order."""
+ORDERED: Final = _REPEATABLE + bytes([Kind.PROCLAIM, Kind.FORCE])
+_MIXED: Final = 0
+
+
+class Write(Protocol):
+    """An operation of an ``ORDERED`` kind."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether its caller has stopped waiting, because it was cancelled or timed out."""
+
+    def issue(self) -> None:
+        """Add the operation to its channel."""
+
+
+class _Line:
+    """The writes to one name."""
+
+    __slots__ = ("batch", "issued", "kind", "last", "waiting")
+
+    def __init__(self) -> None:
+        self.issued: dict[Write, None] = {}
+        """Writes that may still take effect."""
+        self.kind = _MIXED
+        """Their common kind, if their order does not matter."""
+        self.batch: object = None
+        """The batch that has all of them, if there is one."""
+        self.last: Write | None = None
+        self.waiting: dict[Write, int] = {}
+        """Writes that were not issued yet, oldest first, with their kinds."""
+
+
+class WriteOrder:
+    """The ordered writes of one client to one group."""
+
+    def __init__(self) -> None:
+        self.lines: dict[str, _Line] = {}
+        """By name. A name has a line only while a write to it may still take effect."""
+
+    def enter(self, name: str, write: Write, kind: int) -> None:
+        """Queue a write until :meth:`next_to_issue` returns it."""
+        self.lines.setdefault(name, _Line()).waiting[write] = kind
+
+    def leave(self, name: str, write: Write) -> None:
+        """Remove a write that was answered or will never take effect. Call :meth:`next_to_issue` afterwards."""
+        line = self.lines.get(name)
+        if line is not None:
+            line.issued.pop(write, None)
+            line.waiting.pop(write, None)
+
+    def next_to_issue(self, name: str, open_batch: object) -> Write | None:
+        """Return the next write that may be issued now. ``open_batch``: the batch that it would join, or None."""
+        line = self.lines.get(name)
+        if line is None:
+            return None
+        if not line.waiting:
+            if not line.issued:
+                del self.lines[name]
+            return None
+        write, kind = next(iter(line.waiting.items()))
+        if not line.issued:
+            line.kind = kind if kind in _REPEATABLE else _MIXED
+        elif kind != line.kind:
+            if open_batch is None or line.batch is not open_batch:
+                return None
+            line.kind = _MIXED
+        del line.waiting[write]
+        line.issued[write] = None
+        line.last = write
+        return write
+
+    def joined(self, name: str, batch: object) -> None:
+        """Note the batch to which a write was added, or None if a write has left its batch to be repeated."""
+        line = self.lines[name]
+        line.batch = batch if len(line.issued) == 1 or line.batch is batch else None
+
+    def is_waiting(self, name: str, write: Write) -> bool:
+        return name in self.lines and write in self.lines[name].waiting
+
+    def is_overtaken(self, name: str, write: Write) -> bool:
+        """Return whether a later write was issued that this one would overwrite if it were repeated."""
+        line = self.lines.get(name)
+        return line is not None and line.kind == _MIXED and line.last is not write
+
+    def issued(self, name: str, caller: object) -> Write | None:
+        """Return the caller of an operation if it is an ordered write to this name."""
+        line = self.lines.get(name)
+        return caller if line is not None and caller in line.issued else None
+
+    def has_abandoned(self, name: str) -> bool:
+        """Return whether a write to this name may still take effect although its call has ended."""
+        line = self.lines.get(name)
+        return line is not None and any(write.is_abandoned for write in line.issued)

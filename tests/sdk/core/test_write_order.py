@@ -1,0 +1,165 @@
+"""A client's writes to one name take effect in the order of their calls, also after a cancellation or a timeout."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.core.call import Call, CoordinatingCall
+from holdfast.core.lock import State
+from holdfast.errors import OutcomeUnknown, Unavailable
+from holdfast.protocol.errors import Code
+from holdfast.protocol.frames import REFUSABLE, Kind, MarkKind, Options, Status
+from holdfast.protocol.messages import Refusal
+from tests.sdk.service import name_in
+from tests.sdk.world import Peer, Promise, World, held, section_of
+
+NAME, OTHER = name_in(1, "jobs/a"), name_in(1, "jobs/b")
+
+
+def write(peer: Peer, kind: Kind, name: str = NAME, token: int = 0, value: bytes = b"") -> Promise:
+    promise = Promise()
+    lease = int(MarkKind.OFFER) if kind == Kind.MARK else 0
+    CoordinatingCall(peer.core, promise, int(kind), name, token, Options(metadata=value), lease=lease)
+    return promise
+
+
+def refuse_once(world: World, code: Code, retry_after_ms: int) -> None:
+    refusals = [Refusal(code, "not now", retry_after_ms)]
+    world.refuse = lambda group, kinds: refusals.pop() if refusals else None
+
+
+def lose_requests(peer: Peer) -> None:
+    """Lose what the client has sent. It sends that again when the response is overdue."""
+    peer.world.flush()
+    assert peer.up
+    peer.up.clear()
+
+
+def view_of(peer: Peer, name: str = NAME) -> list:
+    Call(peer.core, promise := Promise(), int(Kind.GET), name)
+    peer.world.settle()
+    return promise.result[2]
+
+
+def value_of(peer: Peer) -> bytes:
+    return view_of(peer)[3][0][6]
+
+
+def is_offered(peer: Peer, name: str = NAME) -> bool:
+    return bool(view_of(peer, name)[6])
+
+
+@pytest.mark.parametrize("code", [Code.THROTTLED, Code.OVERLOADED])
+def test_cancelled_write_is_left_out_of_a_refused_batch(world: World, peer: Peer, code: Code) -> None:
+    refuse_once(world, code, 1000)
+    cancelled, kept = write(peer, Kind.MARK), write(peer, Kind.MARK, OTHER)
+    world.settle()
+    cancelled.drop()
+    world.pass_time(2000)
+    assert kept.result[0] == Status.OK
+    assert (is_offered(peer), is_offered(peer, OTHER)) == (False, True)
+    assert peer.core.is_settled
+
+
+def test_cancelled_write_that_has_not_left_is_never_sent(world: World, peer: Peer) -> None:
+    write(peer, Kind.MARK).drop()
+    world.settle()
+    assert (world.log, peer.core.is_settled, peer.core.group(1).writes.order.lines) == ([], True, {})
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+def test_later_value_stays_when_the_earlier_write_is_sent_again(world: World, peer: Peer, is_cancelled: bool) -> None:
+    token = held(peer.lock(NAME, ttl_ms=60_000)).hold.token
+    refuse_once(world, Code.OUTCOME_UNKNOWN, 1000)
+    world.rng.random = lambda: 1.0  # The refused copy is not applied.
+    old = write(peer, Kind.PROCLAIM, token=token, value=b"old")
+    world.settle()
+    new = write(peer, Kind.PROCLAIM, token=token, value=b"new")
+    if is_cancelled:
+        old.drop()
+    world.pass_time(2000)
+    assert (new.result[0], value_of(peer)) == (Status.OK, b"new")
+
+
+def test_withdrawal_waits_for_an_offer_that_timed_out(world: World, peer: Peer) -> None:
+    offer = write(peer, Kind.MARK)
+    lose_requests(peer)
+    world.pass_time(5100)
+    assert isinstance(offer.error, OutcomeUnknown)
+    withdrawal = write(peer, Kind.WITHDRAW)
+    world.pass_time(4000)
+    assert (withdrawal.result[0], is_offered(peer)) == (Status.OK, False)
+
+
+def test_priority_operations_do_not_overtake_an_abandoned_offer(world: World, peer: Peer) -> None:
+    lock, other = held(peer.lock(NAME, ttl_ms=60_000)), held(peer.lock(OTHER, ttl_ms=60_000))
+    world.log.clear()
+    offer = write(peer, Kind.MARK)
+    lose_requests(peer)
+    world.pass_time(5100)
+    assert offer.done()
+    write(peer, Kind.WITHDRAW, token=lock.hold.token)
+    lock.release()
+    other.release()
+    world.pass_time(4000)
+    expected = [(Kind.RELEASE, OTHER), (Kind.MARK, NAME), (Kind.WITHDRAW, NAME), (Kind.RELEASE, NAME)]
+    assert [(kind, name) for _, kind, name in world.log] == expected
+
+
+def test_break_that_timed_out_does_not_break_the_clients_next_hold(world: World, peer: Peer) -> None:
+    Call(peer.core, Promise(), int(Kind.FORCE), NAME, options=Options(now=True))
+    lose_requests(peer)
+    world.pass_time(5100)
+    lock = peer.lock(NAME, ttl_ms=60_000)
+    lock.acquire()
+    world.pass_time(4000)
+    assert (lock.state(), lock.losses) == (State.HELD, [])
+
+
+def test_writes_behind_an_unanswered_one_fail_at_their_deadline(world: World, peer: Peer) -> None:
+    world.refuse = lambda group, kinds: Refusal(Code.OUTCOME_UNKNOWN, "no leader") if Kind.FORCE in kinds else None
+    Call(peer.core, Promise(), int(Kind.FORCE), NAME)
+    world.pass_time(5100)
+    promises = [write(peer, Kind.MARK), peer.lock(NAME).acquire()]
+    world.pass_time(5100)
+    assert [type(promise.error) for promise in promises] == [Unavailable, Unavailable]
+    assert not is_offered(peer)
+
+
+def test_concurrent_writes_to_one_name_share_batches(world: World, peer: Peer) -> None:
+    token = held(peer.lock(NAME)).hold.token
+    world.copies.clear()
+    promises = [write(peer, Kind.PROCLAIM, token=token, value=b"first")]
+    world.flush()
+    promises += [write(peer, Kind.PROCLAIM, token=token, value=b"%d" % number) for number in range(1500)]
+    for promise in promises[1:1200]:
+        promise.drop()
+    world.settle()
+    assert all(promise.done() for promise in promises)
+    assert (len(world.copies), value_of(peer)) == (2, b"1499")
+
+
+def test_withdrawal_without_a_token_is_marked_as_refusable(world: World, peer: Peer) -> None:
+    write(peer, Kind.WITHDRAW)
+    write(peer, Kind.WITHDRAW, OTHER, token=7)
+    world.flush()
+    assert peer.sent[0].leases == [REFUSABLE, 0]
+
+
+def test_keepalives_pass_a_window_of_delayed_batches(world: World, peer: Peer) -> None:
+    lock, delayed = held(peer.lock(NAME, ttl_ms=300)), []
+    for step in range(100):
+        Call(peer.core, Promise(), int(Kind.RELEASE), OTHER, step + 1)
+        world.step(20)
+        world.flush()
+        while peer.up:
+            batch = section_of(peer.up[0][0], peer.up[0][3])
+            # A router delays the flood, unless the batch has a keepalive that is due.
+            if batch is not None and Kind.KEEPALIVE not in batch.kinds:
+                delayed.append(peer.up.popleft())
+            else:
+                world.deliver_up(peer)
+        while peer.down:
+            world.deliver_down(peer)
+    assert delayed
+    assert (lock.state(), lock.losses) == (State.HELD, [])
