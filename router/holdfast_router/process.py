@@ -29,6 +29,7 @@ from holdfast.servers.recent import percentiles_ms
 
 from .admin.audit import Auditor
 from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter
+from .admission.priority import PriorityBudgets
 from .console.service import Console
 from .dispatch.groups import Groups
 from .dispatch.nodes import NodeConnections
@@ -83,6 +84,9 @@ class Router:
         local = LocalLimiter(self._loop.time)
         redis = _redis(redis_url, formation.cluster, local) if redis_url else None
         self.limiter = RateLimiter(self.directory.quotas, local, redis)
+        self._budgets = PriorityBudgets(
+            self.directory.quotas, lambda: len(self._groups.of_locks), self._loop.time, self._loop.call_later
+        )
         self._table_version = 0
         self._acceptor: Acceptor | None = None
         self._stopping = asyncio.Event()
@@ -106,8 +110,9 @@ class Router:
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
         self._routes = Routes(self._remind, self._loop.call_later)
         self._requests = Requests(
-            self.directory, self.limiter, self._groups, self._auditor, self._watches, self._routes, self.tracer
-        )
+            self.directory, self.limiter, self._budgets, self._groups, self._auditor, self._watches, self._routes,
+            self.tracer,
+        )  # fmt: skip
         self._node_connections = self._links(formation, tls, draw(8).hex())
         self._groups.start(self._node_connections.live, self._requests.deliver)
         self._status: ClusterStatus = ClusterStatus(self._node_connections, self._account)
@@ -117,6 +122,7 @@ class Router:
             self._listener,
             formation.secret,
             self.limiter,
+            budgets=self._budgets,
             note=self._auditor.note,
             administration=self.administration,
             authenticate=self.directory.authenticate,
@@ -263,6 +269,7 @@ class Router:
         self._status.close()
         await self._auditor.close()
         await self.limiter.close()
+        self._budgets.close()
         self._watches.close()
         self._routes.close()
         await self._node_connections.close()
@@ -314,6 +321,7 @@ class Router:
         record = directory.record
         assert record is not None
         deleted = said.deleted if isinstance(said, MetaDelta) else self.limiter.counts.keys() - directory.tenants.keys()
+        self._budgets.forget(deleted)
         self.limiter.forget(deleted)
         self.tracer.forget(deleted)
         self.operations.forget(deleted)

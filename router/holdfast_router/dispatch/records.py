@@ -97,10 +97,13 @@ class BatchKinds(msgspec.Struct, array_like=True, gc=False):
     kinds: bytes
 
 
-class BatchOptions(BatchKinds, array_like=True, gc=False):
+class BatchLeases(BatchKinds, array_like=True, gc=False):
     seqs: msgspec.Raw
     names: msgspec.Raw
-    leases: msgspec.Raw
+    leases: list[int]
+
+
+class BatchOptions(BatchLeases, array_like=True, gc=False):
     tokens: msgspec.Raw
     ttls: msgspec.Raw
     waits: msgspec.Raw
@@ -113,5 +116,6 @@ class AnswerTokens(msgspec.Struct, array_like=True, gc=False):
 
 
 decode_kinds = decoder(BatchKinds)
+decode_leases = decoder(BatchLeases)
 decode_options = decoder(BatchOptions)
 decode_tokens = decoder(AnswerTokens)

@@ -28,12 +28,14 @@ from holdfast.protocol.tenants import KeyRole, Principal
 from ..admin.service import Administration
 from ..admission.decision import Standing
 from ..admission.limiter import RateLimiter
+from ..admission.priority import PriorityBudgets
 from ..sdk.listener import ClientListener
 from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
 from .local_link import Links
 from .locks import LockOperations
+from .priority import within_budget
 from .request_limits import AdmissionGuard, kind_of
 from .requests import (
     Acquire,
@@ -87,6 +89,7 @@ class Operations:
         secret: str,
         limiter: RateLimiter,
         *,
+        budgets: PriorityBudgets,
         note: Note,
         administration: Administration,
         authenticate: Callable[[str, str], Principal],
@@ -103,6 +106,7 @@ class Operations:
         """The clients of ``/v1/hold``. To a group they are other clients than those that release by LockID, so below
         level 5, too, such a release revokes a hold and does not free it."""
         self._admission = AdmissionGuard(limiter)
+        self._budgets = budgets
         signer = TextSigner(secret)
         self._locks = LockOperations(self._core_of, self._holding_core_of, signer, HoldSecrets(secret))
         self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms)
@@ -129,7 +133,8 @@ class Operations:
     async def _admitted(self, caller: Caller, asked: A, carry_out: Callable[[Caller, A], Awaitable[R]]) -> R:
         outcome: object = None
         try:
-            outcome = result = await self._admission.admitted(caller.tenant, asked, lambda: carry_out(caller, asked))
+            admitted = partial(self._admission.admitted, caller.tenant, asked, partial(carry_out, caller, asked))
+            outcome = result = await within_budget(self._budgets, caller, asked, admitted)
             return result
         except HoldfastError as error:
             outcome = refusal_of(error)

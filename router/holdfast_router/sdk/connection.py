@@ -6,7 +6,7 @@ import asyncio
 from itertools import count
 from typing import Final
 
-from holdfast.protocol.frames import encode
+from holdfast.protocol.frames import OperationBatch, encode
 from holdfast.protocol.limits import CALLER_CHARS_MAX
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.permissions import kinds_allowed
@@ -14,6 +14,8 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 
 from ..admission.meters import KeyMeter
+from ..admission.priority import PriorityRequest
+from ..dispatch.records import PendingBatch
 
 OUTSTANDING_MAX = 256
 """Requests in flight of one connection. Beyond, the router stops reading until half of them are answered."""
@@ -33,6 +35,7 @@ class ClientConnection:
     __slots__ = (
         "admitted",
         "attribution",
+        "budgeted",
         "changing",
         "connection",
         "host",
@@ -64,6 +67,8 @@ class ClientConnection:
         self.outstanding = 0
         self.admitted = 0
         """Operations in flight that the rate limiter admitted."""
+        self.budgeted: dict[PendingBatch, tuple[PriorityRequest, OperationBatch]] = {}
+        """Unanswered priority batches that the tenant's budget has looked at."""
         self.paused = False
         self.penalized = False
         """Whether nothing is read for a moment, because it retried too early."""

@@ -12,10 +12,11 @@ from zlib import crc32
 
 import msgspec
 
-from holdfast.protocol.errors import BadMessage, Code, HoldfastError, Moved, TooLarge
+from holdfast.protocol.errors import BadMessage, Code, HoldfastError, Moved, Overloaded, TooLarge
 from holdfast.protocol.frames import (
     FIRST_READ,
     PRIORITY,
+    REFUSABLE,
     UNREADABLE,
     Kind,
     OperationBatch,
@@ -33,22 +34,30 @@ from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.tracing import decode_traced_request
 
 from ..admin.audit import Auditor, acts_of
-from ..admission.decision import LATER, Decision
+from ..admission.decision import LATER, RATE, Decision, Denied
+from ..admission.large_reads import SMALL_BYTES, LargeReads
 from ..admission.limiter import RateLimiter
+from ..admission.priority import PriorityBudgets, PriorityRequest
 from ..dispatch.group import GroupDispatch
 from ..dispatch.groups import Groups, no_such_group
-from ..dispatch.records import Outcome, PendingBatch, decode_kinds, decode_options
+from ..dispatch.records import Outcome, PendingBatch, decode_kinds, decode_leases, decode_options
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
 from ..operation_kinds import LOOKING_AT_MANY, NAMING_PREFIX, PRIVATE_READS, READS, WITHOUT_META, WRITES
 from ..traces.tracer import Tracer
 from .connection import ClientConnection
 from .listener import Routes
+from .priority import is_vital, leases_of, only_withdraws_offers, results_of
 from .watches import Watches
 
 CLAIMED_NAMES_PER_OPERATION: Final = 16
 """A claim is charged one more operation for so many names that it chooses from."""
+DECODED_BYTES: Final = 256
+"""The memory that a decoded operation takes while its batch waits, besides its name."""
+BUDGET_WAIT_PART: Final = 0.9
+"""A batch waits for the priority budget for this part of its time at most, so that its refusal arrives in time."""
 
+_WITHDRAW: Final = int(Kind.WITHDRAW)
 _CLAIM: Final = int(Kind.CLAIM)
 _CANCEL: Final = int(Kind.CANCEL)
 _REGISTER: Final = bytes([Kind.REGISTER])
@@ -67,6 +76,7 @@ class Requests:
         self,
         directory: Directory,
         limiter: RateLimiter,
+        budgets: PriorityBudgets,
         groups: Groups,
         auditor: Auditor,
         watches: Watches,
@@ -76,6 +86,8 @@ class Requests:
         self._tracer = tracer or Tracer()
         self._directory = directory
         self._limiter = limiter
+        self._budgets = budgets
+        self._large_reads = LargeReads()
         self._groups = groups
         self._auditor = auditor
         self._watches = watches
@@ -130,7 +142,17 @@ class Requests:
             if batch.trace is not None:
                 tracer.end_batch(batch, caller.connection, refusal)
             return
+        if kind == _READ and not priority and self._large_reads.buckets:
+            throttled = self._large_reads.refusal(tenant.number, tenant.quotas, now)
+            if throttled is not None:
+                self._refuse(caller, group, batch, refusal_of(throttled))
+                return
         if not caller.is_router:
+            if priority and not (
+                self._budgets.admit_unseen(tenant.number, operations)
+                or self._ask_budget(caller, group, batch, tenant.quotas.rate)
+            ):
+                return
             decision = self._limiter.ask(tenant.number, operations, priority=priority)
             if decision is LATER:
                 caller.asked()
@@ -142,7 +164,60 @@ class Requests:
         caller.asked(operations)
         self._carry(caller, group, batch, looked=True)
 
+    def _ask_budget(self, caller: ClientConnection, group: int, batch: PendingBatch, rate: int) -> bool:
+        """Return whether a priority batch may go on now. Otherwise it waits, or has been refused."""
+        try:
+            decoded = decode_batch(batch.body)
+            leases = leases_of(group, decoded) if len(decoded.kinds) == batch.operations else []
+        except UNREADABLE:
+            leases = []
+        if not leases:
+            return True  # The checker refuses it.
+        deadline = batch.arrived + (batch.deadline - batch.arrived) * BUDGET_WAIT_PART
+        # Reads have a sender of their own: the many TICKETS after a change of leader must not delay releases.
+        request = PriorityRequest(
+            batch.tenant, (caller.number, batch.kind), leases, len(batch.body) + DECODED_BYTES * batch.operations,
+            deadline, partial(self._budget_decided, caller, group, batch), is_vital(decoded),
+        )  # fmt: skip
+        wait_s = self._budgets.admit(request)
+        if wait_s and only_withdraws_offers(decoded):
+            # If it waited here, it would fill its client's window. No keepalive travels with it.
+            self._refuse(caller, group, batch, refusal_of(Denied(RATE, rate, wait_s).error()))
+            return False
+        caller.budgeted[batch] = request, decoded
+        if wait_s:
+            caller.asked()
+            self._budgets.wait(request)
+        return not wait_s
+
+    def _budget_decided(
+        self, caller: ClientConnection, group: int, batch: PendingBatch, error: Overloaded | None
+    ) -> None:
+        """A priority batch has waited for the budget."""
+        if error is None and batch.tenant in self._directory.tenants:
+            self._limiter.ask(batch.tenant, batch.operations, priority=True)
+            self._decided(caller, group, batch, None)
+            return
+        caller.answered()
+        if error is not None and batch.tenant in self._directory.tenants:
+            self._limiter.overloaded(batch.tenant, batch.operations)
+            self._refuse(caller, group, batch, refusal_of(error))
+        else:
+            self._refuse(caller, group, batch, _DELETED)
+
+    def _settle_budget(self, caller: ClientConnection, batch: PendingBatch, answers: bytes | None) -> None:
+        """Tell the budget how a batch has ended, if it has looked at it."""
+        if batch not in caller.budgeted:
+            return
+        request, decoded = caller.budgeted.pop(batch)
+        if answers is None:
+            self._budgets.unanswered(request, was_sent=batch.copies > 0)
+        else:
+            results, more_excess = results_of(decoded, answers)
+            self._budgets.answered(request, results, more_excess)
+
     def _refuse(self, caller: ClientConnection, group: int, batch: PendingBatch, refusal: Refusal) -> None:
+        self._settle_budget(caller, batch, None)
         caller.refuse(group, batch.request, refusal)
         if batch.trace is not None:
             self._tracer.end_batch(batch, caller.connection, refusal)
@@ -153,7 +228,7 @@ class Requests:
         self._limiter.overloaded(tenant, operations)
 
     def _decided(self, caller: ClientConnection, group: int, batch: PendingBatch, decision: Decision) -> None:
-        """The rate limiter has asked Redis about a batch."""
+        """The rate limiter has decided about a batch that had to wait."""
         if decision is None:
             caller.admitted += batch.operations
         if caller.connection.closed:
@@ -273,10 +348,16 @@ class Requests:
     def on_gone(self, caller: ClientConnection) -> None:
         if caller.principal is not None:
             self._end_all(caller)
+        for batch in list(caller.budgeted):
+            self._settle_budget(caller, batch, None)
         self._watches.gone(caller)
         if caller.outstanding:
             self._groups.drop_caller(caller)
         self._routes.gone(caller)
+
+    def _charge_read(self, number: int, size: int) -> None:
+        if size > SMALL_BYTES and (tenant := self._directory.tenants.get(number)) is not None:
+            self._large_reads.charge(number, tenant.quotas, size, self._loop.time())
 
     def deliver(self, group: int, outcome: Outcome) -> None:
         batch = outcome.batch
@@ -285,11 +366,15 @@ class Requests:
             assert isinstance(caller, InternalCall)
             caller.settle(outcome)
             return
+        if batch.kind == _READ and not batch.priority and outcome.answers is not None:
+            self._charge_read(batch.tenant, len(outcome.answers))
         if caller.connection.closed:
             return  # Its operations in flight ended with it.
         caller.answered(batch.operations)
         if not caller.is_router:
             self._limiter.ended(batch.tenant, batch.operations, self._loop.time() - batch.arrived)
+        if caller.budgeted:
+            self._settle_budget(caller, batch, outcome.answers)
         if outcome.answers is not None:
             self._routes.learn(group, batch, caller, outcome.answers)
             caller.connection.send(_ANSWERS, group, batch.request, outcome.answers)
@@ -403,6 +488,8 @@ def charge_of(data: bytes, *, vouched: bool) -> tuple[int, bool]:
         kinds = decode_kinds(data).kinds[:OPERATIONS_PER_BATCH_MAX]
         if not kinds or kinds.translate(None, PRIORITY):
             return len(kinds) or 1, False
+        if _WITHDRAW in kinds and (_WITHDRAW, REFUSABLE) in zip(kinds, decode_leases(data).leases, strict=False):
+            return len(kinds), False
         return len(kinds), _END not in kinds or all_priority(kinds, decode_options(data).options, vouched=vouched)
     except UNREADABLE:
         return 1, False

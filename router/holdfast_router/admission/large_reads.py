@@ -1,0 +1,45 @@
+"""Limits the bytes that a tenant reads: one GET costs one operation, but can show 256 holders with their metadata."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.errors import Throttled
+from holdfast.protocol.tenants import Quotas
+
+from .decision import RATE
+from .limiter import TokenBucket
+
+SMALL_BYTES: Final = 4096
+"""Responses up to this size are not counted."""
+BYTES_PER_OPERATION: Final = 2048
+"""Bytes that a tenant may read at each router for each operation of its rate and its burst."""
+RATE_MIN: Final = 100
+BURST_MIN: Final = 512
+"""A lower rate or burst counts as this one."""
+
+
+class LargeReads:
+    """The size of a response is known only afterwards, so a tenant pays with a pause before its next read."""
+
+    def __init__(self) -> None:
+        self.buckets: dict[int, TokenBucket] = {}
+        """By tenant, the buckets that may not be full. A token is a byte."""
+
+    def charge(self, tenant: int, quotas: Quotas, size: int, now: float) -> None:
+        rate, burst = max(quotas.rate, RATE_MIN), max(quotas.burst, BURST_MIN)
+        bucket = self.buckets.get(tenant)
+        if bucket is None:
+            self.buckets = {other: each for other, each in self.buckets.items() if each.full_after_s(now) > 0}
+            bucket = self.buckets[tenant] = TokenBucket(1.0, BYTES_PER_OPERATION * burst, now)
+        bucket.resize(BYTES_PER_OPERATION * rate, BYTES_PER_OPERATION * burst, now)
+        bucket.tokens -= size
+
+    def refusal(self, tenant: int, quotas: Quotas, now: float) -> Throttled | None:
+        """Return the error for a read of this tenant, or None if it may read."""
+        bucket = self.buckets.get(tenant)
+        if bucket is None or bucket.take(0, now):
+            return None
+        wait_ms = int(1000 * (1 - bucket.tokens) / bucket.rate) + 1
+        text = f"the quota of {bucket.rate:.0f} bytes read per second is used up: try again in {wait_ms} ms"
+        return Throttled(text, wait_ms, RATE, quotas.rate)

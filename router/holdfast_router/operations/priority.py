@@ -1,0 +1,81 @@
+"""Applies the budget of priority operations (``admission.priority``) to requests over HTTP and gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from holdfast.core.runtime import settle
+from holdfast.errors import HoldfastError
+from holdfast.protocol.errors import Overloaded
+from holdfast.protocol.frames import Kind
+
+from ..admission.priority import ENDED, FAILED, NO_LEASE, PriorityBudgets, PriorityRequest
+from .callers import Caller
+from .request_limits import charge_of, kind_of
+from .requests import Batch, Leased
+
+T = TypeVar("T")
+
+WAIT_S_MAX: Final = 4.0
+"""How long a request waits for the budget before it is refused."""
+_RENEWING: Final = (Kind.RENEW, Kind.KEEPALIVE)
+_NAMING_A_LEASE: Final = ("lock_id", "name", "token", "session")
+
+
+async def within_budget(
+    budgets: PriorityBudgets, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]
+) -> T:
+    """Carry out a request, after a wait if it has only priority operations and the tenant sends too many of them.
+
+    The wait comes before the router's own client, which all callers of a tenant share. Raises :class:`Overloaded`.
+    """
+    count, is_priority = charge_of(asked)
+    if not is_priority or budgets.admit_unseen(caller.tenant, count):
+        return await carry_out()
+    loop = asyncio.get_running_loop()
+    decision: asyncio.Future[Overloaded | None] = loop.create_future()
+    operations: Sequence[Struct] = asked.operations if isinstance(asked, Batch) else (asked,)
+    # Processes with one key and address cannot be told apart, but a flood of one operation does not delay the others.
+    sender = caller.principal.key, caller.address, type(asked)
+    request = PriorityRequest(
+        caller.tenant,
+        sender,
+        [_lease_of(operation) for operation in operations],
+        len(msgspec.msgpack.encode(asked)),
+        loop.time() + WAIT_S_MAX,
+        partial(settle, decision),
+    )
+    outcomes: Sequence[object] | None = None
+    was_sent = False
+    try:
+        if budgets.admit(request):
+            budgets.wait(request)
+            if (refusal := await decision) is not None:
+                raise refusal
+        was_sent = True
+        result = await carry_out()
+        outcomes = result if isinstance(result, list) else (result,)
+        return result
+    finally:
+        if outcomes is None:
+            budgets.unanswered(request, was_sent=was_sent)
+        else:
+            budgets.answered(request, [_result_of(outcome) for outcome in outcomes])
+
+
+def _lease_of(operation: Struct) -> int:
+    if kind_of(type(operation)) not in _RENEWING:
+        return NO_LEASE
+    return hash(tuple(getattr(operation, field, None) for field in _NAMING_A_LEASE))
+
+
+def _result_of(outcome: object) -> int:
+    if isinstance(outcome, Leased):
+        return max(outcome.expires_in_ms, 1)
+    return FAILED if isinstance(outcome, HoldfastError) else ENDED

@@ -1,0 +1,66 @@
+"""Describes batches of priority operations and their answers for the budget (``admission.priority``)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.frames import Kind, OperationBatch, Status, decode_answers
+
+from ..admission.priority import ENDED, FAILED, NO_LEASE
+
+ROWS_PER_EXCESS: Final = 16
+"""Rows that HOLDS may look at for the cost of one operation."""
+
+_KEEPALIVE: Final = int(Kind.KEEPALIVE)
+_HOLDS: Final = int(Kind.HOLDS)
+_WITHDRAW: Final = int(Kind.WITHDRAW)
+_RENEWING_BY_TOKEN: Final = bytes([Kind.RENEW, Kind.SETTLE])
+_ENDING: Final = bytes([Kind.RELEASE, Kind.FINISH, Kind.END, Kind.WITHDRAW])
+_OK: Final = int(Status.OK)
+_CHANGED: Final = int(Status.CHANGED)
+
+
+def leases_of(group: int, batch: OperationBatch) -> list[int]:
+    """Return the key of the lease that each operation renews. The list is empty if the columns differ in length."""
+    if not len(batch.kinds) == len(batch.names) == len(batch.leases) == len(batch.tokens):
+        return []
+    keys = []
+    columns = zip(batch.kinds, batch.names, batch.leases, batch.tokens, strict=True)
+    for at, (kind, name, lease, token) in enumerate(columns):
+        if kind == _KEEPALIVE:
+            options = batch.options.get(at)
+            by_id = options is not None and options.session
+            keys.append(hash((group, by_id) if by_id else (group, batch.client, lease)))
+        else:
+            keys.append(hash((kind, name, token)) if kind in _RENEWING_BY_TOKEN else NO_LEASE)
+    return keys
+
+
+def is_vital(batch: OperationBatch) -> bool:
+    """Return whether a lease may depend on the batch: after ``CHANGED`` it is extended only when HOLDS is answered."""
+    return _HOLDS in batch.kinds
+
+
+def only_withdraws_offers(batch: OperationBatch) -> bool:
+    """Return whether the batch has nothing but withdrawals without a token. SDK 0.4.0 sends them as priority
+    operations."""
+    return batch.kinds.count(_WITHDRAW) == len(batch.kinds) and not any(batch.tokens)
+
+
+def results_of(batch: OperationBatch, encoded: bytes) -> tuple[list[int], int]:
+    """Return the result of each operation, and the cost of the rows that reads looked at."""
+    answers = decode_answers(encoded)
+    results, rows = [FAILED] * len(batch.kinds), 0
+    for at, (kind, status) in enumerate(zip(batch.kinds, answers.statuses, strict=False)):
+        if kind == _HOLDS:
+            rows += answers.tokens[at]
+        elif kind in _ENDING:
+            # A release whose answer has a detail has only revoked the lock, and can be repeated.
+            is_holders = kind != _WITHDRAW or batch.tokens[at]
+            if status == _OK and is_holders and at not in answers.details:
+                results[at] = ENDED
+        elif (kind == _KEEPALIVE or kind in _RENEWING_BY_TOKEN) and status in (_OK, _CHANGED):
+            # A client that asks for less than the lease has left renews by what it asked for.
+            left_ms = max(answers.deadlines[at], 1)
+            results[at] = min(batch.ttls[at], left_ms) if kind == _KEEPALIVE and batch.ttls[at] > 0 else left_ms
+    return results, rows // ROWS_PER_EXCESS
