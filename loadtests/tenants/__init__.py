@@ -1,0 +1,1 @@
+"""Measurements of how tenants affect each other."""
