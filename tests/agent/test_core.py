@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from holdfast.agent.core import Agent, Process
-from holdfast.agent.idle import IDLE_MS, RECALLED_MS
+from holdfast.agent.idle import RECALLED_MS
 from holdfast.agent.locks import DEFAULTS, DETACHED_MS, Settings, Upstream
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.core.agent_refusals import error_of
@@ -32,6 +32,7 @@ from holdfast.protocol.agent import (
 )
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, Status, encode
+from holdfast.protocol.limits import SETTLE_MS_MAX
 from holdfast.protocol.messages import Msg, Refusal
 from tests.sdk.world import Peer, Promise, World, name_in
 
@@ -414,11 +415,11 @@ def test_a_process_is_answered_before_its_lock_goes_back(machine: Machine, monke
 
 def test_what_is_granted_at_once_is_valid_no_longer_than_its_lease(machine: Machine) -> None:
     came_back(machine)
-    machine.pass_time(9_000)
+    machine.pass_time(1_500)
     wire = machine.process()
     wire.acquire(A, ttl_ms=30_000)
     lock = wire.answer()
-    assert 20_000 < lock.remaining_ms < 21_000
+    assert 28_000 < lock.remaining_ms < 28_500
     machine.pass_time(60_000)  # it is renewed again
     wire.ask(AgentMsg.LOOK, Look(A, lock.token))
     assert wire.answer().remaining_ms > 19_000
@@ -436,11 +437,34 @@ def test_other_terms_are_asked_of_the_service(machine: Machine) -> None:
         machine.settle()
 
 
+def test_agent_that_hears_nothing_stops_granting_before_a_recall_could_time_out(machine: Machine) -> None:
+    came_back(machine)
+    machine.peer.flush_soon = lambda: None  # nothing leaves any more
+    wire, began_ms, granted_ms = machine.process(), machine.peer.core.clock(), []
+    for _ in range(10):
+        number = wire.acquire(A, ttl_ms=30_000)
+        if not any(request == number for _, request, _ in wire.got):
+            break
+        granted_ms.append(machine.peer.core.clock() - began_ms)
+        wire.ask(AgentMsg.RELEASE, Release(A, wire.answer(number).token))
+        machine.world.now_ms += 400
+    assert SETTLE_MS_MAX - 500 < granted_ms[-1] < SETTLE_MS_MAX * 0.99
+
+
+def test_name_in_steady_use_is_always_granted_by_the_agent(machine: Machine) -> None:
+    came_back(machine)
+    wire = machine.process()
+    for _ in range(10):
+        machine.pass_time(700)
+        release(wire, A, held(wire, A, ttl_ms=30_000).token)
+    assert machine.upstream.granted_here == 10
+
+
 def test_an_idle_lock_goes_back_in_time_and_is_not_renewed(machine: Machine) -> None:
     came_back(machine)
     assert machine.world.counts()["held"] == 1
     machine.world.log.clear()
-    machine.pass_time(IDLE_MS + 2_000)
+    machine.pass_time(SETTLE_MS_MAX + 2_000)
     assert machine.world.counts()["held"] == 0
     assert machine.world.kinds() == [Kind.RELEASE]
 
@@ -856,7 +880,7 @@ def test_after_a_reload_idle_locks_are_still_there(machine: Machine) -> None:
 def test_after_a_reload_idle_locks_go_back_in_time(machine: Machine) -> None:
     came_back(machine, ttl_ms=60_000)
     again = reloaded(machine)
-    again.pass_time(IDLE_MS + 2_000)
+    again.pass_time(SETTLE_MS_MAX + 2_000)
     assert machine.world.counts()["held"] == 0
 
 

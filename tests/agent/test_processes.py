@@ -179,7 +179,8 @@ def test_a_reload_loses_no_lock_and_no_place(agent_that_reloads: RunningAgent, n
     assert decode_held(later.answer(asked_later)).token > second
 
 
-def test_after_a_reload_the_agent_still_has_its_idle_locks(agent_that_reloads: RunningAgent, name: str) -> None:
+def test_idle_lock_can_be_acquired_after_a_reload(agent_that_reloads: RunningAgent, name: str) -> None:
+    """The agent grants it itself only if the reload was quick, and otherwise returns it to the service first."""
     agent = agent_that_reloads
     client = agent.client()
     tokens = []
@@ -187,10 +188,10 @@ def test_after_a_reload_the_agent_still_has_its_idle_locks(agent_that_reloads: R
         tokens.append(client.acquire(name)[0])
         client.release(name, tokens[-1])
     agent.reload()
-    assert client.acquire(name)[0] == tokens[-1] + 1
+    assert client.acquire(name)[0] > tokens[-1]
     done = command("agent", "status", "--listen", str(agent.path), "--json", environment=agent.environment)
     (key,) = json.loads(done.stdout)["keys"]
-    assert (key["granted"], key["granted_here"], key["idle"]) == (3, 1, 0)
+    assert (key["granted"], key["idle"]) == (3, 0)
 
 
 def test_a_process_that_ends_during_a_reload_is_noticed(agent_that_reloads: RunningAgent, name: str) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lease import GroupClient, Lease
 from holdfast.core.lock import HELD, PlainLease
@@ -44,6 +46,10 @@ MUTANTS = (
     Mutant(
         "a recalled hold is granted again", Promise.FREE,
         patch(DelegatedHold, "has_next", property(_grants_after_a_recall)), (_CORE,),
+    ),
+    Mutant(
+        "an agent that is cut off grants for as long as its lease lasts", Promise.TOKENS_RISE,
+        patch(Lease, "confirmed_ms", inf), (Selection(("tests/agent/test_core.py",)),),
     ),
     Mutant(
         "the release of a hold overtakes its token", Promise.NOTHING_LEFT,

@@ -18,8 +18,6 @@ from holdfast.protocol.agent import IDLE_LOCKS, Acquire
 from holdfast.protocol.frames import Options, Reason
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
 
-IDLE_MS: Final = 10_000.0
-"""How long a lock is kept that nobody uses; for a third of its TTL if that is less."""
 VALID_SHARE: Final = 0.5
 """What must be left of its TTL for another process to get it, which may have to live on that if the service is gone."""
 UNRENEWED_SHARE: Final = 0.95
@@ -52,7 +50,9 @@ class IdleHold:
     def left_ms(self) -> float:
         """For how long it can still be of use."""
         hold = self.hold
-        until_ms = min(hold.until_ms - hold.ttl_ms * VALID_SHARE, self._since_ms + min(IDLE_MS, hold.ttl_ms / 3))
+        until_ms = min(
+            hold.until_ms - hold.ttl_ms * VALID_SHARE, self._since_ms + hold.ttl_ms / 3, hold.grants_until_ms
+        )
         return until_ms - hold.core.clock()
 
     def hold_lost(self, reason: Reason, text: str) -> None:

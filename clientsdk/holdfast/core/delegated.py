@@ -3,6 +3,9 @@
 Whoever has it may let one user after the other have the lock, each under the next token of the range, without asking
 the group. When somebody else needs to know about the name, the group recalls the hold; then it is released, if nobody
 uses it, or settled: from then on it is an ordinary one under the token in use.
+
+If the client does not answer a recall within ``SETTLE_MS_MAX``, a steal or break may take the whole range. So the right
+to grant is a short lease of its own, which counts from the last request whose response showed no recall.
 """
 
 from __future__ import annotations
@@ -12,9 +15,10 @@ from typing import Any, Final, Protocol, cast
 from holdfast.protocol.errors import HoldfastError, Rejected
 from holdfast.protocol.frames import BELIEVED, LEFT, HeldRow, Kind, Options
 from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.limits import SETTLE_MS_MAX
 
 from .client import ClientCore
-from .lease import ELSEWHERE_MS, reason_of
+from .lease import ELSEWHERE_MS, reason_of, valid_until
 from .lock import ACQUIRE, HELD, MOVED, OK, RELEASING, Hold, Listener
 from .runtime import GRAIN_BITS, RETRY_MS_MAX, Waiter
 from .saved import SavedHold
@@ -82,18 +86,28 @@ class DelegatedHold(Hold):
     # Granted here.
 
     @property
+    def grants_until_ms(self) -> float:
+        """The time until which :meth:`grant_next` may be called; 0 if it may not."""
+        lease = self.lease
+        if lease is None or self.token >= self.last_token or self.is_recalled:
+            return 0.0
+        return min(self.until_ms, valid_until(lease.confirmed_ms, SETTLE_MS_MAX))
+
+    @property
     def has_next(self) -> bool:
-        """Whether the next user may have it at once, by :meth:`grant_next`, until :attr:`until_ms`."""
-        return self.token < self.last_token and not self.is_recalled and self.until_ms > self.core.clock()
+        """Whether the next user may have the lock without a request to the group."""
+        return self.grants_until_ms > self.core.clock()
 
     def grant_next(self) -> int:
-        """Whoever used it does so no more, and another does from now on, under the token that is returned."""
-        assert self.has_next, "the group was asked for no more"
+        """Pass the lock to its next user, and return that user's token. Check :attr:`has_next` first."""
+        assert self.token < self.last_token, "the range has no more tokens"
         held = self.group.held
         lease = held.pop(self.token)
         self.token += 1
         self._since_ms = self.core.clock()
         held[self.token] = lease
+        if self._since_ms > lease.renewed_ms + SETTLE_MS_MAX / 2:
+            lease.renew()  # so that a name in steady use never loses its right to grant
         return self.token
 
     def keep(self, renews: bool) -> None:

@@ -211,6 +211,11 @@ class Lease:
         return self.renewed_ms + (given_ms if given_ms < self.ttl_ms else self.ttl_ms) / RENEWALS_PER_TTL
 
     @property
+    def confirmed_ms(self) -> float:
+        """A time up to which this client knows everything that happened to the lease in its group, or 0."""
+        return 0.0 if self._fetching or self.renewed_ms < self.group.runtime.jumped_ms else self.renewed_ms
+
+    @property
     def is_renewed_rarely(self) -> bool:
         """Whether it takes long until a renewal tells what events did not."""
         return self.renewal_ms > self.group.runtime.clock() + SESSION_RENEWAL_MS_MAX
