@@ -65,7 +65,7 @@ def _releases_what_processes_hold(self: OwnLock) -> None:
 def _brings_released_locks_back(self: Process, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
     key = (claimed.name, claimed.token)
     if key not in self.held:
-        self.held[key] = self.upstream.adopted[key] = AdoptedLock(self, claimed)
+        self.held[key] = self.upstream.adopted[key] = AdoptedLock(self, self.upstream, claimed)
     return self.held[key]
 
 
@@ -128,9 +128,9 @@ def _counts_from_reading(self: AgentHold, asked_ms: float, remaining_ms: int) ->
     _BELIEVE(self, self.core.clock(), remaining_ms)
 
 
-def _clears_up_after_the_dead(self: AdoptedLock, process: Holder, claimed: ClaimedHold) -> None:
-    _ADOPTED(self, process, claimed)
-    core = process.upstream.core
+def _clears_up_after_the_dead(self: AdoptedLock, process: Holder, upstream: Upstream, claimed: ClaimedHold) -> None:
+    _ADOPTED(self, process, upstream, claimed)
+    core = upstream.core
     core.after(0.0, lambda: Call(core, Nobody(), int(Kind.RELEASE), self.name, self.token))
 
 

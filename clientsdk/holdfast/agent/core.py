@@ -3,7 +3,8 @@ the time come in, messages go out."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
+from itertools import chain
 from math import inf
 from typing import Any, Final
 
@@ -193,34 +194,44 @@ class Process(Holder):
         """Whether it can be saved: everything that it awaits stands in a queue."""
         return all(lock.is_settled for lock in self.asked.values())
 
-    def save(self) -> SavedProcess:
-        """What is lost and let go of is not saved."""
+    def uses(self, upstream: Upstream) -> bool:
+        """Tell whether the process needs this client, for new requests or for a lock that it holds or awaits."""
+        locks = chain(self.asked.values(), self.held.values())
+        return upstream is self.upstream or any(lock.upstream is upstream for lock in locks)
+
+    def save(self, upstreams: Sequence[Upstream] = ()) -> SavedProcess:
+        """Return the state for the next run. ``upstreams`` are the clients of all API keys, in the saved order."""
+
+        def key_of(lock: HeldLock) -> int | None:
+            return None if lock.upstream is self.upstream else upstreams.index(lock.upstream)
+
         outlets, held = [*self.outlets], self.held.values()
         own = [lock for lock in held if isinstance(lock, OwnLock) and (lock.until_ms or lock.hold.state is LOST)]
         return SavedProcess(
-            [lock.save(outlets) for lock in (*self.asked.values(), *own)],
-            [lock.save() for lock in held if isinstance(lock, AdoptedLock) and lock.until_ms],
+            [lock.save(outlets, key_of(lock)) for lock in (*self.asked.values(), *own)],
+            [lock.save(key_of(lock)) for lock in held if isinstance(lock, AdoptedLock) and lock.until_ms],
             [*self._cancelled],
             self.deserted_ms,
             [(outlets.index(outlet), number) for outlet, number in self.listeners.items()],
             self.hands_over,
         )
 
-    def resume(self, saved: SavedProcess, outlets: list[Outlet]) -> None:
+    def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
         """``outlets``: its connections, in the order that they had."""
         self.outlets = dict.fromkeys(outlets)
         self.listeners = {outlets[at]: number for at, number in saved.listeners}
         self._cancelled = dict.fromkeys(saved.cancelled)
         self.deserted_ms, self.hands_over = saved.deserted_ms, saved.hands_over
         for own in saved.own:
-            lock = OwnLock.resume(self, own, outlets)
+            lock = OwnLock.resume(self, self.upstream if own.key is None else upstreams[own.key], own, outlets)
             if lock.token:
                 self.held[lock.name, lock.token] = lock
             else:
                 self.asked[lock.id] = lock
         for adopted in saved.adopted:
-            claimed = AdoptedLock.resume(self, adopted)
-            self.held[claimed.name, claimed.token] = self.upstream.adopted[claimed.name, claimed.token] = claimed
+            upstream = self.upstream if adopted.key is None else upstreams[adopted.key]
+            claimed = AdoptedLock.resume(self, upstream, adopted)
+            self.held[claimed.name, claimed.token] = upstream.adopted[claimed.name, claimed.token] = claimed
 
     def upstream_ready(self) -> None:
         """After :meth:`resume`: the service can be asked again."""
@@ -274,7 +285,7 @@ class Process(Holder):
             raise InvalidArgument(f"the id {asked.id} is in use: each ACQUIRE of a process has its own")
         if len(self.asked) >= REQUESTS_MAX:
             raise Overloaded(f"this process awaits {REQUESTS_MAX} locks already", 1000)
-        self.upstream.core.check_acquire(asked.name, asked.options)
+        self.upstream.check_acquire(asked.name, asked.options)
         OwnLock.acquire(self, asked, reply)
 
     def _release(self, reply: Reply, body: bytes) -> None:
@@ -369,7 +380,7 @@ class Process(Holder):
         known = self.held.get(key)
         if known is not None or claim.passive or claim.instance == self._agent.instance or key in self.upstream.adopted:
             return known
-        lock = self.held[key] = self.upstream.adopted[key] = AdoptedLock(self, claimed)
+        lock = self.held[key] = self.upstream.adopted[key] = AdoptedLock(self, self.upstream, claimed)
         return lock
 
 

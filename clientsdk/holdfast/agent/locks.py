@@ -7,6 +7,7 @@ leaves together, and leases are renewed together.
 from __future__ import annotations
 
 from collections import Counter
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -21,7 +22,7 @@ from holdfast.core.lock import HELD, LOST
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
-from holdfast.errors import HoldfastError, LockLost
+from holdfast.errors import HoldfastError, LockLost, Unavailable
 from holdfast.negative_cache import NegativeCache
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, Acquire, AgentMsg, ClaimedHold, Held, Lost
 from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Options, Reason, Status, encode
@@ -67,6 +68,8 @@ class Upstream:
         self.settings = settings
         self.idle = IdleLocks(core, settings.idle_locks)
         self.cache = NegativeCache(core)
+        self.refusal: HoldfastError | None = None
+        """The error with which the service refuses the API key, if it does."""
         self.reads: set[Reply] = set()
         """Those that wait for the service."""
         self.adopted: dict[tuple[str, int], AdoptedLock] = {}
@@ -92,6 +95,12 @@ class Upstream:
             "granted_here": self.granted_here,
             "recalls": self.idle.recalls,
         }
+
+    def check_acquire(self, name: str, options: Options | None) -> None:
+        """Raise the error with which the service would refuse this acquire for its API key."""
+        if self.refusal is not None:
+            raise copy(self.refusal)
+        self.core.check_acquire(name, options)
 
     def knows_free(self, name: str) -> bool:
         """Nothing is told under a key that the service refuses."""
@@ -164,6 +173,10 @@ class Reply:
 
     def set_exception(self, exception: BaseException, /) -> None:
         assert isinstance(exception, HoldfastError)
+        if isinstance(exception, Unavailable) and self.upstream.refusal is not None:
+            # The request found no router because the key has ended.
+            definite, exception = exception.definite, copy(self.upstream.refusal)
+            exception.definite = definite
         self.outlet.send(_REFUSED, 0, self.number, encode(lock_refusal_of(exception)))
         if self.span is not None:
             self.span.end(exception)
@@ -196,6 +209,7 @@ class Holder:
 
     def __init__(self, upstream: Upstream) -> None:
         self.upstream = upstream
+        """The client for its new requests. It changes when the key in a key file is replaced."""
         self.listeners: dict[Outlet, int] = {}
         """With the request number of their LISTEN."""
         self.asked: dict[int, OwnLock] = {}
@@ -213,15 +227,18 @@ class HeldLock:
 
     __slots__ = (
         "alive_ms", "is_silent", "lost_ms", "max_hold_ms", "may_be_unknown", "name", "process", "token", "told_ms",
+        "upstream",
     )  # fmt: skip
     is_released = False
     """Whether its process has let go of it, and nobody knows whether an agent that is gone has heard of that."""
 
-    def __init__(self, process: Holder, name: str, max_hold_ms: int) -> None:
+    def __init__(self, process: Holder, upstream: Upstream, name: str, max_hold_ms: int) -> None:
         self.process = process
+        self.upstream = upstream
+        """The client through which the lock was acquired, and is renewed and released."""
         self.name = name
         self.token = 0
-        limit_ms = process.upstream.settings.max_hold_ms
+        limit_ms = upstream.settings.max_hold_ms
         self.max_hold_ms = min(max_hold_ms or limit_ms, limit_ms)
         self.alive_ms = 0.0
         """When the process last gave a sign of life for this lock."""
@@ -270,7 +287,7 @@ class HeldLock:
             self.let_go()
             waiter.set_result(None)
             return
-        core, options = self.process.upstream.core, Options(metadata=self.drop())
+        core, options = self.upstream.core, Options(metadata=self.drop())
         if core.group_of(self.name).level < DELEGATING:
             waiter.set_result(None)
         else:  # drop() may send a SETTLE too, which is repeated until it arrives but reports nothing.
@@ -294,7 +311,7 @@ class HeldLock:
 
     def look(self, reply: Reply, *, renew: bool = False, ttl_ms: int = 0) -> None:
         if self.until_ms:
-            self.alive_ms = self.process.upstream.core.clock()
+            self.alive_ms = self.upstream.core.clock()
             self.may_be_unknown = False
             self.heed_silence(self.alive_ms)
             if renew or ttl_ms or self.in_doubt:
@@ -327,9 +344,9 @@ class HeldLock:
         return now_ms > self.lost_ms + ENDED_REASON_MS
 
     def note_loss(self) -> None:
-        self.lost_ms = self.process.upstream.core.clock()
+        self.lost_ms = self.upstream.core.clock()
         loss = self.loss()
-        self.process.upstream.events[f"losses.{loss.reason.name.lower()}"] += 1
+        self.upstream.events[f"losses.{loss.reason.name.lower()}"] += 1
         body = encode(Lost(self.name, self.token, int(loss.reason), loss.text))
         for outlet, number in self.process.listeners.items():
             outlet.send(AgentMsg.LOST, 0, number, body)
@@ -372,7 +389,7 @@ class _HandingOver(Nobody):
         if result[0] == Status.OK:
             self._waiter.set_result(None)
         else:  # It may be being revoked, and then the next holder waits for this release.
-            Call(lock.process.upstream.core, self._waiter, int(Kind.RELEASE), lock.name, lock.token)
+            Call(lock.upstream.core, self._waiter, int(Kind.RELEASE), lock.name, lock.token)
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._waiter.set_exception(exception)
@@ -384,7 +401,7 @@ class OwnLock(HeldLock):
     __slots__ = ("hold", "id", "renews", "reply")
 
     def __init__(self, process: Holder, asked: Acquire, reply: Reply, hold: DelegatedHold) -> None:
-        super().__init__(process, asked.name, asked.max_hold_ms)
+        super().__init__(process, reply.upstream, asked.name, asked.max_hold_ms)
         self.id = asked.id
         self.reply = reply
         self.renews = asked.renews
@@ -415,8 +432,8 @@ class OwnLock(HeldLock):
         hold.options, hold.metadata = asked.options, asked.options.metadata if asked.options is not None else b""
         hold.keep(self.renews)
         process.held[self.name, self.token] = self
-        process.upstream.granted += 1
-        process.upstream.granted_here += 1
+        self.upstream.granted += 1
+        self.upstream.granted_here += 1
         self.alive_ms = self.reply.arrived_ms
         if self.reply.span is not None:
             self.reply.span.end(token=self.token, local=True)
@@ -430,30 +447,30 @@ class OwnLock(HeldLock):
     def set_result(self, result: object, /) -> None:
         process, self.token = self.process, self.hold.token
         self._is_answered()
-        process.upstream.granted += 1
+        self.upstream.granted += 1
         process.held[self.name, self.token] = self
-        process.upstream.count()
+        self.upstream.count()
         if self.hold.in_doubt:
             self.look(self.reply)
         else:
-            self.alive_ms = process.upstream.core.now_ms
+            self.alive_ms = self.upstream.core.now_ms
             self.told_ms = self.reply.held(self.token, self.hold.until_ms)
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._is_answered()
-        self.process.upstream.count()
+        self.upstream.count()
         self.reply.set_exception(exception)
 
     def _is_answered(self) -> None:
         self.hold.trace = None
         del self.process.asked[self.id]
-        self.process.upstream.idle.answered(self.name)
+        self.upstream.idle.answered(self.name)
 
     def hold_lost(self, reason: Reason, text: str) -> None:
         self.note_loss()
 
     def hold_recalled(self) -> None:
-        self.process.upstream.idle.note_recall(self.name)
+        self.upstream.idle.note_recall(self.name)
         self.hold.settle()
 
     # What it is.
@@ -469,7 +486,7 @@ class OwnLock(HeldLock):
 
     @property
     def is_short(self) -> bool:
-        return 0 < self.until_ms < self.process.upstream.core.clock() + self.hold.ttl_ms * UNRENEWED_SHARE
+        return 0 < self.until_ms < self.upstream.core.clock() + self.hold.ttl_ms * UNRENEWED_SHARE
 
     def loss(self) -> LockLost:
         text = self.hold.text
@@ -507,7 +524,7 @@ class OwnLock(HeldLock):
         if reply is not None:
             # First: what goes back then leaves with what the process asks for next.
             reply.done_here()
-        self.process.upstream.idle.add(hold)
+        self.upstream.idle.add(hold)
         return True
 
     def let_go(self) -> None:
@@ -519,7 +536,7 @@ class OwnLock(HeldLock):
         if self.reply.span is not None:
             self.reply.span.abandon("cancelled")
         if not self.token:
-            self.process.upstream.idle.answered(self.name)
+            self.upstream.idle.answered(self.name)
         if not self._let_go_here():
             self.hold.give_up()
 
@@ -531,7 +548,7 @@ class OwnLock(HeldLock):
             else:
                 self.hand_over(Nobody())
         elif options is not None and options.lock_delay_ms and self.hold.state is HELD:
-            self.process.upstream.idle.release_later(self.hold, options.lock_delay_ms)
+            self.upstream.idle.release_later(self.hold, options.lock_delay_ms)
         elif not self._let_go_here():
             self.hold.give_up()
 
@@ -548,33 +565,33 @@ class OwnLock(HeldLock):
         """Whether it can be saved."""
         return self.hold.lease is not None
 
-    def save(self, outlets: list[Outlet]) -> SavedOwnLock:
+    def save(self, outlets: list[Outlet], key: int | None) -> SavedOwnLock:
         reply = None
         if not self.token:
             reply = SavedReply(outlets.index(self.reply.outlet), self.reply.number, self.reply.arrived_ms)
         return SavedOwnLock(
-            self.id, self.max_hold_ms, self.renews, self.alive_ms, self.told_ms, self.hold.save(), reply
+            self.id, self.max_hold_ms, self.renews, self.alive_ms, self.told_ms, self.hold.save(), reply, key
         )
 
     @staticmethod
-    def resume(process: Holder, saved: SavedOwnLock, outlets: list[Outlet]) -> OwnLock:
+    def resume(process: Holder, upstream: Upstream, saved: SavedOwnLock, outlets: list[Outlet]) -> OwnLock:
         hold, waiting = saved.hold, saved.reply
         asked = Acquire(saved.id, hold.name, hold.ttl_ms, hold.wait_ms, saved.max_hold_ms, hold.options, saved.renews)
-        reply = Reply(_NOWHERE, 0, process.upstream)
+        reply = Reply(_NOWHERE, 0, upstream)
         if waiting is not None:
             reply.outlet, reply.number, reply.arrived_ms = outlets[waiting.outlet], waiting.number, waiting.arrived_ms
-        core = process.upstream.core
+        core = upstream.core
         lock = OwnLock(
             process, asked, reply,
             DelegatedHold(core, hold.name, hold.ttl_ms, hold.wait_ms, hold.options, hold.renews, tokens=0),
         )  # fmt: skip
         if waiting is not None:
-            process.upstream.idle.asks(hold.name)
+            upstream.idle.asks(hold.name)
         lock.token, lock.alive_ms, lock.told_ms = hold.token, saved.alive_ms, saved.told_ms
         lock.is_silent = saved.renews and not hold.renews
         lock.hold.resume(hold, lock, lock)
         if hold.reason:
-            lock.lost_ms = process.upstream.core.clock()
+            lock.lost_ms = upstream.core.clock()
         return lock
 
 
@@ -582,8 +599,8 @@ class AdoptedLock(HeldLock):
     """A lock that a process held through an agent that is gone. It is named by its token: to the service it is still
     that agent's."""
 
-    def __init__(self, process: Holder, claimed: ClaimedHold) -> None:
-        super().__init__(process, claimed.name, claimed.max_hold_ms)
+    def __init__(self, process: Holder, upstream: Upstream, claimed: ClaimedHold) -> None:
+        super().__init__(process, upstream, claimed.name, claimed.max_hold_ms)
         self.token = claimed.token
         self._ttl_ms = claimed.ttl_ms
         self._lock_delay_ms = claimed.lock_delay_ms
@@ -607,13 +624,13 @@ class AdoptedLock(HeldLock):
 
     @property
     def until_ms(self) -> float:
-        if not self._is_over and self._until_ms <= self.process.upstream.core.clock():
+        if not self._is_over and self._until_ms <= self.upstream.core.clock():
             self._lose(Reason.EXPIRED, "it could not be renewed in time")
         return 0.0 if self._is_over else self._until_ms
 
     @property
     def in_doubt(self) -> bool:
-        core = self.process.upstream.core
+        core = self.upstream.core
         return not self.is_confirmed or core.has_jumped or self._asked_ms < core.jumped_ms
 
     def loss(self) -> LockLost:
@@ -626,7 +643,7 @@ class AdoptedLock(HeldLock):
 
     def _end(self) -> None:
         self._is_over = True
-        self.process.upstream.adopted.pop((self.name, self.token), None)
+        self.upstream.adopted.pop((self.name, self.token), None)
 
     # Renewing.
 
@@ -636,7 +653,7 @@ class AdoptedLock(HeldLock):
         self._ask(trace)
 
     def _ask(self, trace: TraceContext | None = None) -> None:
-        core = self.process.upstream.core
+        core = self.upstream.core
         if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING:
             # It may have been delegated: then the service does not know yet which of its tokens is in use. Or the agent
             # that is gone has left it to its process: then nobody else relies on it, and a release frees it at once.
@@ -648,7 +665,7 @@ class AdoptedLock(HeldLock):
     def _ask_after(self, delay_ms: float) -> None:
         if not self._is_timed:
             self._is_timed = True
-            self.process.upstream.core.after(delay_ms, self._due)
+            self.upstream.core.after(delay_ms, self._due)
 
     def _due(self) -> None:
         self._is_timed = False
@@ -681,16 +698,16 @@ class AdoptedLock(HeldLock):
 
     # Going on in another run.
 
-    def save(self) -> SavedAdoptedLock:
+    def save(self, key: int | None) -> SavedAdoptedLock:
         claimed = ClaimedHold(
             self.name, self.token, self._ttl_ms, self.max_hold_ms, self._lock_delay_ms, self._renews, self._metadata,
             self.is_released,
         )  # fmt: skip
-        return SavedAdoptedLock(claimed, self.alive_ms, self.told_ms, self._until_ms, self._asked_ms)
+        return SavedAdoptedLock(claimed, self.alive_ms, self.told_ms, self._until_ms, self._asked_ms, key)
 
     @staticmethod
-    def resume(process: Holder, saved: SavedAdoptedLock) -> AdoptedLock:
-        lock = AdoptedLock(process, saved.claimed)
+    def resume(process: Holder, upstream: Upstream, saved: SavedAdoptedLock) -> AdoptedLock:
+        lock = AdoptedLock(process, upstream, saved.claimed)
         lock.alive_ms, lock.told_ms = saved.alive_ms, saved.told_ms
         lock._until_ms, lock._asked_ms = saved.until_ms, saved.asked_ms
         return lock
@@ -698,7 +715,7 @@ class AdoptedLock(HeldLock):
     # Letting go.
 
     def leave(self) -> None:
-        core = self.process.upstream.core
+        core = self.upstream.core
         if self.is_confirmed and not self._is_over and core.group_of(self.name).level >= DELEGATING:
             Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, lease=LEFT)
 
@@ -709,7 +726,7 @@ class AdoptedLock(HeldLock):
     def release(self, reply: Reply) -> None:
         if self.until_ms:
             self._end()
-            core = self.process.upstream.core
+            core = self.upstream.core
             Call(core, _Returning(self, reply), int(Kind.RELEASE), self.name, self.token, trace=reply.trace)
         else:
             reply.set_exception(self.loss())
@@ -719,7 +736,7 @@ class AdoptedLock(HeldLock):
             return
         self._end()
         if self._renews:
-            upstream = self.process.upstream
+            upstream = self.upstream
             upstream.release_when_due(SavedRelease(self.name, self.token, upstream.core.clock() + self._lock_delay_ms))
 
 

@@ -23,7 +23,7 @@ READS_MAX: Final = 10_000
 def get(name: str, reply: Reply) -> None:
     """Raises why it is refused."""
     upstream = reply.upstream
-    upstream.core.check_acquire(name, None)  # an entry keeps others waiting, as a lock does
+    upstream.check_acquire(name, None)  # an entry keeps others waiting, as a lock does
     if upstream.knows_free(name):
         upstream.events["cache_reads.hit"] += 1
         _show(reply, LockView(name, 0, 0, []))

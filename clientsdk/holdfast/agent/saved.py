@@ -27,6 +27,8 @@ class SavedOwnLock(Struct, array_like=True):
     hold: SavedHold
     reply: SavedReply | None
     """None when it is held."""
+    key: int | None = None
+    """The index of its API key, if that is not the present key of its process."""
 
 
 class SavedAdoptedLock(Struct, array_like=True):
@@ -35,6 +37,8 @@ class SavedAdoptedLock(Struct, array_like=True):
     told_ms: float
     until_ms: float
     asked_ms: float
+    key: int | None = None
+    """As in :class:`SavedOwnLock`."""
 
 
 class SavedRelease(Struct, array_like=True, frozen=True):
@@ -72,6 +76,8 @@ class SavedCaller(Struct, array_like=True):
     pidfd: int | None
     connections: list[SavedConnection]
     process: SavedProcess
+    uses_key_file: bool | None = None
+    """None in the state of release 0.4.0, which did not record it."""
 
 
 class SavedKey(Struct, array_like=True):

@@ -10,8 +10,9 @@ import secrets
 import socket
 import ssl
 import time
+from collections import Counter
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, cast
 
@@ -79,6 +80,7 @@ class Known:
     caller: Caller
     key: str
     pidfd: int | None
+    uses_key_file: bool
 
 
 class AgentServer:
@@ -121,6 +123,8 @@ class AgentServer:
     def _look_at_time(self) -> None:
         self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._look_at_time)
         self.agent.sweep()
+        if self._key_files and not self.is_paused:
+            self._follow_key_files()
 
     # Another run of the program goes on with everything but the connections of SDKs, which connect again.
 
@@ -161,14 +165,15 @@ class AgentServer:
         """Once it is settled. The descriptors in it are still used here."""
         keys = [*self._links]
         saved = [link.upstream.save(key, link.welcome) for key, link in self._links.items()]
+        upstreams = [link.upstream for link in self._links.values()]
         callers = []
         for process, known in self._known.items():
             connections = [cast(ProcessConnection, outlet).save() for outlet in process.outlets]
-            _, identity, _ = cast(tuple[int, str, str], process.key)
+            _, identity, _ = cast(tuple[int, str, Hashable], process.key)
             callers.append(
                 SavedCaller(
                     keys.index(known.key), identity, known.caller.pid, known.caller.uid, known.pidfd, connections,
-                    process.save(),
+                    process.save(upstreams), known.uses_key_file,
                 )
             )  # fmt: skip
         return SavedAgent(self.agent.instance, saved, callers)
@@ -188,11 +193,11 @@ class AgentServer:
             link.upstream.resume(known)
         for caller, theirs in zip(saved.callers, connections, strict=True):
             key, link = saved.keys[caller.key].key, links[caller.key]
-            process = self.agent.process(
-                (caller.pid, caller.identity, key), link.upstream, end_is_seen=caller.pidfd is not None
-            )
-            self._know(process, Known(Caller(caller.pid, caller.uid), key, caller.pidfd))
-            process.resume(caller.process, [*theirs])
+            who, uses_key_file = Caller(caller.pid, caller.uid), caller.uses_key_file
+            if uses_key_file is None:
+                uses_key_file = key == self._keys_in_files({caller.uid}).get(caller.uid)
+            process = self._new_process(caller.identity, link, Known(who, key, caller.pidfd, uses_key_file))
+            process.resume(caller.process, [*theirs], [each.upstream for each in links])
             for connection in theirs:
                 connection.process = process
                 if connection.stream.closed:
@@ -217,7 +222,7 @@ class AgentServer:
                 await link.ready()
             await asyncio.sleep(0 if link.core.ready else RETRY_S_MAX)
         for process in self.agent.processes.values():
-            if process.upstream is link.upstream:
+            if process.uses(link.upstream):
                 process.upstream_ready()
         for connection in [*self._connections]:
             if connection.link is link:
@@ -264,7 +269,8 @@ class AgentServer:
         hello = decode_hello(body)
         if hello.version != PROTOCOL_VERSION:
             raise VersionMismatch(f"this agent speaks version {PROTOCOL_VERSION}, the caller {hello.version}")
-        hello.key = hello.key or self._key_of(door.caller)
+        door.uses_key_file = not hello.key
+        hello.key = hello.key or self._key_of(door.caller.uid)
         link = self._links.get(hello.key)
         is_good = link is not None and link.welcome is not None and link.refusal is None
         wait_s = 0.0 if is_good else self._failed_logins.wait_s(f"uid {door.caller.uid}")
@@ -285,13 +291,49 @@ class AgentServer:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _key_of(self, caller: Caller) -> str:
-        file = self._key_files.get(caller.uid)
+    # Key files.
+
+    def _key_of(self, uid: int) -> str:
+        file = self._key_files.get(uid)
         if file is None:
             raise Unauthenticated(
-                f"set HOLDFAST_API_KEY, or start the agent with --key-file {caller.uid}:FILE, a file with the key"
+                f"set HOLDFAST_API_KEY, or start the agent with --key-file {uid}:FILE, a file with the key"
             )
-        return key_of_file(file, f"--key-file {caller.uid}")
+        return key_of_file(file, f"--key-file {uid}")
+
+    def _keys_in_files(self, uids: set[int]) -> dict[int, str]:
+        """Read the keys of these users. A file that cannot be read, perhaps while it is being written, is left out."""
+        keys = {}
+        for uid in uids:
+            with contextlib.suppress(HoldfastError):
+                keys[uid] = self._key_of(uid)
+        return keys
+
+    def _follow_key_files(self) -> None:
+        """Move connected processes to the key that is in their file now, once the service has accepted that key."""
+        followers = {process: known for process, known in self._known.items() if known.uses_key_file}
+        keys = self._keys_in_files({known.caller.uid for known in followers.values()})
+        for process, known in followers.items():
+            key = keys.get(known.caller.uid, known.key)
+            if key == known.key or (key not in self._links and len(self._links) >= KEYS_MAX):
+                continue
+            link = self._link(key)
+            link.start()
+            self._expect_use(key)
+            if link.core.ready and link.tenant == self._links[known.key].tenant:
+                self._change_key(process, key)
+
+    def _change_key(self, process: Process, key: str) -> None:
+        """Send the new requests of a process with this key. Its locks stay with the key that acquired them."""
+        known, link = self._known[process], self._links[key]
+        if key == known.key:
+            return
+        self._known[process] = replace(known, key=key)
+        process.upstream = link.upstream
+        for connection in cast(list[ProcessConnection], [*process.outlets]):
+            connection.link = link
+            connection.hear_held_back()
+        self._expect_use(known.key)
 
     # Processes.
 
@@ -354,28 +396,36 @@ class AgentServer:
         link = self._links.get(key)
         if link is None or self.is_closing:
             return
-        if all(process.upstream is not link.upstream for process in self.agent.processes.values()):
+        if any(process.uses(link.upstream) for process in self.agent.processes.values()):
+            self._expect_use(key)
+        else:
             del self._links[key]
             link.upstream.idle.close()  # or closing would release what is kept for a lock delay
             self._spawn(link.close())
 
     def _process(self, door: Door, hello: Hello, link: KeyLink) -> Process:
-        """Raises :class:`CallerEnded`."""
+        """Find or create the process of a connection. Raises :class:`CallerEnded`."""
         caller = door.caller
-        # A child that C code has forked calls itself as its parent does. The user may change within a process.
-        key: Hashable = (caller.pid, hello.identity, hello.key)
-        known = self.agent.processes.get(key)
-        if known is not None:
-            return known
+        for scope in (hello.key, link.tenant):
+            process = self.agent.processes.get((caller.pid, hello.identity, scope))
+            if process is not None and (door.uses_key_file or process.upstream is link.upstream):
+                self._known[process] = replace(self._known[process], caller=caller)  # its user may have changed
+                self._change_key(process, hello.key)
+                return process
         pidfd = pidfd_of(door.socket, caller, door.accepted_ms)
-        process = self.agent.process(key, link.upstream, end_is_seen=pidfd is not None)
-        self._know(process, Known(caller, hello.key, pidfd))
-        return process
+        return self._new_process(hello.identity, link, Known(caller, hello.key, pidfd, door.uses_key_file))
 
-    def _know(self, process: Process, known: Known) -> None:
+    def _new_process(self, identity: str, link: KeyLink, known: Known) -> Process:
+        # A child that C code has forked has the identity of its parent, so the pid is needed. The key in a file may be
+        # replaced by another of its tenant.
+        scope = link.tenant if known.uses_key_file else known.key
+        process = self.agent.process(
+            (known.caller.pid, identity, scope), link.upstream, end_is_seen=known.pidfd is not None
+        )
         self._known[process] = known
         if known.pidfd is not None:
             self._loop.add_reader(known.pidfd, self._ended, process)
+        return process
 
     def _ended(self, process: Process) -> None:
         connections = [*process.outlets]
@@ -438,6 +488,8 @@ class AgentServer:
     def status(self) -> dict[str, Any]:
         """For ``holdfast agent status``. It shows no secrets."""
         processes = [*self._known]
+        held = Counter(lock.upstream for process in processes for lock in process.held.values())
+        awaited = Counter(lock.upstream for process in processes for lock in process.asked.values())
         return {
             "pid": os.getpid(),
             "instance": self.agent.instance,
@@ -451,8 +503,8 @@ class AgentServer:
                     "connected": link.core.connected,
                     "trouble": "" if link.core.connected else link.core.trouble,
                     "processes": sum(process.upstream is link.upstream for process in processes),
-                    "held": sum(len(process.held) for process in processes if process.upstream is link.upstream),
-                    "awaited": sum(len(process.asked) for process in processes if process.upstream is link.upstream),
+                    "held": held[link.upstream],
+                    "awaited": awaited[link.upstream],
                     "idle": len(link.upstream.idle),
                     **link.upstream.counts(),
                 }
@@ -486,6 +538,7 @@ class Door(asyncio.Protocol):
         self.transport: asyncio.Transport
         self.socket: socket.socket
         self.first_request = 0
+        self.uses_key_file = False
         self.after_first = b""
         """What came behind the first message."""
 

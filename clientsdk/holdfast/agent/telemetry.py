@@ -94,11 +94,13 @@ class AgentMetrics:
                 recalls=upstream.idle.recalls, locks_idle=len(upstream.idle), locks_delegated=len(upstream.idle),
             )  # fmt: skip
         for process in self._server.agent.processes.values():
-            held = [lock for lock in process.held.values() if not lock.is_lost]
-            of_upstream[process.upstream].update(
-                processes=1, waiters=len(process.asked), locks_held=len(held),
-                locks_delegated=sum(isinstance(lock, OwnLock) and lock.hold.is_delegated for lock in held),
-            )  # fmt: skip
+            of_upstream[process.upstream]["processes"] += 1
+            for waiter in process.asked.values():
+                of_upstream[waiter.upstream]["waiters"] += 1
+            for lock in process.held.values():
+                if not lock.is_lost:
+                    is_delegated = isinstance(lock, OwnLock) and lock.hold.is_delegated
+                    of_upstream[lock.upstream].update(locks_held=1, locks_delegated=int(is_delegated))
         self._keys = keys
 
     def _connections(self) -> Observed:

@@ -85,13 +85,18 @@ class KeyLink(Link):
             self.flush_soon = self.gathering.flush_soon
 
     @property
+    def tenant(self) -> int:
+        """The number of the key's tenant; 0 until a router has accepted the key."""
+        return self.welcome.tenant if self.welcome is not None else 0
+
+    @property
     def refusal(self) -> HoldfastError | None:
         """Why the service does not take the key any more."""
         return self._refusal
 
     def _connected(self, welcome: Welcome, peer: str) -> None:
         self.welcome = welcome
-        self.upstream.idle.is_open = True
+        self.upstream.idle.is_open, self.upstream.refusal = True, None
         super()._connected(welcome, peer)
 
     def _disconnected(self, peer: str, why: str) -> None:
@@ -100,4 +105,5 @@ class KeyLink(Link):
 
     def _refused_for_good(self, error: HoldfastError) -> None:
         self.upstream.idle.close()
+        self.upstream.refusal = error
         super()._refused_for_good(error)

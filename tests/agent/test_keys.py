@@ -1,0 +1,92 @@
+"""API keys that are replaced or revoked while processes use the agent."""
+
+import asyncio
+import os
+import secrets
+
+import pytest
+
+import holdfast.admin
+import holdfast.sync
+from holdfast.errors import Unauthenticated
+from holdfast.protocol.agent import AgentMsg
+from holdfast.protocol.frames import Reason
+from tests.cli.processes import wait_until
+from tests.integration.running import HOLDFAST
+
+from .conftest import RunningAgent
+
+
+def administer(service, call):
+    async def run():
+        async with holdfast.admin.connect(service.url, service.api_key) as admin:
+            return await call(admin)
+
+    return asyncio.run(run())
+
+
+def new_key(service):
+    return administer(service, lambda admin: admin.create_key(name=secrets.token_hex(4))).api_key
+
+
+def id_of(key):
+    return key.split("_")[1]
+
+
+@pytest.fixture
+def name():
+    return secrets.token_hex(8)
+
+
+@pytest.fixture
+def other(service):
+    with holdfast.sync.connect(service.url, service.api_key) as client:
+        yield client
+
+
+@pytest.fixture
+def key_file(service, tmp_path):
+    file = tmp_path / "key"
+    file.write_text(new_key(service))
+    return file
+
+
+@pytest.fixture
+def agent(service, key_file):
+    option = f"{os.getuid()}:{key_file}"
+    with RunningAgent(service, key_file.with_name("agent.sock"), "--key-file", option, program=HOLDFAST) as running:
+        yield running
+
+
+def test_process_keeps_its_locks_when_its_key_file_is_replaced(service, agent, key_file, other, name):
+    before = agent.client("process", key="")
+    released, broken = [(f"{name}/{number}", before.acquire(f"{name}/{number}")[0]) for number in (1, 2)]
+    key_file.write_text(new_key(service))
+    after = agent.client("process", key="")
+    after.ask(AgentMsg.LISTEN)
+    agent.reload()
+    after.release(*released)
+    assert other.try_lock(released[0]) is not None
+    other.force_release(broken[0])
+    lost = after.lost()
+    assert (lost.name, lost.token, lost.reason) == (*broken, Reason.FORCED)
+
+
+def test_open_connection_moves_to_the_new_key_in_its_file(service, agent, key_file, other, name):
+    client, key = agent.client(key=""), new_key(service)
+    key_file.write_text(key)
+
+    def acquires_with_the_new_key():
+        token, _ = client.acquire(name)
+        [holder] = other.get(name).holders
+        client.release(name, token)
+        return holder.key == id_of(key)
+
+    wait_until(acquires_with_the_new_key, "the agent uses the new key")
+
+
+def test_revoked_key_is_reported_as_unauthenticated(service, agent, key_file, name):
+    client = agent.client(key="")
+    administer(service, lambda admin: admin.revoke_key(id_of(key_file.read_text())))
+    with pytest.raises(Unauthenticated):
+        client.acquire(name)

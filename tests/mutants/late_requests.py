@@ -1,0 +1,59 @@
+"""Bugs with requests that arrive after their hold, session or API key has been replaced."""
+
+from holdfast.agent.server import AgentServer
+from holdfast_router.grpc import calls
+from holdfast_router.operations.signed_text import SessionKey
+from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine.marks import Marks
+from holdfast_shard.machine.request_ids import RequestIds
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_LATE_COPIES = Selection(("tests/machine/test_late_copies.py",))
+_NEW_PROCESS = AgentServer._new_process
+
+
+def _over_grpc(test):
+    return Selection((f"tests/grpc/test_operations.py::{test}",), children=True)
+
+
+def _drops_losses_silently(self, lease, count):
+    del lease.lost[:count]
+
+
+def _is_known_by_its_key(self, identity, link, known):
+    return _NEW_PROCESS(self, identity, link, type(known)(known.caller, known.key, known.pidfd, False))
+
+
+MUTANTS = (
+    Mutant(
+        "a request id is forgotten with its hold", Promise.ONCE,
+        patch(RequestIds, "note_end", lambda *_: None), (_LATE_COPIES,),
+    ),
+    Mutant(
+        "the copy of a steal robs a second holder", Promise.ONCE,
+        patch(RequestIds, "note_steal", lambda *_: None), (_LATE_COPIES,),
+    ),
+    Mutant(
+        "a router calls its refusal of a repeated steal definite", Promise.REJECTED,
+        patch(calls, "_may_have_robbed", lambda method, message: False),
+        (_over_grpc("test_refusal_of_a_steal_is_definite_only_without_a_request_id"),),
+    ),
+    Mutant(
+        "operations name a sealed session without its incarnation", Promise.ONE_HOLDER,
+        patch(SessionKey, "reference", property(lambda self: self.session)),
+        (_over_grpc("test_the_text_of_an_ended_session_does_nothing_to_the_next_with_its_id"),),
+    ),
+    Mutant(
+        "a session does not note which losses it has forgotten", Promise.TOLD,
+        patch(LockTable, "_forget_losses", _drops_losses_silently), (_LATE_COPIES,),
+    ),
+    Mutant(
+        "FINISH releases without recording the window", Promise.WINDOW,
+        patch(Marks, "_record_window", lambda *_: None), (Selection(("tests/machine/test_finish_and_release.py",)),),
+    ),
+    Mutant(
+        "a new key in the key file splits a process in two", Promise.NOTHING_LEFT,
+        patch(AgentServer, "_new_process", _is_known_by_its_key), (Selection(("tests/agent/test_keys.py",), True),),
+    ),
+)  # fmt: skip
