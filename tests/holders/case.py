@@ -158,7 +158,7 @@ class Case:
         return replace_key
 
     async def use_own_agent(self, *options: str) -> None:
-        self.agent = Agent(self.stage.folder / f"{self.way.id}.sock", self.stage.addresses["HOLDFAST_URL"], *options)
+        self.agent = Agent(self.stage, self.way.id, *options)
         async with self.stage.starting:
             self._stack.push_async_callback(self.agent.stop)
             await self.agent.start()

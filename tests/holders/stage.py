@@ -31,12 +31,14 @@ def environment(**settings: str) -> dict[str, str]:
 
 
 class Agent:
-    def __init__(self, path: Path, router_url: str, *options: str, can_reload: bool = False) -> None:
+    def __init__(self, stage: Stage, name: str, *options: str, can_reload: bool = False) -> None:
+        path = stage.folder / f"{name}.sock"
+        self._guardian = stage.cluster.guardian
         self.url = f"holdfast+unix://{path}"
         self._path = path
         self._log = path.with_suffix(".log")
         self._command = [HOLDFAST, "agent", "--listen", str(path), *options]
-        self._environment = environment(HOLDFAST_URL=router_url)
+        self._environment = environment(HOLDFAST_URL=stage.addresses["HOLDFAST_URL"])
         self._executable = HOLDFAST if can_reload else None  # A copy made by tests.preloaded cannot execute itself.
         self._process: subprocess.Popen | None = None
 
@@ -47,13 +49,15 @@ class Agent:
     def _spawn(self) -> None:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                self._command, executable=self._executable, env=self._environment, stdin=subprocess.DEVNULL, stderr=log
-            )
+                self._command, executable=self._executable, env=self._environment, stdin=subprocess.DEVNULL, stderr=log,
+                start_new_session=True, preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - one system call
+            )  # fmt: skip
 
     def send(self, number: signal.Signals) -> None:
         self._process.send_signal(number)
 
     async def stop(self, number: signal.Signals = signal.SIGKILL) -> None:
+        self._guardian.drop(self._process.pid)
         self.send(number)
         await wait_until(lambda: self._process.poll() is not None, "the agent to exit")
 
@@ -100,7 +104,7 @@ class Stage:
                 "HOLDFAST_HTTP_URL": "http://" + await self.proxy.forward(cluster.http_url.removeprefix("http://")),
                 "HOLDFAST_GRPC": await self.proxy.forward(cluster.grpc_address),
             }
-            self.agent = Agent(self.folder / "agent.sock", self.addresses["HOLDFAST_URL"], can_reload=agent_reloads)
+            self.agent = Agent(self, "agent", can_reload=agent_reloads)
             stack.push_async_callback(self.agent.stop)
             await self.agent.start()
             operator = holdfast.admin.connect(cluster.url, cluster.operator_key, timeout=PATIENCE_S)

@@ -30,10 +30,12 @@ def make_lock(client, session, options):
     match options.kind:
         case "session":
             return session.lock(name, wait=options.wait)
-        case "once":
-            return client.once(name, every=WINDOW_S, retry=True, **times)
+        case "once" | "once_without_retry":
+            return client.once(name, every=WINDOW_S, retry=options.kind == "once", **times)
         case "claim":
             return client.claim_any(prefix=name.rpartition("/")[0] + "/", **times)
+        case "claim_by_name":
+            return client.claim_any([name], **times)
         case "lock_all":
             return client.lock_all([name, "another"], **times)
         case "election":

@@ -1,0 +1,53 @@
+"""Bugs that the contract suite for holders has to see in real processes."""
+
+from __future__ import annotations
+
+from holdfast._client.base_lock import BaseLock
+from holdfast.protocol.frames import Reason
+from holdfast_router.operations.holdings import ConnectionHolding
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_LOCK_LOST, _HOLDING_LOST = BaseLock.hold_lost, ConnectionHolding.hold_lost
+
+
+def _combinations(*ids: str) -> tuple[Selection, ...]:
+    test = "tests/holders/test_contract.py::test_holder_keeps_the_contract"
+    return tuple(Selection((f"{test}[{each}]",), children=True) for each in ids)
+
+
+def _releases_during_the_block(self: BaseLock, reason: Reason, text: str) -> None:
+    _LOCK_LOST(self, reason, text)
+    self.let_go()
+
+
+def _ignores_an_expiry(self: BaseLock, reason: Reason, text: str) -> None:
+    if reason != Reason.EXPIRED:
+        _LOCK_LOST(self, reason, text)
+
+
+def _releases_before_the_hang_up(self: ConnectionHolding, reason: Reason, text: str) -> None:
+    _HOLDING_LOST(self, reason, text)
+    self._hold.give_up()
+
+
+MUTANTS = (
+    Mutant(
+        "a stolen lock that is released while its block cleans up",
+        Promise.ONE_HOLDER,
+        patch(BaseLock, "hold_lost", _releases_during_the_block),
+        _combinations("steal-asyncio", "steal-cli"),
+    ),
+    Mutant(
+        "a lock object that ignores the expiry of its lease",
+        Promise.TOLD,
+        patch(BaseLock, "hold_lost", _ignores_an_expiry),
+        _combinations("proxy_vanishes-asyncio", "proxy_vanishes-threads"),
+    ),
+    Mutant(
+        "a router that releases a lost hold before its caller hangs up",
+        Promise.ONE_HOLDER,
+        patch(ConnectionHolding, "hold_lost", _releases_before_the_hang_up),
+        _combinations("steal-http_hang_up", "release_elsewhere-http_hang_up"),
+    ),
+)
