@@ -61,7 +61,7 @@ def _has_no_priority(self: RateLimiter, tenant: int, operations: int, *, priorit
     return _ASK(self, tenant, operations)
 
 
-def _prefers_every_end(kind: int, options: Options | None, *, vouched: bool = False) -> bool:
+def _prefers_every_end(kind: int, options: Options | None, *, token: int | None = None, vouched: bool = False) -> bool:
     return kind in PRIORITY
 
 

@@ -17,6 +17,7 @@ from holdfast.protocol.frames import Kind
 
 from ..admission.priority import ENDED, FAILED, NO_LEASE, PriorityBudgets, PriorityRequest
 from .callers import Caller
+from .holdings import Holding
 from .request_limits import charge_of, kind_of
 from .requests import Batch, Leased
 
@@ -78,4 +79,6 @@ def _lease_of(operation: Struct) -> int:
 def _result_of(outcome: object) -> int:
     if isinstance(outcome, Leased):
         return max(outcome.expires_in_ms, 1)
+    if isinstance(outcome, Holding):
+        return outcome.ttl_ms
     return FAILED if isinstance(outcome, HoldfastError) else ENDED
