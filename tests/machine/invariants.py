@@ -8,6 +8,7 @@ from holdfast.protocol.frames import BELIEVED, Mode
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.rows import OFFER, POOLS, DelegatedHold, Hold, Lock, Session, Tenant, Waiter
+from holdfast_shard.machine.work import SERVE
 from tests.machine.reference_book import are_nested
 
 
@@ -19,10 +20,21 @@ def check(machine: LockMachine) -> None:
         assert tenant.waiters <= tenant.waiters_max
 
 
+def is_behind(lock_table: LockTable, tenant: Tenant) -> bool:
+    """Return whether the tenant has passed deadlines that are not marked yet."""
+    return tenant.timers.has_due(lock_table.clock)
+
+
+def has_backlog(lock_table: LockTable, tenant: Tenant) -> bool:
+    return bool(lock_table.unfreed) or tenant.number in lock_table.work.deferred or is_behind(lock_table, tenant)
+
+
 def check_rows(machine: LockMachine) -> None:
     lock_table = machine._lock_table
     assert not lock_table.woken
     assert not lock_table.unblocked
+    assert not lock_table.sweeps
+    marked = {item for queue in lock_table.unfreed.values() for item in queue}
     rows: dict[int, list[Lock]] = {}
     held: dict[int, int] = {}
     waiting: dict[int, int] = {}
@@ -33,8 +45,9 @@ def check_rows(machine: LockMachine) -> None:
             for name, lock in names.items():
                 assert (lock.slot, lock.tenant.number, lock.name) == (slot, tenant, name)
                 assert lock_table.tenants.get(tenant) is lock.tenant
-                is_closed = lock.closed_until > lock_table.clock
-                assert lock.holders or lock.queue or lock.marks or is_closed, "a free lock leaves no row"
+                assert lock.is_closed == (lock.bucket is not None)
+                assert lock.is_closed == (lock.closed_until > lock_table.clock) or is_behind(lock_table, lock.tenant)
+                assert lock.holders or lock.queue or lock.marks or lock.is_closed, "a free lock leaves no row"
                 rows.setdefault(tenant, []).append(lock)
                 held[tenant] = held.get(tenant, 0) + len(lock.marks or ())
                 tokens = [hold.token for hold in lock.holders]
@@ -55,14 +68,17 @@ def check_rows(machine: LockMachine) -> None:
                         if not hold.answer_until:
                             delegated.setdefault(tenant, set()).add(hold)
                     assert hold.counted == (hold.mode != Mode.CACHE) or (lock.mark(OFFER) and not hold.counted)
-                    if hold.counted and not lock_table.is_over(hold):
+                    assert hold.uses_quota == (hold.counted and not hold.lease.dead and hold not in marked)
+                    assert not (hold.uses_quota and lock_table.is_over(hold)) or is_behind(lock_table, lock.tenant)
+                    if hold.uses_quota:
                         held[tenant] = held.get(tenant, 0) + 1
                 queue = list(lock.queue.values()) if lock.queue is not None else []
                 for waiter in queue:
                     assert waiter in waiter.lease.waiters()
-                    if not lock_table.is_void(waiter):
+                    assert waiter.uses_quota != lock_table.is_void(waiter) or is_behind(lock_table, lock.tenant)
+                    if waiter.uses_quota:
                         waiting[tenant] = waiting.get(tenant, 0) + 1
-                if queue and not lock_table.unfreed and lock.closed_until <= lock_table.clock:
+                if queue and not has_backlog(lock_table, lock.tenant) and lock.closed_until <= lock_table.clock:
                     assert not lock_table.is_void(queue[0])
                     assert queue[0].order or not lock_table.fits(lock, queue[0].mode, queue[0].permits), (
                         "whoever can be granted is granted"
@@ -70,7 +86,7 @@ def check_rows(machine: LockMachine) -> None:
     assert lock_table.handed_over == handed_over
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.held == held.get(number, 0)
-        assert set(tenant_row.delegated) == delegated.get(number, set())
+        assert list(tenant_row.delegated) == sorted(delegated.get(number, ()), key=lambda hold: hold.token)
         assert tenant_row.waiters == waiting.get(number, 0)
         assert tenant_row.sessions == len(lock_table.sessions.get(number, {}))
         locks = rows.get(number, [])
@@ -87,34 +103,47 @@ def check_rows(machine: LockMachine) -> None:
             assert 0 < client.number <= client.tenant.last_client
             assert all(seq >= client.watermark for seq in client.answers)
             for lease in client.leases.values():
-                assert lease.dead or lease.deadline > lock_table.clock, "what has run out is marked"
+                is_late = not lease.dead and lease.deadline <= lock_table.clock
+                assert not is_late or is_behind(lock_table, client.tenant), "what has run out is marked"
+                if isinstance(lease, Session):
+                    _check_session(lease)
                 assert lease.session or lease.size() == 1, "a plain lease goes with what it has"
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.clients == clients.get(number, 0)
         assert (tenant_row.bucket is not None) == tenant_row.is_gone
 
 
+def _check_session(session: Session) -> None:
+    assert session.held_by_seq == {hold.seq: hold for hold in session.holds() if hold.seq}
+    assert session.dead or session.uncounted_holds == sum(not hold.uses_quota for hold in session.holds())
+    if not session.dead and not session.revoked:
+        assert session.uncounted_waiters == sum(not waiter.uses_quota for waiter in session.waiters())
+
+
 def _check_claims(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:
     marks = [mark for lock in locks for mark in (lock.marks or {}).values()]
-    assert set(tenant.marks) == set(marks)
-    offered: dict[str, list[object]] = {}
+    unserved = {name for kind, _, name in lock_table.work.deferred.get(tenant.number, ()) if kind == SERVE}
+    offered: dict[str, int] = {}
     for mark in sorted(marks, key=lambda mark: mark.order):
-        assert not mark.until or mark.until > lock_table.clock
-        assert (mark.bucket is not None) == bool(mark.until)
-        assert bool(mark.order) == (mark.kind == OFFER and lock_table.is_free(mark.lock)), "free offers are in line"
+        assert not mark.until or mark.until > lock_table.clock or is_behind(lock_table, tenant)
+        assert mark.bucket is not None
+        is_free = mark.kind == OFFER and lock_table.is_free(mark.lock)
+        assert bool(mark.order) == is_free or (is_free and mark.lock.name in unserved), "free offers are in line"
         for end, letter in enumerate(mark.lock.name, start=1):
             if mark.order and letter in "/:":
-                offered.setdefault(mark.lock.name[:end], []).append(mark)
-    assert {prefix: list(line) for prefix, line in tenant.offered.items()} == offered
+                offered.setdefault(mark.lock.name[:end], mark.order)
+    assert tenant.offers == {mark.order: mark for mark in marks if mark.order}
+    assert {prefix: tenant.offered.earliest_under(prefix) for prefix in offered} == offered
     assert tenant.pools == {lock.name: lock for lock in locks if lock.slot == POOLS}
     assert not any(pool.holders or pool.marks for pool in tenant.pools.values())
     wanted: dict[str, set[Lock]] = {}
     for key, pool in tenant.pools.items():
         for name in key.split("\n")[1:]:
             wanted.setdefault(name, set()).add(pool)
-    assert {name: set(pools) for name, pools in tenant.wanted.items()} == wanted
+    assert {name: set(tenant.pools_wanting(name)) for name in tenant.wanted} == wanted
     assert offered.keys().isdisjoint(tenant.pools), "no claim waits while an offer is free"
-    assert set(wanted) <= {lock.name for lock in locks if not lock_table.is_free(lock)}, "nor while a name is free"
+    taken = {lock.name for lock in locks if not lock_table.is_free(lock)}
+    assert set(wanted) <= taken | unserved, "nor while a name is free"
     for hold in tenant.delegated:
         assert lock_table.is_over(hold) or not lock_table.is_claimable(hold.lock), "no agent keeps what claims want"
 
@@ -130,6 +159,6 @@ def _check_tree(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> Non
     }
     assert not any(isinstance(item, Hold) for item in blocked), "no tree lock is held beside an earlier rival"
     for lock in locks:
-        if lock.queue and not lock_table.unfreed and lock.closed_until <= lock_table.clock:
+        if lock.queue and not has_backlog(lock_table, lock.tenant) and lock.closed_until <= lock_table.clock:
             head = next(iter(lock.queue.values()))
             assert head in blocked or not lock_table.fits(lock, head.mode, head.permits), "nobody waits for nothing"

@@ -9,6 +9,7 @@ import pytest
 from holdfast.protocol.frames import Answers, MarkKind, Stamped
 from holdfast_shard.machine import marks, snapshot, tree
 from holdfast_shard.machine.account import Account
+from holdfast_shard.machine.backlog import Backlog
 from holdfast_shard.machine.claims import Claims
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.marks import Marks
@@ -74,7 +75,7 @@ def mark_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def mark_written_after_its_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, LockTable, "raise_mark", LockTable, "touch_slot", lambda self, slot: None)
+    during(monkeypatch, LockTable, "raise_mark", LockTable, "touch", lambda self, lock: None)
 
 
 @MUTANTS.add
@@ -114,7 +115,7 @@ def claims_out_of_order(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def new_claim_overtakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, Claims, "claim", Claims, "serve", lambda self: None)
+    during(monkeypatch, Claims, "claim", Backlog, "serve", lambda self: None)
 
 
 @MUTANTS.add
@@ -148,7 +149,8 @@ def folder_starved(monkeypatch: pytest.MonkeyPatch) -> None:
     real = Tree.blocks
 
     def blocks(self: Tree, name: str, order: int, exclusive: bool) -> bool:
-        passes = any(self._below.first(folder) < self._at.first(folder) < order for folder in tree.folders_of(name))
+        below, at = self._all.index.earliest_under, self._all.index.earliest_at
+        passes = any(below(folder + "/") < at(folder) < order for folder in tree.folders_of(name))
         return real(self, name, order, exclusive) and not passes
 
     monkeypatch.setattr(Tree, "blocks", blocks)
@@ -156,7 +158,7 @@ def folder_starved(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def file_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tree._Index, "between", lambda self, name, low, high: [])
+    monkeypatch.setattr(Tree, "is_awaited_below", lambda self, name: False)
 
 
 @MUTANTS.add

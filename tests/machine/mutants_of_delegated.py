@@ -100,4 +100,4 @@ def free_lock_refused_to_who_may_not_wait(monkeypatch: pytest.MonkeyPatch) -> No
 
 @MUTANTS.add
 def used_up_share_stays_delegated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LockTable, "_recall_all", lambda self, tenant: None)
+    monkeypatch.setattr(LockTable, "recall_all", lambda self, tenant: None)

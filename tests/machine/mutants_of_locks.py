@@ -340,8 +340,8 @@ def generous_to_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever has no quota share may hold a little, as if that could not add up over groups."""
     real = Tenant.__init__
 
-    def init(self: Tenant, number: int, stamp: int = 0) -> None:
-        real(self, number, stamp)
+    def init(self: Tenant, number: int, *given: Any) -> None:
+        real(self, number, *given)
         self.held_max = 10
 
     monkeypatch.setattr(Tenant, "__init__", init)

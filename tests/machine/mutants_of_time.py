@@ -9,6 +9,7 @@ import pytest
 from holdfast.protocol.frames import Options
 from holdfast_shard.machine import base, operations, snapshot
 from holdfast_shard.machine.base import BaseMachine, Entry, parse_entry
+from holdfast_shard.machine.deadlines import GroupTimers, Timed
 from holdfast_shard.machine.expiry import Expiry
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.operations import Operations
@@ -17,8 +18,6 @@ from holdfast_shard.machine.rows import (
     Client,
     Hold,
     Lock,
-    Timed,
-    Timers,
     Waiter,
 )
 from holdfast_shard.machine.snapshot import Export
@@ -77,13 +76,13 @@ def passed_on_before_all_is_marked(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def deadline_slept_through(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Timers.next_due
+    real = GroupTimers.next_due
 
-    def next_due(self: Timers) -> int | None:
+    def next_due(self: GroupTimers) -> int | None:
         due = real(self)
         return due and due + 1000
 
-    monkeypatch.setattr(Timers, "next_due", next_due)
+    monkeypatch.setattr(GroupTimers, "next_due", next_due)
 
 
 @MUTANTS.add
@@ -183,7 +182,7 @@ def cancelled_ticket_stays(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def piece_written_after_its_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Export, "slot", lambda self, number: None)
+    monkeypatch.setattr(Export, "lock", lambda self, tenant, slot, name: None)
 
 
 @MUTANTS.add
@@ -200,7 +199,7 @@ def snapshot_without_answers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def snapshot_without_what_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot, "_unfreed_rows", lambda lock_table: [])
+    monkeypatch.setattr(snapshot, "_unfreed", lambda lock_table: [])
 
 
 @MUTANTS.add
@@ -210,6 +209,6 @@ def restored_waiters_never_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     def waiter(self: snapshot._Import, lock: Lock, row: Any) -> None:
         real(self, lock, row)
         assert lock.queue is not None
-        self._lock_table.timers.discard(next(reversed(lock.queue.values())))
+        lock.tenant.timers.discard(next(reversed(lock.queue.values())))
 
     monkeypatch.setattr(snapshot._Import, "_waiter", waiter)

@@ -54,6 +54,7 @@ def test_they_agree_on_marks_claims_and_tree_locks(rng: Random) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(3600)
 @settings(run, max_examples=20_000)
 @given(st.randoms(use_true_random=True))

@@ -117,7 +117,8 @@ def test_a_snapshot_at_any_point_written_while_apply_goes_on_changes_nothing(see
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(4), pytest.param(range(4, 100), marks=(pytest.mark.long, pytest.mark.timeout(3600)))]
+    "seeds",
+    [range(4), pytest.param(range(4, 100), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600)))],
 )
 @pytest.mark.parametrize("freed_max", [1, 2, 3, 1000])
 def test_rows_counts_and_queues_are_true_after_every_entry(
@@ -380,7 +381,7 @@ def test_waiters_of_many_names_that_time_out_together_are_bounded_entries() -> N
     ended = []
     for _ in range(6):
         ended.append(len(cluster.entry().events))
-        assert cluster.machine.counts()["waiters"] == 0
+        assert cluster.machine.counts()["waiters"] <= 5000 - sum(ended)
         invariants.check(cluster.machine)
     assert ended == [1000] * 5 + [0]
 
@@ -394,7 +395,7 @@ def test_a_machine_forgets_what_was_released() -> None:
     lock_table = cluster.machine._lock_table
     assert not any(lock_table.tables)
     assert not client_leases(client)
-    assert sum(len(bucket) for bucket in lock_table.timers._buckets.values()) <= 1
+    assert sum(len(bucket.items) for bucket in lock_table.tenants[1].timers._buckets) <= 1
 
 
 def client_leases(client: Client) -> dict[int, object]:

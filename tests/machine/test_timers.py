@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast_shard.machine.rows import Key, Timed, Timers
+from holdfast_shard.machine.deadlines import NEVER, Key, Timed, Timers
 
 
 class Item(Timed):
@@ -16,6 +16,10 @@ class Item(Timed):
 
     def due_key(self) -> Key:
         return (self.due, 0, 0, self.number, 0, "")
+
+
+def take(timers: Timers, clock: int) -> list[Timed]:
+    return [item for _, item in timers.take(clock, NEVER)]
 
 
 TIMES = st.one_of(st.integers(0, 300), st.integers(0, 10_000), st.integers(0, 90_000_000))
@@ -37,7 +41,7 @@ def test_items_are_taken_at_the_first_reading_at_or_after_they_are_due(
     steps: list[tuple[str, int]], start: int
 ) -> None:
     clock = start
-    timers = Timers(clock)
+    timers = Timers()
     timed: dict[int, Item] = {}
     count = 0
     for what, number in steps:
@@ -53,7 +57,7 @@ def test_items_are_taken_at_the_first_reading_at_or_after_they_are_due(
         elif what == "pass":
             clock += number
             expected = sorted(item.due_key() for item in timed.values() if item.due <= clock)
-            taken = timers.take(clock)
+            taken = take(timers, clock)
             assert [item.due_key() for item in taken] == expected
             assert all(item.bucket is None for item in taken)
             timed = {at: item for at, item in timed.items() if item.due > clock}
@@ -87,11 +91,11 @@ def test_what_was_discarded_may_have_the_key_of_what_came_later() -> None:
         timers = Timers()
         first = Item(7, 1151)
         timers.add(first, first.due)
-        assert timers.take(1030) == []
+        assert take(timers, 1030) == []
         timers.discard(first)
         second = Item(7, 1151)
         timers.add(second, second.due)
         if looks:
             timers.next_due()
-        assert timers.take(1060) == []
-        assert timers.take(1200) == [second]
+        assert take(timers, 1060) == []
+        assert take(timers, 1200) == [second]

@@ -163,6 +163,8 @@ HOLDS_PAGE_MAX: Final = 10_000
 
 FREED_PER_ENTRY_MAX = 1000  # no Final: compiled code would have the number in it, and tests could not lower it
 """Holds of dead leases freed by one entry; the rest waits for the next."""
+STEPS_PER_ENTRY_MAX = 1000  # no Final, likewise
+"""Steps that one entry spends on deadlines, grants from queues, refusals, recalls and removals; from level 5 on."""
 
 TOKEN_MAX: Final = (1 << 53) - 1
 """Tokens fit JSON numbers and SQL BIGINT."""

@@ -12,9 +12,14 @@ from holdfast.protocol.frames import BELIEVED, Options, Status
 from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of
 
-from .lock_table import REFUSED, TIMED_OUT, LockTable
+from . import work
+from .backlog import Backlog
+from .expiry import Expiry
+from .lock_table import NAMES_PER_STEP, REFUSED, TIMED_OUT, LockTable
+from .name_index import NONE
 from .operations import ASK_AGAIN, BUSY, OK, QUEUED, Acquire, invalid, refused, wrong_name
 from .rows import CACHE, EXCLUSIVE, OF_HELD, OFFER, Answer, Client, Hold, Lock, Tenant, Waiter
+from .work import SERVE
 
 
 class Claims:
@@ -22,6 +27,8 @@ class Claims:
         self._lock_table = lock_table
         self._owned = owned
         self._acquire = Acquire(lock_table)
+        self._expiry = Expiry(lock_table)
+        self.backlog = Backlog(lock_table, self._serve_name)
         self.names_left = 0
         """How many names the claims of this batch may still look at."""
 
@@ -43,22 +50,29 @@ class Claims:
         slots = [slot_of(tenant.number, name) for name in names]
         if not all(self._owned[slot] for slot in slots):
             return invalid("the names of a claim belong to the group that it is sent to")
-        # Claims that wait come first.
-        self.serve()
-        taken: list[Lock] = []
         for slot, name in zip(slots, names, strict=True):
+            self._expiry.mark_name(tenant, slot, name)
+        # Claims that wait come first.
+        self.backlog.serve()
+        taken: dict[int, Lock] = {}
+        for at, (slot, name) in enumerate(zip(slots, names, strict=True)):
             lock = lock_table.find(tenant, slot, name)
-            if lock is None or lock_table.is_free(lock):
+            if lock is not None and not lock_table.is_free(lock):
+                taken[at] = lock
+            elif not lock_table.work.is_deferred(tenant.number, (SERVE, slot, name)):
                 return self._grant(client, seq, slot, name, token, ttl, options)
-            taken.append(lock)
-        if not names and prefix in tenant.offered:
-            offered = next(iter(tenant.offered[prefix])).lock
-            return self._grant(client, seq, offered.slot, offered.name, token, ttl, options)
+        while not names and (order := tenant.offered.earliest_under(prefix)) != NONE:
+            offer = tenant.offers[order]
+            if not 0 < offer.until <= lock_table.clock:
+                return self._grant(client, seq, offer.lock.slot, offer.lock.name, token, ttl, options)
+            lock_table.remove_mark(offer)
+            lock_table.work.steps_left -= 1
+            if lock_table.work.steps_left < 0:
+                return ASK_AGAIN
         if not wait:
-            unsure = [at for at, lock in enumerate(taken) if self._may_be_unused(lock)]
-            return (BUSY, 0, 0, [0, 0, 0, unsure])
+            return (BUSY, 0, 0, [0, 0, 0, [at for at, lock in taken.items() if self._may_be_unused(lock)]])
         key = "\n".join(["", *sorted(set(names))]) if names else prefix
-        unasked = {lock: None for lock in taken if lock.queue is None and not lock_table.is_claimable(lock)}
+        unasked = {lock: None for lock in taken.values() if lock.queue is None and not lock_table.is_claimable(lock)}
         answer = self._queue(client, seq, key, token, ttl, wait, options)
         for lock in unasked if answer[0] == QUEUED else {}:
             lock_table.recall_unused(lock)
@@ -75,7 +89,6 @@ class Claims:
         if not _has_room(tenant, lock_table.find(tenant, slot, name)):
             lock_table.note_refusal(tenant, OF_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
-        lock_table.touch_slot(slot)
         lease = lock_table.open_lease(client, seq, ttl)
         hold = lock_table.grant(lock_table.row(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
         hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
@@ -101,49 +114,50 @@ class Claims:
         lock_table.drop_if_free(pool)
         return answer
 
-    def serve(self) -> None:
-        """Give what has become free to the tree locks that wait for it, then to the claims."""
-        lock_table = self._lock_table
-        lock_table.pass_on_in_trees()
-        woken, lock_table.woken = lock_table.woken, {}
-        for number, slot, name in woken:
-            # A deleted tenant may have been forgotten since.
-            tenant = lock_table.tenants.get(number)
-            if tenant is not None:
-                self._serve_name(tenant, slot, name)
-
     def _serve_name(self, tenant: Tenant, slot: int, name: str) -> None:
-        lock_table = self._lock_table
+        """Give a name, if it is free, to the oldest claim that can have it. Older claims end."""
+        lock_table, budget = self._lock_table, self._lock_table.work
+        self._expiry.mark_name(tenant, slot, name)
         lock = lock_table.find(tenant, slot, name)
         if lock is not None and not lock_table.is_free(lock):
             return
         offer = None if lock is None else lock.mark(OFFER)
-        pools = list(tenant.wanted.get(name, ()))
-        if offer is not None:
+        pools = tenant.pools_wanting(name)
+        if offer is not None and tenant.pools:
             pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
-        waiter = self._oldest(pools, _has_room(tenant, lock))
-        if waiter is not None:
-            lock_table.touch_slot(slot)
+        has_room = _has_room(tenant, lock)
+        is_too_dear = len(pools) > work.CROWD_MAX and budget.steps_left <= 0
+        # Deadlines that are not marked yet may be about to make room.
+        if is_too_dear or (pools and not has_room and tenant.timers.has_due(lock_table.clock)):
+            budget.defer(tenant.number, (SERVE, slot, name))
+            return
+        waiter = self._oldest(pools, has_room)
+        budget.steps_left -= len(pools) // work.CROWD_MAX
+        if waiter is None:
+            if offer is not None and not offer.order:
+                lock_table.enlist(offer, tenant.next_order())
+        elif has_room and not lock_table.is_void(waiter):
             self._take_offer(lock_table.grant_ticket(lock_table.row(tenant, slot, name), waiter))
             lock_table.drop_if_free(waiter.lock)
-        elif offer is not None and not offer.order:
-            lock_table.enlist(offer, tenant.next_order())
+        else:
+            budget.defer(tenant.number, (SERVE, slot, name))
 
     def _oldest(self, pools: list[Lock], has_room: bool) -> Waiter | None:
-        """The oldest claim of these pools that can have the name. Older ones end."""
+        """End the oldest claims of these pools that cannot have the name, as far as the budget goes. Return the oldest
+        claim that is left."""
         lock_table = self._lock_table
         heads = [(_first(pool).order, pool) for pool in pools]
         heapify(heads)
         while heads:
             _, pool = heappop(heads)
             waiter = _first(pool)
-            if lock_table.is_void(waiter):
-                lock_table.end_ticket(waiter, TIMED_OUT)
-            elif has_room:
+            is_void = lock_table.is_void(waiter)
+            if (has_room and not is_void) or lock_table.work.steps_left <= 0:
                 return waiter
-            else:
+            lock_table.work.steps_left -= 1 + pool.name.count("\n") // NAMES_PER_STEP
+            if not is_void:
                 lock_table.note_refusal(pool.tenant, OF_HELD)
-                lock_table.end_ticket(waiter, REFUSED)
+            lock_table.end_ticket(waiter, TIMED_OUT if is_void else REFUSED)
             if pool.queue is not None:
                 heappush(heads, (_first(pool).order, pool))
             lock_table.drop_if_free(pool)

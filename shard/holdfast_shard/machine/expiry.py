@@ -1,4 +1,4 @@
-"""What time does: mark everything that has run out, then free it, to the living only and a bounded part per entry."""
+"""What time does: mark what has run out, then free it, to the living only and a bounded part of both per entry."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from bisect import bisect_right
 from collections import deque
 from typing import Final
 
+from .deadlines import NEVER, Timed
 from .lock_table import EXPIRED, TIMED_OUT, LockTable
-from .rows import Client, Hold, Lease, Lock, Mark, Session, Tenant, Timed, Waiter
+from .rows import Client, Hold, Lease, Lock, Mark, Session, Tenant, Waiter
 
 FREED_PER_TURN: Final = 50
 """Holds and waiters of one tenant that are freed before it is the next one's turn."""
@@ -20,7 +21,7 @@ class Expiry:
         self._lock_table = lock_table
 
     def mark(self, due: list[Timed]) -> None:
-        """Nothing passes on before all is marked: nobody is granted anything whose own time was over by then."""
+        """Handle deadlines that have passed. Nothing passes on before all of them are marked."""
         lock_table = self._lock_table
         opened: list[Lock] = []
         leases: list[Lease] = []
@@ -46,9 +47,7 @@ class Expiry:
         for lease in leases:
             lock_table.end_lease(lease, lease.revoked or EXPIRED)
         for lock in opened:
-            lock_table.touch_slot(lock.slot)
-            lock_table.show(lock)
-            lock_table.pass_on(lock)
+            self._open(lock)
         for mark in marks:
             lock_table.remove_mark(mark)
         # After its clients and its names.
@@ -56,18 +55,69 @@ class Expiry:
             if tenant.clients:
                 lock_table.watch_gone(tenant, lock_table.clock)
             else:
-                for mark in list(tenant.marks):
-                    lock_table.remove_mark(mark)
-                lock_table.forget_tenant(tenant)
+                self._remove_tenant(tenant)
+
+    def mark_what_is_met(self, client: Client, slot: int, name: str, number: int, session: bytes) -> None:
+        """Handle the passed deadlines of what an operation names, ahead of the tenant's other deadlines."""
+        lock_table = self._lock_table
+        for lease in (client.leases.get(number), lock_table.session(client.tenant, session)):
+            if lease is not None:
+                lock_table.end_if_due(lease)
+        self.mark_name(client.tenant, slot, name)
+
+    def mark_name(self, tenant: Tenant, slot: int, name: str) -> None:
+        """End the name's lock delay and remove its marks, as far as their time is over. The row may go with them."""
+        lock_table = self._lock_table
+        lock = lock_table.find(tenant, slot, name) if tenant.is_strained else None
+        if lock is None:
+            return
+        if lock.is_closed and lock.closed_until <= lock_table.clock:
+            tenant.timers.discard(lock)
+            self._open(lock)
+        for _, mark in sorted((lock.marks or {}).items()):
+            if 0 < mark.until <= lock_table.clock:
+                lock_table.remove_mark(mark)
+
+    def _open(self, lock: Lock) -> None:
+        lock_table = self._lock_table
+        lock_table.touch(lock)
+        lock.is_closed = False
+        lock.tenant.work += 1
+        lock_table.show(lock)
+        lock_table.pass_on(lock)
+
+    def _remove_tenant(self, tenant: Tenant) -> None:
+        """Remove the marks of a deleted tenant, which are all that is left of it, and after the last one its row."""
+        lock_table, work = self._lock_table, self._lock_table.work
+        limit = max(work.steps_left, 1)
+        rows = tenant.timers.take(NEVER, limit)
+        work.steps_left -= len(rows)
+        for _, item in rows:
+            if isinstance(item, Mark):
+                lock_table.remove_mark(item)
+            elif isinstance(item, Lock):
+                self._open(item)
+        if len(rows) < limit:
+            lock_table.forget_tenant(tenant)
+        else:
+            lock_table.watch_gone(tenant, tenant.seen)
 
     def _mark_hold(self, hold: Hold) -> None:
-        if hold.counted and not hold.lease.dead:
-            hold.lock.tenant.held -= 1
+        lease, tenant = hold.lease, hold.lock.tenant
+        tenant.work += 1
+        if hold.counted and not lease.dead:
+            tenant.held -= 1
+            if isinstance(lease, Session):
+                lease.uncounted_holds += 1
         self._lock_table.over(hold)
 
     def _mark_waiter(self, waiter: Waiter) -> None:
-        if not waiter.lease.dead and not waiter.lease.revoked:
-            waiter.lock.tenant.waiters -= 1
+        lease, tenant = waiter.lease, waiter.lock.tenant
+        tenant.work += 1
+        if not lease.dead and not lease.revoked:
+            tenant.waiters -= 1
+            if isinstance(lease, Session):
+                lease.uncounted_waiters += 1
         self._lock_table.over(waiter)
 
     def _forget(self, client: Client) -> None:
@@ -75,7 +125,7 @@ class Expiry:
         if client.leases:
             lock_table.touch_client(client)
             client.seen = lock_table.clock
-            lock_table.timers.add(client, client.due_key()[0])
+            client.tenant.timers.add(client, client.due_key()[0])
         else:
             lock_table.forget_client(client)
 
@@ -116,13 +166,13 @@ class Expiry:
         """Free what a lease has that is dead, or of one that is being ended the waiters; False when the turn was over
         first."""
         if isinstance(lease, Session):
-            items = lease.what_is_over()
-            while items:
-                if lease.has(items[-1]):
-                    if self._lock_table.budget <= left:
-                        return False
-                    self._free_one(items[-1])
-                items.pop()
+            self._lock_table.end_if_due(lease)
+            item = lease.next_over()
+            while item is not None:
+                if self._lock_table.budget <= left:
+                    return False
+                self._free_one(item)
+                item = lease.next_over()
         elif lease.only is not None:
             self._free_one(lease.only)
         if lease.dead and lease.client.leases.get(lease.number) is lease:

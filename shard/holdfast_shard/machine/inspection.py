@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from heapq import nsmallest
+from heapq import heapify, heappop, nsmallest
 from itertools import islice
 from typing import Any
 
@@ -34,6 +34,7 @@ from holdfast.protocol.limits import (
     HOLDERS_SHOWN_MAX,
     HOLDS_PAGE_MAX,
     LIST_PAGE_MAX,
+    READ_ROWS_PER_GROUP_REQUEST_MAX,
     SESSION_ID_BYTES,
     SLOTS,
     WAITERS_SHOWN_MAX,
@@ -96,6 +97,8 @@ class Inspection:
                 return _counted(self._sessions(tenant, options, budget), before, budget)
             case Kind.HOLDS if options.session:
                 part = self._lock_table.session(tenant, options.session)
+                if part is not None and part.deadline <= self._lock_table.clock:
+                    part = None
                 is_brief = token == WITHOUT_ROWS
                 held = _head(part) if part is not None and is_brief else self._holds(part, _ENDED, budget)
                 return _counted((int(Status.OK), 0, 0, held), before, budget)
@@ -144,6 +147,7 @@ class Inspection:
         marks = tuple(
             MarkView(kind, mark.value, mark.until and mark.until - clock)
             for kind, mark in sorted((lock.marks or {}).items())
+            if not 0 < mark.until <= clock
         )
         budget.bytes_left -= ROW_BYTES + len(lock.name)
         budget.bytes_left -= sum(ROW_BYTES + len(row.metadata) + len(row.caller) for row in holders)
@@ -249,12 +253,20 @@ class Inspection:
                 return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{after}"))
             names = tables[slot][number]
             budget.rows_left -= len(names)
-            for name in sorted(name for name in names if name > after and name.startswith(prefix)):
+            # One tag may put any number of names in a slot, so only those of this page are sorted and looked at.
+            matches = [name for name in names if name > after and name.startswith(prefix)]
+            heapify(matches)
+            rows_end, hidden = budget.rows_left - READ_ROWS_PER_GROUP_REQUEST_MAX, 0
+            while matches:
+                name = heappop(matches)
                 view = self._view(names[name], budget)
                 if view.holders or view.waiters or view.closed_ms or view.marks:
                     found.append(view)
-                    if len(found) >= limit or budget.bytes_left <= 0:
-                        return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{name}"))
+                else:
+                    hidden += 1
+                is_full = len(found) >= limit or hidden >= LIST_PAGE_MAX
+                if is_full or budget.bytes_left <= 0 or budget.rows_left <= rows_end:
+                    return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{name}"))
         return (int(Status.OK), 0, 0, LockPage(found, ""))
 
     # Leases and tickets.
@@ -264,18 +276,21 @@ class Inspection:
         clock = self._lock_table.clock
         if lease is None:
             return HoldsView(0, ended[1], [], [], [], ended[2])
-        held = [_held(hold) for hold in lease.holds() if not self._lock_table.is_over(hold)][:HOLDS_PAGE_MAX]
+        ended_by = lease.dead or (int(Reason.EXPIRED) if lease.deadline <= clock else 0)
+        living = (hold for hold in ([] if ended_by else lease.holds()) if not self._lock_table.is_over(hold))
+        held = [_held(hold) for hold in islice(living, HOLDS_PAGE_MAX)]
         lost = [
             (name, token, reason)
             for since, name, token, reason in (lease.lost if isinstance(lease, Session) else ())
             if self._lock_table.level >= 2 or since >= clock - ENDED_REASON_MS
         ]
-        waiting = [waiter.seq for waiter in lease.waiters()][:HOLDS_PAGE_MAX]
+        waiting = [waiter.seq for waiter in lease.waiters()[:HOLDS_PAGE_MAX]]
         budget.rows_left -= lease.size() + len(lost)
         budget.bytes_left -= sum(ROW_BYTES + len(row.name) for row in held) + 9 * len(waiting)
         budget.bytes_left -= sum(ROW_BYTES + len(name) for name, _, _ in lost)
         view = _head(lease)
         view.held, view.waiting, view.lost = held, waiting, lost
+        view.ended = view.ended or ended_by
         if isinstance(lease, Session) and self._lock_table.level >= HARDENED:
             view.forgotten = lease.forgotten
         return view
@@ -283,7 +298,8 @@ class Inspection:
     def _ticket(self, client: Client, number: int, seq: int, name: str) -> TicketRow:
         """The state of one acquire. Gone without a trace means released, or ended more than 60 s ago."""
         lease = client.leases.get(number or seq)
-        item = None if lease is None or lease.dead else lease.find_seq(seq)
+        has_ended = lease is None or lease.dead or lease.deadline <= self._lock_table.clock
+        item = None if lease is None or has_ended else lease.find_seq(seq)
         if isinstance(item, Waiter):
             assert lease is not None
             return TicketRow(seq, int(Status.QUEUED), 0, lease.deadline - item.asked, 0, name, lease.number)
@@ -306,8 +322,8 @@ class Inspection:
             return _NO_CURSOR
         if len(after) not in (0, SESSION_ID_BYTES):
             return _NO_CURSOR
-        parts = self._lock_table.sessions.get(tenant.number, {})
-        ids = nsmallest(limit + 1, (session for session in parts if session > after))
+        parts, clock = self._lock_table.sessions.get(tenant.number, {}), self._lock_table.clock
+        ids = nsmallest(limit + 1, (key for key, part in parts.items() if key > after and part.deadline > clock))
         views = [self._session(parts[session]) for session in ids[:limit]]
         budget.rows_left -= len(parts)
         budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) for view in views)

@@ -8,14 +8,16 @@ A client's row outlives what it held by ten minutes, a tenant's stays until it i
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from itertools import islice
 from typing import Final, Protocol
 
 from holdfast.protocol.frames import BELIEVED, Event, EventKind, QuotaShare, Reason
 from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SESSION_ID_BYTES, SETTLE_MS_MAX, SLOTS
-from holdfast.protocol.names import prefixes_of
 
+from . import work
 from .account import Account
+from .deadlines import NEVER, GroupTimers
 from .request_ids import RequestIds
 from .rows import (
     CACHE,
@@ -35,10 +37,9 @@ from .rows import (
     Revocation,
     Session,
     Tenant,
-    Timers,
     Waiter,
-    token_of,
 )
+from .work import PASS_ON, RECALL, Span, Work, widened
 
 CANCELLED: Final = int(Reason.CANCELLED)
 EXPIRED: Final = int(Reason.EXPIRED)
@@ -56,6 +57,9 @@ _SLOT_NUMBERS: Final = tuple(range(POOLS + 1))
 TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
 """So fast, at most, do ranges of delegated holds use up a tenant's tokens: half of what a second has room for."""
 
+NAMES_PER_STEP: Final = 16
+"""So many names of a pool are forgotten for the price of freeing one waiter."""
+
 CLIENT_BUCKETS: Final = 256
 REMEMBERED_MAX = 1000  # no Final: as FREED_PER_ENTRY_MAX
 """Reasons of lost holds or ended leases kept for one lease or client, whatever their age."""
@@ -67,10 +71,11 @@ def bucket_of(tenant: int, client: int) -> int:
 
 
 class Keeper(Protocol):
-    """A snapshot under way: told of each piece just before it changes."""
+    """A snapshot under way: told of each row just before it is changed, added or removed."""
 
-    def slot(self, number: int) -> None: ...
-    def client(self, number: int) -> None: ...
+    def lock(self, tenant: int, slot: int, name: str) -> None: ...
+    def client(self, client: Client) -> None: ...
+    def session(self, session: Session) -> None: ...
 
 
 class ClientTable:
@@ -81,7 +86,7 @@ class ClientTable:
         self.stamp = stamp
         self.lifted_ms = 0
         """The clock when the stamp came, or later; at level 2 not known."""
-        self.timers = Timers(clock)
+        self.timers = GroupTimers()
         self.tenants: dict[int, Tenant] = {}
         self.clients: list[dict[tuple[int, int], Client]] = [{} for _ in range(CLIENT_BUCKETS)]
         """By tenant and number."""
@@ -96,7 +101,7 @@ class ClientTable:
     def tenant(self, number: int) -> Tenant:
         found = self.tenants.get(number)
         if found is None:
-            found = self.tenants[number] = Tenant(number, self.stamp)
+            found = self.tenants[number] = Tenant(number, self.stamp, self.timers)
         return found
 
     def lift(self, stamp: int) -> None:
@@ -117,7 +122,7 @@ class ClientTable:
 
     def watch_gone(self, tenant: Tenant, seen: int) -> None:
         tenant.seen = seen
-        self.timers.add(tenant, tenant.due_key()[0])
+        tenant.timers.add(tenant, tenant.due_key()[0])
 
     def forget_tenant(self, tenant: Tenant) -> None:
         """It is gone, and nothing of it is left."""
@@ -156,7 +161,7 @@ class ClientTable:
         tenant = client.tenant.number
         self.clients[bucket_of(tenant, client.number)][(tenant, client.number)] = client
         client.tenant.clients += 1
-        self.timers.add(client, client.due_key()[0])
+        client.tenant.timers.add(client, client.due_key()[0])
 
     def forget_client(self, client: Client) -> None:
         """It has no lease, and has not been heard of for long."""
@@ -181,19 +186,21 @@ class ClientTable:
 
     def touch_client(self, client: Client) -> None:
         if self.keeper is not None:
-            self.keeper.client(bucket_of(client.tenant.number, client.number))
+            self.keeper.client(client)
 
     def touch_lease(self, lease: Lease) -> None:
-        """Plain leases are written with their lock's slot, sessions with their client. Both pieces are due: a plain
-        lease that changes may be about to leave its client too."""
+        """Plain leases are written with their lock, and sessions in rows of their own. A lease that changes may be
+        about to leave its client, so that is due too."""
         if self.keeper is not None:
-            self.touch_client(lease.client)
-            if lease.only is not None:
-                self.keeper.slot(lease.only.lock.slot)
+            self.keeper.client(lease.client)
+            if isinstance(lease, Session):
+                self.keeper.session(lease)
+            elif lease.only is not None:
+                self.touch(lease.only.lock)
 
-    def touch_slot(self, slot: int) -> None:
+    def touch(self, lock: Lock) -> None:
         if self.keeper is not None:
-            self.keeper.slot(slot)
+            self.keeper.lock(lock.tenant.number, lock.slot, lock.name)
 
 
 class Observer(Protocol):
@@ -217,15 +224,20 @@ class LockTable(ClientTable):
         """The tenant of which something was freed last: the next one is next."""
         self.budget = 0
         """Holds and waiters whose time is over that this entry may still free; the rest waits for the next."""
+        self.work = Work()
+        self.unshown: deque[list[Hold]] = deque()
+        """Holds of revoked sessions of which the observer has not been told yet. No part of the state."""
         self.events: list[Event] = []
         self.observer: Observer | None = None
         self.caller = ""
         """Of the operation that is being applied."""
-        # Both are empty between entries. To serve them at once would remove rows that the operation at hand still uses.
+        # All three are empty between entries. To serve them at once would remove rows that an operation still uses.
         self.woken: dict[tuple[int, int, str], None] = {}
         """(tenant, slot, name) that a claim may get, in the order in which they became free."""
         self.unblocked: dict[Lock, None] = {}
-        """Rows whose first waiter may have waited for a tree lock that has ended."""
+        """Folders whose first waiter may have waited for a tree lock below them that has ended."""
+        self.sweeps: dict[tuple[int, int, str], Span] = {}
+        """(tenant, slot, name) of tree locks that have ended while others waited below them."""
 
     def wall_ms(self) -> int:
         """Roughly the time since ``levels.EPOCH_S``. Unlike the clock it goes on while the group is down."""
@@ -240,6 +252,14 @@ class LockTable(ClientTable):
         """The lock looks different now, or is about to. What runs by itself (ages, remaining times) is not told."""
         if self.observer is not None and lock.slot != POOLS:
             self.observer.touched(lock)
+
+    def show_unshown(self, count: int) -> None:
+        while self.unshown and count > 0:
+            holds = self.unshown[0]
+            count -= 1
+            self.show(holds.pop().lock)
+            if not holds:
+                self.unshown.popleft()
 
     def rise(self) -> None:
         """The state is one level higher now."""
@@ -283,17 +303,26 @@ class LockTable(ClientTable):
         super().allot(quota_share)
         tenant = self.tenant(quota_share.tenant)
         if tenant.held > tenant.held_max:
-            self._recall_all(tenant)
+            self.recall_all(tenant)
 
     def note_refusal(self, tenant: Tenant, resource: int) -> None:
         super().note_refusal(tenant, resource)
         if resource == OF_HELD:
-            self._recall_all(tenant)
+            self.recall_all(tenant)
 
-    def _recall_all(self, tenant: Tenant) -> None:
-        if tenant.delegated:
-            for hold in sorted(tenant.delegated, key=token_of):
-                self.recall(hold)
+    def recall_all(self, tenant: Tenant) -> None:
+        if not tenant.delegated:
+            return
+        for hold in list(islice(tenant.delegated, max(self.work.steps_left, 0))):
+            self.work.steps_left -= 1
+            self.recall(hold)
+        # Holds that are over stay in the list until they are freed, so the task may have to wait for that.
+        if tenant.delegated and self.work.steps_left <= 0:
+            self.work.defer(tenant.number, (RECALL, 0, ""))
+
+    def forget_tenant(self, tenant: Tenant) -> None:
+        super().forget_tenant(tenant)
+        self.work.deferred.pop(tenant.number, None)
 
     # Leases.
 
@@ -301,7 +330,7 @@ class LockTable(ClientTable):
         """A plain lease; its client's piece has been touched by the batch."""
         lease = Lease(client, seq, self.clock + ttl)
         client.leases[seq] = lease
-        self.timers.add(lease, lease.deadline)
+        client.tenant.timers.add(lease, lease.deadline)
         return lease
 
     def open_session(self, client: Client, number: int, session: bytes, ttl: int, metadata: bytes) -> None:
@@ -310,7 +339,7 @@ class LockTable(ClientTable):
         client.leases[number] = lease
         client.tenant.sessions += 1
         self.sessions.setdefault(client.tenant.number, {})[session] = lease
-        self.timers.add(lease, lease.deadline)
+        client.tenant.timers.add(lease, lease.deadline)
 
     def note_keeper(self, hold: Hold, client: Client) -> None:
         """``client`` is about to extend the lease of the hold, by its token."""
@@ -325,15 +354,20 @@ class LockTable(ClientTable):
         self.touch_lease(lease)
         if isinstance(lease, Session):
             lease.ttl = ttl
-        lease.deadline = max(lease.deadline, self.clock + ttl)
+        self._postpone(lease, self.clock + ttl)
+
+    def _postpone(self, lease: Lease, deadline: int) -> None:
+        if deadline > lease.deadline:
+            lease.deadline = deadline
+            lease.client.tenant.timers.postpone(lease, deadline)
 
     def revoke_session(self, lease: Session, reason: int, text: str) -> None:
         """Another ends the session: it is told, and ends at the last deadline it was told. It awaits nothing more."""
         self.touch_lease(lease)
-        lease.revoked, lease.text = reason, text
         self._count_out_waiters(lease)
-        for hold in lease.holds() if self.observer is not None else ():
-            self.show(hold.lock)
+        lease.revoked, lease.text = reason, text
+        if self.observer is not None and lease.held:
+            self.unshown.append(list(lease.held.values()))
         lease.change += 1
         self._tell(lease, EventKind.LOST, 0, "", 0, 0, reason, text)
         if lease.waiting:
@@ -344,24 +378,31 @@ class LockTable(ClientTable):
         assert not lease.dead, "a lease ends once"
         self.touch_lease(lease)
         tenant = lease.client.tenant
-        for hold in lease.holds():
-            if hold.counted and not self.is_over(hold):
-                tenant.held -= 1
+        tenant.work += 1
+        if isinstance(lease, Session):
+            tenant.held -= len(lease.held) - lease.uncounted_holds
+        elif isinstance(lease.only, Hold) and lease.only.uses_quota:
+            tenant.held -= 1
         if not lease.revoked:
             self._count_out_waiters(lease)
         lease.dead = reason
-        self.timers.discard(lease)
+        tenant.timers.discard(lease)
         if isinstance(lease, Session):
-            lease.over = None
             self._remove_session(lease, reason, text)
         elif isinstance(lease.only, Hold) and lease.only.revocation is not None:
             lease.dead = lease.only.revocation.reason
         self.over(lease)
 
+    def end_if_due(self, lease: Lease) -> None:
+        """Mark a lease whose deadline has passed, if the budget of deadlines has not reached it yet."""
+        if lease.deadline <= self.clock and not lease.dead:
+            self.end_lease(lease, lease.revoked or EXPIRED)
+
     def _count_out_waiters(self, lease: Lease) -> None:
-        for waiter in lease.waiters():
-            if waiter.until > self.clock:
-                lease.client.tenant.waiters -= 1
+        if isinstance(lease, Session):
+            lease.client.tenant.waiters -= len(lease.waiting) - lease.uncounted_waiters
+        elif isinstance(lease.only, Waiter) and lease.only.uses_quota:
+            lease.client.tenant.waiters -= 1
 
     def _remove_session(self, lease: Session, reason: int, text: str) -> None:
         lease.client.tenant.sessions -= 1
@@ -377,8 +418,8 @@ class LockTable(ClientTable):
     def remove_lease(self, lease: Lease) -> None:
         """The lease has nothing left: its row goes."""
         client = lease.client
-        self.touch_client(client)
-        self.timers.discard(lease)
+        self.touch_lease(lease)
+        client.tenant.timers.discard(lease)
         del client.leases[lease.number]
         client.seen = self.clock
 
@@ -391,7 +432,9 @@ class LockTable(ClientTable):
         return None if names is None else names.get(name)
 
     def row(self, tenant: Tenant, slot: int, name: str) -> Lock:
-        """The name's row, made when there is none."""
+        """The name's row, made when there is none. The caller may change it."""
+        if self.keeper is not None:
+            self.keeper.lock(tenant.number, slot, name)
         table = self.tables[slot]
         names = table.get(tenant.number)
         if names is None:
@@ -403,24 +446,13 @@ class LockTable(ClientTable):
 
     def pool(self, tenant: Tenant, key: str) -> Lock:
         """The row at which claims wait, made when there is none."""
-        self.touch_slot(POOLS)
-        pool = tenant.pools.get(key)
-        if pool is None:
-            pool = tenant.pools[key] = self.row(tenant, POOLS, key)
-            for name in key.split("\n")[1:]:
-                tenant.wanted.setdefault(name, {})[pool] = None
+        pool = self.row(tenant, POOLS, key)
+        if key not in tenant.pools:
+            tenant.add_pool(pool)
         return pool
 
-    def _forget_pool(self, pool: Lock) -> None:
-        wanted = pool.tenant.wanted
-        del pool.tenant.pools[pool.name]
-        for name in pool.name.split("\n")[1:]:
-            del wanted[name][pool]
-            if not wanted[name]:
-                del wanted[name]
-
     def is_free(self, lock: Lock) -> bool:
-        return lock.held is None and lock.queue is None and lock.closed_until <= self.clock
+        return lock.held is None and lock.queue is None and not lock.is_closed
 
     def is_claimable(self, lock: Lock) -> bool:
         """Whether the name is offered, or a claim waits for it."""
@@ -430,9 +462,10 @@ class LockTable(ClientTable):
         """A free lock without marks leaves no row."""
         if not self.is_free(lock):
             return
-        self.timers.discard(lock)
         if lock.slot == POOLS:
-            self._forget_pool(lock)
+            lock.tenant.remove_pool(lock)
+            if self.level >= HARDENED:
+                self.budget -= lock.name.count("\n") // NAMES_PER_STEP
         if lock.marks is not None:
             return
         table = self.tables[lock.slot]
@@ -448,60 +481,55 @@ class LockTable(ClientTable):
         if lock.marks is None:
             lock.marks = {}
         lock.marks[mark.kind] = mark
-        lock.tenant.marks[mark] = None
         lock.tenant.held += 1
-        if mark.until:
-            self.timers.add(mark, mark.until)
+        lock.tenant.timers.add(mark, mark.until or NEVER)
         self.show(lock)
 
     def raise_mark(self, mark: Mark, value: int, until: int) -> None:
         """Its life never gets shorter: an earlier caller relies on it."""
-        self.touch_slot(mark.lock.slot)
+        self.touch(mark.lock)
         if value != mark.value:
             self.show(mark.lock)
         mark.value = value
-        mark.until = max(mark.until, until) if mark.until and until else 0
-        if not mark.until:
-            self.timers.discard(mark)
+        if mark.until and (until > mark.until or not until):
+            mark.until = until
+            mark.lock.tenant.timers.postpone(mark, until or NEVER)
 
     def remove_mark(self, mark: Mark) -> None:
         lock = mark.lock
         assert lock.marks is not None
-        self.touch_slot(lock.slot)
-        self.timers.discard(mark)
+        self.touch(lock)
+        lock.tenant.timers.discard(mark)
         self._unlist(mark)
         del lock.marks[mark.kind]
         lock.marks = lock.marks or None
-        del lock.tenant.marks[mark]
+        lock.tenant.work += 1
         lock.tenant.held -= 1
-        for hold in lock.holders if mark.kind == OFFER else []:
+        # Only a claim's hold relies on its offer, and that is exclusive.
+        for hold in lock.holders[:1] if mark.kind == OFFER else []:
             if not hold.counted and hold.mode != CACHE:
                 hold.counted = True
-                if not self.is_over(hold):
+                if hold.uses_quota:
                     lock.tenant.held += 1
+                    if isinstance(hold.lease, Session):
+                        hold.lease.uncounted_holds -= 1
         self.show(lock)
         self.drop_if_free(lock)
 
     def enlist(self, offer: Mark, order: int) -> None:
         """Claims get the name after those that were free before."""
-        self.touch_slot(offer.lock.slot)
+        self.touch(offer.lock)
         offer.order = order
-        offered = offer.lock.tenant.offered
-        for prefix in prefixes_of(offer.lock.name):
-            if prefix not in offered:
-                offered[prefix] = OrderedDict()
-            offered[prefix][offer] = None
+        offer.lock.tenant.offers[order] = offer
+        offer.lock.tenant.offered.add((offer.lock.name, order))
 
     def _unlist(self, offer: Mark | None) -> None:
         if offer is None or not offer.order:
             return
-        self.touch_slot(offer.lock.slot)
+        self.touch(offer.lock)
+        del offer.lock.tenant.offers[offer.order]
+        offer.lock.tenant.offered.remove((offer.lock.name, offer.order))
         offer.order = 0
-        offered = offer.lock.tenant.offered
-        for prefix in prefixes_of(offer.lock.name):
-            del offered[prefix][offer]
-            if not offered[prefix]:
-                del offered[prefix]
 
     # Holds.
 
@@ -552,9 +580,10 @@ class LockTable(ClientTable):
         if hold.answer_until or self.is_over(hold):
             return
         lock, lease = hold.lock, hold.lease
-        self.touch_slot(lock.slot)
+        self.touch(lock)
         hold.answer_until = self.clock + SETTLE_MS_MAX
         del lock.tenant.delegated[hold]
+        lock.tenant.work += 1
         self._tell(lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
 
     def unsettled(self, lock: Lock) -> DelegatedHold | None:
@@ -567,7 +596,7 @@ class LockTable(ClientTable):
     def settle(self, hold: DelegatedHold, token: int, since: int, metadata: bytes) -> Hold:
         """An ordinary hold takes its place, under the token that its user has. Those who only tried have not got it."""
         lock, lease = hold.lock, hold.lease
-        self.touch_slot(lock.slot)
+        self.touch(lock)
         self.touch_lease(lease)
         settled = Hold(lock, lease, hold.seq, token, EXCLUSIVE, 1, since)
         settled.asked, settled.flags, settled.metadata = hold.asked, hold.flags, metadata
@@ -577,6 +606,7 @@ class LockTable(ClientTable):
         lock.add(settled)
         lease.attach(settled)
         self.show(lock)
+        self.work.charge_crowd(lock.tenant, lock.crowd, 1)
         for waiter in list(lock.queue.values()) if lock.queue is not None else ():
             if not waiter.patient:
                 self.end_ticket(waiter, TIMED_OUT)
@@ -587,13 +617,15 @@ class LockTable(ClientTable):
         somebody may count on it."""
         lease = hold.lease
         self.touch_lease(lease)
-        self.touch_client(session.client)
+        self.touch_lease(session)
         lease.detach(hold)
         self.remove_lease(lease)
         if self.level >= 2:
             self.note_origin(session, hold, (lease.client.number, hold.seq))
         hold.lease, hold.seq, hold.kept = session, 0, None
-        session.deadline = max(session.deadline, lease.deadline)
+        self._postpone(session, lease.deadline)
+        if not hold.counted:
+            session.uncounted_holds += 1
         session.attach(hold)
         session.change += 1
         self.show(hold.lock)
@@ -606,7 +638,7 @@ class LockTable(ClientTable):
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         """End a hold; the lock is not yet passed on."""
         lock, lease = hold.lock, hold.lease
-        self.touch_slot(lock.slot)
+        self.touch(lock)
         self.touch_lease(lease)
         lock.forget_request(hold)
         if hold.request and reason != CANCELLED:  # no caller has heard of a cancelled hold, so it may try again
@@ -614,9 +646,12 @@ class LockTable(ClientTable):
         lock.remove(hold)
         if isinstance(hold, DelegatedHold):
             lock.tenant.delegated.pop(hold, None)
-        self.timers.discard(hold)
-        if hold.counted and not self.is_over(hold):
+        if hold.uses_quota:
             lock.tenant.held -= 1
+        elif isinstance(lease, Session):
+            lease.uncounted_holds -= 1
+        if hold.bucket is not None:
+            lock.tenant.timers.discard(hold)
         if hold.mode != CACHE:
             self._note_end(hold, reason, text)
         if hold.order:
@@ -654,21 +689,26 @@ class LockTable(ClientTable):
         account.note_end(ended)
 
     def _leave_tree(self, lock: Lock, order: int, mode: int) -> None:
-        for name in lock.tenant.tree.remove(order, mode == EXCLUSIVE):
-            other = self.find(lock.tenant, lock.slot, name)
-            if other is not None and other.queue is not None:
-                self.unblocked[other] = None
+        tenant = lock.tenant
+        blocked_from = tenant.tree.remove(order, mode == EXCLUSIVE)
+        for name in tenant.tree.awaited_above(lock.name):
+            folder = self.find(tenant, lock.slot, name)
+            if folder is not None:
+                self.unblocked[folder] = None
+        if order < blocked_from and tenant.tree.is_awaited_below(lock.name):
+            place = (tenant.number, lock.slot, lock.name)
+            self.sweeps[place] = widened(self.sweeps.get(place), (order, blocked_from))
 
     def _close(self, lock: Lock, delay: int) -> None:
         """Nobody gets the name for ``delay`` milliseconds (lock delay: Chubby, OSDI'06, 2.4)."""
         lock.closed_until = max(lock.closed_until, self.clock + delay)
-        if lock.bucket is None:
-            self.timers.add(lock, lock.closed_until)
+        lock.is_closed = True
+        lock.tenant.timers.postpone(lock, lock.closed_until)
 
     def reopen(self, lock: Lock) -> None:
         """End a lock delay before its time."""
-        lock.closed_until = 0
-        self.timers.discard(lock)
+        lock.closed_until, lock.is_closed = 0, False
+        lock.tenant.timers.discard(lock)
 
     def lose(self, hold: Hold, reason: int, text: str = "") -> None:
         """Tell a holder that its hold is gone or going. A cacher is not told: what it has ends within a second."""
@@ -700,13 +740,13 @@ class LockTable(ClientTable):
     def revoke(self, hold: Hold, reason: int, text: str, until: int = 0) -> None:
         """The hold is not extended any more and ends at the last deadline its holder was told, ``until`` if that was
         before its lease ends."""
-        if hold.revocation is not None:
+        if hold.revocation is not None or self.is_over(hold):
             return
-        self.touch_slot(hold.lock.slot)
+        self.touch(hold.lock)
         self.show(hold.lock)
         self.lose(hold, reason, text)
         hold.revocation = Revocation(reason, until or hold.lease.deadline, text)
-        self.timers.add(hold, hold.revocation.until)
+        hold.lock.tenant.timers.add(hold, hold.revocation.until)
         if hold.request:
             self._remember_request(hold)
 
@@ -717,11 +757,16 @@ class LockTable(ClientTable):
         self.free(hold, reason, text)
 
     def is_over(self, hold: Hold) -> bool:
-        return hold.lease.dead != 0 or (hold.revocation is not None and hold.revocation.until <= self.clock)
+        """Return whether the hold has ended, whether or not it is marked or freed yet."""
+        if hold.lease.dead != 0 or hold.lease.deadline <= self.clock:
+            return True
+        return hold.revocation is not None and hold.revocation.until <= self.clock
 
     def release_dead(self, hold: Hold) -> None:
         """Free a hold that is over, and pass the lock on. The owner of a session is told of its end as a whole."""
         lock, lease = hold.lock, hold.lease
+        self.end_if_due(lease)
+        lock.tenant.work += 1
         reason = hold.revocation.reason if hold.revocation is not None else lease.dead
         if hold.revocation is None and reason != RELEASED and not lease.session:
             self.lose(hold, reason)
@@ -729,10 +774,13 @@ class LockTable(ClientTable):
         self.pass_on(lock)
 
     def free_dead(self, lock: Lock) -> None:
-        """An operation that meets what is over frees it first. The row may go with it."""
-        if not self.unfreed:
+        """Free the holds of a name that are over, before an operation meets them. The row may go with them. What the
+        budget does not cover stands in the operation's way until its turn comes."""
+        if not self.unfreed and not lock.tenant.is_strained:
             return
-        for hold in [hold for hold in lock.holders if self.is_over(hold)]:
+        holders = lock.holders[: work.CROWD_MAX] if self.level >= HARDENED else lock.holders
+        for hold in [hold for hold in holders if self.is_over(hold)][: max(self.work.steps_left, 1)]:
+            self.work.steps_left -= 1
             self.release_dead(hold)
         if lock.queue is not None and self.is_void(next(iter(lock.queue.values()))):
             self.pass_on(lock)
@@ -753,7 +801,7 @@ class LockTable(ClientTable):
             queue.move_to_end(key, last=False)
         waiter.lease.attach(waiter)
         lock.tenant.waiters += 1
-        self.timers.add(waiter, waiter.until)
+        lock.tenant.timers.add(waiter, waiter.until)
         self.show(lock)
         if len(queue) == 1:
             self.recall_unused(lock)
@@ -766,15 +814,17 @@ class LockTable(ClientTable):
                     self.recall(hold)
                 return
             self._tell(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
+        self.work.charge_crowd(lock.tenant, len(lock.holders), 1)
 
     def is_void(self, waiter: Waiter) -> bool:
         """Whether the waiter is to get nothing any more."""
-        return waiter.lease.dead != 0 or waiter.lease.revoked != 0 or waiter.until <= self.clock
+        lease = waiter.lease
+        return lease.dead != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
 
     def dequeue(self, waiter: Waiter) -> None:
         """Take a waiter from its queue; the lock is not yet passed on, nor the lease removed."""
         lock, lease = waiter.lock, waiter.lease
-        self.touch_slot(lock.slot)
+        self.touch(lock)
         self.touch_lease(lease)
         queue = lock.queue
         assert queue is not None
@@ -786,16 +836,21 @@ class LockTable(ClientTable):
         if lock.slot != POOLS:
             lock.tenant.account.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.asked)
             if waiter.order:
+                lock.tenant.tree.stop_waiting(waiter.order)
                 self._leave_tree(lock, waiter.order, waiter.mode)
         self.show(lock)
-        self.timers.discard(waiter)
-        if not self.is_void(waiter):
+        if waiter.uses_quota:
             lock.tenant.waiters -= 1
+        elif isinstance(lease, Session):
+            lease.uncounted_waiters -= 1
+        lock.tenant.timers.discard(waiter)
+        lock.tenant.work += 1
         lease.detach(waiter)
 
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
         """A waiter leaves without a grant, and is told, unless its owner said so or is told of the session's end."""
         lease = waiter.lease
+        self.end_if_due(lease)
         reason = lease.dead or reason
         self.dequeue(waiter)
         if reason != RELEASED and not (lease.session and (lease.dead or lease.revoked)):
@@ -808,42 +863,50 @@ class LockTable(ClientTable):
 
     def pass_on(self, lock: Lock) -> None:
         """Grant to the living at the head of the queue, as far as it fits; then drop the row if it is free."""
-        if lock.closed_until <= self.clock:
-            while lock.queue is not None:
-                waiter = next(iter(lock.queue.values()))
-                if self.is_void(waiter):
-                    if self.budget <= 0:
-                        # It stands among the unfreed: the entry that frees it passes on from there.
-                        break
-                    self.budget -= 1
-                    self.end_ticket(waiter, TIMED_OUT)
-                elif waiter.order and self._is_blocked(waiter):
-                    break
-                elif not self.fits(lock, waiter.mode, waiter.permits):
-                    if waiter.patient or lock.holders[0].mode == CACHE or self.unsettled(lock) is not None:
-                        break
-                    self.end_ticket(waiter, TIMED_OUT)
-                elif lock.tenant.held >= lock.tenant.held_max:
-                    self.note_refusal(lock.tenant, OF_HELD)
-                    self.end_ticket(waiter, REFUSED)
-                else:
-                    self.grant_ticket(lock, waiter)
+        if lock.queue is not None and lock.closed_until <= self.clock:
+            self._serve_queue(lock)
         if lock.queue is None and lock.held is None:
             lock.capacity = 0
             if lock.slot != POOLS and self.is_claimable(lock):
                 self.wake(lock)
         self.drop_if_free(lock)
 
-    def pass_on_in_trees(self) -> None:
-        """Grant the tree locks that nothing blocks any more, earliest first."""
-        while self.unblocked:
-            heads = [next(iter(lock.queue.values())) for lock in self.unblocked if lock.queue is not None]
-            self.unblocked = {}
-            ready = {(head.lock.tenant.number, head.order): head.lock for head in heads if self._may_go(head)}
-            for key in sorted(ready):
-                self.pass_on(ready[key])
+    def _serve_queue(self, lock: Lock) -> None:
+        """Grant or refuse waiters until one has to wait. The first costs no step, so that one tenant's backlog never
+        delays the plain handover of another tenant's lock."""
+        tenant, is_first = lock.tenant, True
+        while lock.queue is not None:
+            waiter = next(iter(lock.queue.values()))
+            if self.is_void(waiter):
+                if self.budget <= 0:
+                    # It stands among the unfreed, or soon will: the entry that frees it passes on from there.
+                    return
+                self.budget -= 1
+                self.end_ticket(waiter, TIMED_OUT)
+                continue
+            if waiter.order and self._is_blocked(waiter):
+                return
+            fits = self.fits(lock, waiter.mode, waiter.permits)
+            if not fits and (waiter.patient or lock.holders[0].mode == CACHE or self.unsettled(lock) is not None):
+                return
+            is_full = fits and tenant.held >= tenant.held_max
+            # Deadlines that are not marked yet may be about to make room.
+            if (not is_first and self.work.steps_left <= 0) or (is_full and tenant.timers.has_due(self.clock)):
+                self.work.defer(tenant.number, (PASS_ON, lock.slot, lock.name))
+                return
+            if not is_first:
+                self.work.steps_left -= work.TREE_STEPS if waiter.order else 1
+            is_first = False
+            if not fits:
+                self.end_ticket(waiter, TIMED_OUT)
+            elif is_full:
+                self.note_refusal(tenant, OF_HELD)
+                self.end_ticket(waiter, REFUSED)
+            else:
+                self.grant_ticket(lock, waiter)
 
-    def _may_go(self, waiter: Waiter) -> bool:
+    def may_go_in_tree(self, waiter: Waiter) -> bool:
+        """Return whether the first waiter of a queue is a tree lock that can be granted now."""
         if not waiter.order or self.is_void(waiter) or self._is_blocked(waiter):
             return False
         return self.fits(waiter.lock, waiter.mode, waiter.permits)
@@ -867,8 +930,9 @@ class LockTable(ClientTable):
         order = 0
         if waiter.order and waiter.lock is lock:
             # The hold takes over its place in the tree.
-            self.touch_slot(lock.slot)
+            self.touch(lock)
             order, waiter.order = waiter.order, 0
+            lock.tenant.tree.stop_waiting(order)
         self.dequeue(waiter)
         hold = self.grant(lock, lease, waiter.seq, waiter.mode, waiter.permits)
         hold.asked, hold.caller, hold.order = waiter.asked, waiter.caller, order

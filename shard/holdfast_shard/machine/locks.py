@@ -21,7 +21,7 @@ from holdfast.protocol.frames import (
     Totals,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST
 from holdfast.protocol.limits import (
     CLAIM_NAMES_PER_BATCH_MAX,
     OPERATIONS_PER_BATCH_MAX,
@@ -41,6 +41,10 @@ from .operations import PLAIN_OPTIONS, Operations, refused
 from .quota_shares import Amounts, Usage
 from .rows import Answer, Client, Tenant
 from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
+from .work import UNLIMITED
+
+SHOWN_PER_ENTRY_MAX = 1000
+"""Locks of revoked sessions of which one entry tells the observer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +98,14 @@ class LockMachine(BaseMachine):
         lock_table = self._lock_table
         lock_table.clock = clock_ms
         lock_table.budget = limits.FREED_PER_ENTRY_MAX
-        due = self.timers.take(clock_ms)
-        if due:
+        work = lock_table.work
+        work.begin_entry(limits.STEPS_PER_ENTRY_MAX if self.level >= HARDENED else UNLIMITED)
+        if lock_table.timers.quiet_until <= clock_ms:
+            due = lock_table.timers.take_of_all(clock_ms, work.steps_max)
+            work.steps_left -= len(due)
             self._expiry.mark(due)
+            for number in lock_table.timers.tenants_with_due(clock_ms):
+                work.strain(lock_table.tenants[number])
         if lock_table.unfreed:
             self._expiry.settle()
 
@@ -108,16 +117,30 @@ class LockMachine(BaseMachine):
         self._lock_table.lift(self.stamp)
 
     def _finish(self) -> list[Event]:
-        if self._lock_table.unfreed:
+        lock_table = self._lock_table
+        if lock_table.unfreed:
             self._expiry.settle()
-        if self._lock_table.woken or self._lock_table.unblocked:
-            self._claims.serve()
-        events, self._lock_table.events = self._lock_table.events, []
+        if lock_table.woken or lock_table.unblocked or lock_table.sweeps:
+            self._claims.backlog.serve()
+        if lock_table.work.deferred:
+            self._claims.backlog.resume()
+        if lock_table.unshown:
+            lock_table.show_unshown(SHOWN_PER_ENTRY_MAX)
+        events, lock_table.events = lock_table.events, []
         return events
 
     @property
     def backlog(self) -> bool:
-        return bool(self._lock_table.unfreed)
+        lock_table = self._lock_table
+        if lock_table.unfreed or lock_table.work.deferred or lock_table.unshown:
+            return True
+        return lock_table.timers.has_due(lock_table.clock)
+
+    def work_of(self, number: int) -> int:
+        """Return how many rows entries have marked, freed, dequeued or examined for a tenant on this replica so far.
+        The count is the same in every run, so tests can bound an entry's work without timing it."""
+        tenant = self._lock_table.tenants.get(number)
+        return 0 if tenant is None else tenant.work
 
     # Batches.
 

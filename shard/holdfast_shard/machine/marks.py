@@ -50,7 +50,6 @@ class Marks:
         if tenant.held >= tenant.held_max:
             lock_table.note_refusal(tenant, OF_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
-        lock_table.touch_slot(slot)
         lock = lock_table.row(tenant, slot, name)
         lock_table.add_mark(Mark(lock, kind, value, until))
         if kind == OFFER:
@@ -105,7 +104,7 @@ class Marks:
         """Set or raise the mark whatever the quota: it takes the place of the hold that is being released."""
         mark = lock.mark(WINDOW)
         if mark is None:
-            self._lock_table.touch_slot(lock.slot)
+            self._lock_table.touch(lock)
             self._lock_table.add_mark(Mark(lock, WINDOW, window, until))
         elif window > mark.value:
             self._lock_table.raise_mark(mark, window, until)

@@ -53,7 +53,9 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.names import check_name, check_tree_name
 
+from . import work
 from .account import REFUSED_BY_LIMIT, TRIED
+from .expiry import Expiry
 from .lock_table import RELEASED, LockTable
 from .rows import (
     CACHE,
@@ -144,6 +146,8 @@ def lease_ended(client: Client, number: int, lease: Lease | None) -> Answer:
 
 TRY_WAIT_MS = 2 * CACHE_TTL_MS_MAX
 """A try waits for cachers, who are gone before that."""
+READ_PER_STEP: Final = 32
+"""Holders or waiters that an operation reads for the price of changing one."""
 LOOKED_AT_MAX = 16
 """Holders looked at to say how long the first of them still has: an estimate for whoever is turned away."""
 
@@ -192,9 +196,7 @@ class Acquire:
             wrong = wrong_name(name)
             if wrong is not None:
                 return wrong
-        if lock_table.keeper is not None:
-            lock_table.touch_slot(slot)
-        if lock is not None:
+        else:
             lock_table.free_dead(lock)
             again = self._again(lock, options.request) if lock.requests else None
             if again is not None:
@@ -204,6 +206,7 @@ class Acquire:
             if past is not None and past.token:
                 return NOT_HELD
             if past is not None and past.has_robbed:
+                lock_table.work.charge_crowd(client.tenant, 0 if lock is None else len(lock.holders), READ_PER_STEP)
                 # It may keep its place behind holders that are already leaving, but it robs no other.
                 steals = options.steal and (lock is None or not _has_holder_to_rob(lock))
                 options = replace(options, steal=steals, now=False)
@@ -282,7 +285,7 @@ class Acquire:
             lock.queue[client.number, seq].order = tenant.next_order()
         else:
             return answer
-        tenant.tree.add(lock.name, tenant.last_order, exclusive)
+        tenant.tree.add(lock.name, tenant.last_order, exclusive, answer[0] == QUEUED)
         return answer
 
     def _busy(self, lock: Lock) -> Answer:
@@ -303,8 +306,10 @@ class Acquire:
         """Acquire of a name that is held, awaited or closed."""
         lock_table = self._lock_table
         mode = options.mode
-        if mode == PERMITS and lock.capacity != options.capacity and lock.is_semaphore:
-            return refused(Status.CAPACITY_MISMATCH, [lock.capacity, options.capacity])
+        if mode == PERMITS and lock.capacity != options.capacity:
+            lock_table.work.charge_crowd(lock.tenant, len(lock.queue or ()), READ_PER_STEP)
+            if lock.is_semaphore:
+                return refused(Status.CAPACITY_MISMATCH, [lock.capacity, options.capacity])
         mine = self._mine(lock, session, options)
         if mine is not None:
             return mine
@@ -344,7 +349,11 @@ class Acquire:
         if isinstance(item, Hold):
             if item.revocation is not None:
                 return None
+            if lock_table.is_over(item):
+                lock_table.release_dead(item)
+                return None
             if lock_table.level >= 2:
+                lock_table.touch(lock)
                 item.flags |= TOLD
             return (OK, item.token, item.lease.deadline - lock_table.clock, None)
         if item is not None and not lock_table.is_void(item):
@@ -355,14 +364,10 @@ class Acquire:
     def _mine(self, lock: Lock, session: Session | None, options: Options) -> Answer | None:
         """The answer when the session, or the one on whose behalf it is asked, holds or awaits the name already."""
         if session is None:
-            for hold in lock.holders if options.session else []:
-                if hold.lease.session == options.session[:SESSION_ID_BYTES] and hold.revocation is None:
-                    return refused(Status.ALREADY_HELD, hold.token)
-            return None
-        holds: Iterable[Hold] = lock.holders
-        if len(session.held) < len(lock.holders):
-            holds = session.held.values()
-        mine = [hold for hold in holds if hold.lease is session and hold.lock is lock and hold.revocation is None]
+            part = self._lock_table.session(lock.tenant, options.session) if options.session else None
+            theirs = [] if part is None else self._holds_of(part, lock)
+            return refused(Status.ALREADY_HELD, min(theirs, key=token_of).token) if theirs else None
+        mine = self._holds_of(session, lock)
         if mine:
             # Several when one was handed over to it; a session's holds are in no order that survives a snapshot.
             hold = min(mine, key=token_of)
@@ -376,9 +381,18 @@ class Acquire:
         waiters: Iterable[Waiter] = session.waiting.values()
         if len(lock.queue) < len(session.waiting):
             waiters = lock.queue.values()
+        self._lock_table.work.charge_crowd(lock.tenant, min(len(lock.queue), len(session.waiting)), READ_PER_STEP)
         if any(waiter.lease is session and waiter.lock is lock for waiter in waiters):
             return refused(Status.ALREADY_HELD, 0)
         return None
+
+    def _holds_of(self, session: Session, lock: Lock) -> list[Hold]:
+        """Return the session's holds of the name that are not being revoked."""
+        holds: Iterable[Hold] = lock.holders
+        if len(session.held) < len(lock.holders):
+            holds = session.held.values()
+        self._lock_table.work.charge_crowd(lock.tenant, min(len(session.held), len(lock.holders)), READ_PER_STEP)
+        return [hold for hold in holds if hold.lease is session and hold.lock is lock and hold.revocation is None]
 
     def _grant_free(
         self,
@@ -493,6 +507,7 @@ class Acquire:
         believed: bool,
     ) -> Answer:
         lock_table = self._lock_table
+        lock_table.work.charge_crowd(client.tenant, len(lock.holders), 1)
         if not options.now:
             answer = self.queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, believed)
             if answer[0] == QUEUED:
@@ -500,7 +515,7 @@ class Acquire:
                 for hold in lock.holders:
                     lock_table.revoke(hold, Reason.STOLEN, options.reason)
             return answer
-        if client.tenant.held - sum(hold.counted for hold in lock.holders) >= client.tenant.held_max:
+        if client.tenant.held - sum(hold.uses_quota for hold in lock.holders) >= client.tenant.held_max:
             return self._out_of_share(client.tenant)
         if session is not None and session.size() >= LOCKS_PER_SESSION_MAX:
             return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
@@ -561,16 +576,21 @@ NAMED: Final = frozenset(
     )
 )  # fmt: skip
 """Kinds that need a slot of this group."""
+_CLAIM: Final = int(Kind.CLAIM)
+_MEETS_CROWDS: Final = frozenset(int(kind) for kind in (Kind.ACQUIRE, Kind.FORCE, Kind.SETTLE, Kind.MARK))
+"""Kinds that may go through all holders or waiters of their name."""
+_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
 
 
 class Operations:
-    __slots__ = ("_acquire", "_lock_table", "_owned", "handlers")
+    __slots__ = ("_acquire", "_expiry", "_lock_table", "_owned", "handlers")
 
     def __init__(self, lock_table: LockTable, owned: bytes) -> None:
         """``owned``: by slot, whether this group has it."""
         self._lock_table = lock_table
         self._owned = owned
         self._acquire = Acquire(lock_table)
+        self._expiry = Expiry(lock_table)
         self.handlers: dict[int, Handler] = {
             int(Kind.OPEN): self._open,
             int(Kind.ACQUIRE): self._acquire,
@@ -627,8 +647,10 @@ class Operations:
                     if relays:
                         lock_table.caller = given.change[:CALLER_CHARS_MAX].decode("utf-8", "replace")
                     name, lease, token, ttl, wait = names[at], leases[at], asked[at], ttls[at], waits[at]
+                    if client.tenant.is_strained:
+                        answer = self._apply_strained(kind, client, seq, slot, name, lease, token, ttl, wait, given)
                     # Compiled code calls these two directly, which saves boxing their arguments and answers.
-                    if kind == _ACQUIRE:
+                    elif kind == _ACQUIRE:
                         answer = self._acquire.__call__(client, seq, slot, name, lease, token, ttl, wait, given)
                     elif kind == _RELEASE:
                         answer = self._release(client, seq, slot, name, lease, token, ttl, wait, given)
@@ -645,6 +667,21 @@ class Operations:
                 details[at] = answer[3]
         client.tenant.account.writes += applied
         return Answers(bytes(statuses), tokens, deadlines, details)
+
+    def _apply_strained(
+        self, kind: int, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Apply an operation of a tenant that has unmarked deadlines, or has worked on crowded names in this entry."""
+        lock_table, tenant = self._lock_table, client.tenant
+        self._expiry.mark_what_is_met(client, slot, name, number, options.session)
+        if tenant.crowd_steps >= lock_table.work.steps_max:
+            lock = lock_table.find(tenant, slot, name) if kind in _MEETS_CROWDS else None
+            if (lock is not None and lock.crowd > work.CROWD_MAX) or (kind == _CLAIM and options.cursor):
+                return ASK_AGAIN
+        answer = self.handlers[kind](client, seq, slot, name, number, token, ttl, wait, options)
+        # What has run out must not use up the quota, and it is counted until it is marked.
+        return ASK_AGAIN if answer[0] in _FULL and tenant.timers.has_due(lock_table.clock) else answer
 
     # Leases.
 
@@ -808,7 +845,7 @@ class Operations:
         if hold.revocation is not None:
             return _being_revoked(hold.revocation, lock_table.clock)
         if lock_table.level >= DELEGATING:
-            lock_table.touch_slot(slot)
+            lock_table.touch(lock)
             lock_table.note_keeper(hold, client)
         lock_table.extend(lease, ttl)
         return (OK, token, lease.deadline - lock_table.clock, None)
@@ -849,7 +886,7 @@ class Operations:
         if isinstance(hold, DelegatedHold):
             lock_table.recall(hold)
             return ASK_AGAIN
-        lock_table.touch_slot(slot)
+        lock_table.touch(hold.lock)
         hold.metadata = options.metadata
         lock_table.show(hold.lock)
         return DONE
@@ -892,7 +929,7 @@ class Operations:
             lock_table.revoke(hold, Reason.RELEASED, "", until)
             return (OK, 0, 0, (hold.revocation.until if hold.revocation else lock_table.clock) - lock_table.clock)
         if hold.count > 1:
-            lock_table.touch_slot(slot)
+            lock_table.touch(lock)
             hold.count -= 1
             lock_table.show(lock)
             return DONE
@@ -927,7 +964,9 @@ class Operations:
             named = lock.hold_of(token)
             victims = [] if named is None or named.mode == CACHE else [named]
         else:
+            lock_table.work.charge_crowd(client.tenant, len(lock.holders), 1)
             victims = [hold for hold in lock.holders if hold.mode != CACHE]
+        victims = [hold for hold in victims if not lock_table.is_over(hold)]
         if not victims:
             return NOT_HELD
         delegated = lock_table.unsettled(lock)
@@ -979,10 +1018,10 @@ class Operations:
             hold = lock_table.settle(hold, token, since, options.metadata if fits else b"")
         if number == BELIEVED:
             if hold.kept == _BY_NOBODY:
-                lock_table.touch_slot(slot)
+                lock_table.touch(lock)
                 hold.kept = (client.number, 0)
         elif _relied_on_until(hold, client) <= lock_table.clock:
-            lock_table.touch_slot(slot)
+            lock_table.touch(lock)
             if number != LEFT:
                 hold.flags &= ~BELIEVED
             elif hold.flags & BELIEVED:
@@ -1018,7 +1057,7 @@ class Operations:
         if item is None or (isinstance(item, Hold) and item.flags & TOLD):
             return DONE
         lock = item.lock
-        lock_table.touch_slot(lock.slot)
+        lock_table.touch(lock)
         if isinstance(item, Waiter):
             lock_table.dequeue(item)
             if not item.lease.session:
@@ -1047,9 +1086,9 @@ class Operations:
             if waiter is not None:
                 return waiter if waiter.lease is lease else None
             # An acquire that found the lock held by its own session, ``reentrant``, was answered that hold's token.
-            for hold in lock.holders:
-                if hold.lease is lease and (hold.seq == seq or (given is not None and hold.token == given[1])):
-                    return hold
+            hold = None if given is None else lock.hold_of(given[1])
+            if given is not None and hold is not None and hold.lease is lease and hold.token == given[1]:
+                return hold
         return lease.find_seq(seq)
 
 

@@ -1,15 +1,10 @@
-"""Rows of the lock machine: plain data; ``lock_table`` changes it. Times are milliseconds of the group clock.
-
-What runs out stands among the timers, which are for any kind of row.
-"""
+"""Rows of the lock machine: plain data that ``lock_table`` changes. Times are milliseconds of the group clock."""
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from bisect import bisect_left
 from collections import OrderedDict
-from heapq import heappop, heappush
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any, Final
 
 from holdfast.protocol.frames import GONE, MarkKind, Mode, QuotaShare
@@ -17,173 +12,10 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_
 from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, SLOTS, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
 
 from .account import Account
+from .deadlines import NEVER, Key, Timed, Timers
+from .name_index import NameIndex
 from .request_ids import RequestIds
 from .tree import Tree
-
-Key = tuple[int, int, int, int, int, str]
-"""(due, kind, tenant, …): unique among timed items and made of state alone, so that every replica, restored or not,
-marks in one order. ``due`` never falls while an item is timed."""
-
-GRAIN_BITS: Final = 7
-"""The finest bucket is 128 ms wide."""
-FINENESS_BITS: Final = 6
-"""A bucket is at most 1/32 as wide as its deadlines are far."""
-NEVER: Final = 1 << 62
-SCANNED_MAX: Final = 64
-"""Items of the next bucket that are looked at one by one to say when the first of them is due."""
-
-
-class Timed:
-    """A base class, because compiled code looks up the attributes of a protocol by name."""
-
-    __slots__ = ("bucket",)
-
-    bucket: Bucket | None
-    """Belongs to :class:`Timers`; None when the item is not timed."""
-
-    @abstractmethod
-    def due_key(self) -> Key: ...
-
-
-Bucket = dict[Timed, None]
-
-NEAR: Final[Bucket] = {}
-"""Stands for the heap of items due within the finest bucket's width."""
-
-
-class Timers:
-    """What runs out, and when, on the group clock.
-
-    Items stand in coarse buckets that they can leave at once, so that a released lock leaves nothing behind until its
-    lease would have ended. The farther a deadline, the coarser its bucket: there are a few hundred however long leases
-    are. An item may stand in an earlier bucket than it is due (a lease that is extended is not moved); it is placed
-    again when the clock, or a look at what comes next, reaches that bucket. Where an item stands never changes what is
-    taken when."""
-
-    __slots__ = ("_buckets", "_clock", "_near", "_order", "_pushed", "_soonest", "_soonest_due", "quiet_until")
-
-    def __init__(self, clock: int = 0) -> None:
-        self._clock = clock
-        self.quiet_until = NEVER
-        """Nothing is due before. Only :meth:`next_due` moves it on."""
-        self._buckets: dict[int, Bucket] = {}
-        """By where they begin. Invariant: ``_order`` has each of these numbers once."""
-        self._order: list[int] = []
-        self._near: list[tuple[Key, int, Timed]] = []
-        """With a running number: what was discarded stays here for a while, and may have the key of a later item."""
-        self._pushed = 0
-        self._soonest: Timed | None = None
-        """While it stands where it stood and is due when it was: the first of its bucket."""
-        self._soonest_due = 0
-
-    def add(self, item: Timed, due: int) -> None:
-        """Wake ``item`` at ``due`` or before; it must not be timed already."""
-        if due < self.quiet_until:
-            self.quiet_until = due
-        begin = self._begin(due)
-        bucket = self._buckets.get(begin)
-        if bucket is None:
-            bucket = self._buckets[begin] = {}
-            heappush(self._order, begin)
-        bucket[item] = None
-        item.bucket = bucket
-        if due < self._soonest_due and self._soonest is not None and self._soonest.bucket is bucket:
-            self._soonest, self._soonest_due = item, due
-
-    def _begin(self, due: int) -> int:
-        far = (due - self._clock).bit_length() - FINENESS_BITS
-        bits = far if far > GRAIN_BITS else GRAIN_BITS
-        return due >> bits << bits
-
-    def discard(self, item: Timed) -> None:
-        """Nothing will wake ``item``. Nothing happens when it is not timed."""
-        bucket = item.bucket
-        if bucket is None:
-            return
-        item.bucket = None
-        if bucket is not NEAR:
-            del bucket[item]
-            if not bucket:
-                # A dict keeps the room it once needed, and a bucket may stand empty for hours until it is reached.
-                bucket.clear()
-
-    def next_due(self) -> int | None:
-        """When to call :meth:`take` next; early by a bucket's width at most."""
-        due = self._find_next()
-        self.quiet_until = NEVER if due is None else due
-        return due
-
-    def _find_next(self) -> int | None:
-        near, order, buckets = self._near, self._order, self._buckets
-        while near:
-            key, _, item = near[0]
-            if item.bucket is NEAR and item.due_key() == key:
-                break
-            heappop(near)
-            if item.bucket is NEAR:
-                self._place(item)
-        due = near[0][0][0] if near else None
-        while order and (due is None or order[0] < due):
-            first = self._first_of(order[0], buckets[order[0]])
-            if first is not None:
-                # A later, finer bucket may begin before the first of this one is due.
-                first = min([first, *order[1:3], *([] if due is None else [due])])
-                # What was added since the clock came here may stand in a bucket that began before.
-                return max(first, self._clock + 1)
-            del buckets[heappop(order)]
-        return due
-
-    def _first_of(self, begin: int, bucket: Bucket) -> int | None:
-        """When the first of a bucket is due; items that belong elsewhere by now go there. None when all do."""
-        soonest = self._soonest
-        if soonest is not None and soonest.bucket is bucket and soonest.due_key()[0] == self._soonest_due:
-            return self._soonest_due
-        if len(bucket) > SCANNED_MAX:
-            return begin
-        self._soonest = None
-        for item in list(bucket):
-            due = item.due_key()[0]
-            if self._begin(due) != begin:
-                del bucket[item]
-                self.add(item, due)
-            elif self._soonest is None or due < self._soonest_due:
-                self._soonest, self._soonest_due = item, due
-        return self._soonest_due if bucket else None
-
-    def take(self, clock: int) -> list[Timed]:
-        """Items due at or before ``clock``, in the order of their keys. They are no longer timed."""
-        self._clock = clock
-        due: list[tuple[Key, Timed]] = []
-        near, order = self._near, self._order
-        while near and near[0][0][0] <= clock:
-            _, _, item = heappop(near)
-            if item.bucket is NEAR:
-                self._take_or_place(item, due)
-        while order and order[0] <= clock:
-            for item in self._buckets.pop(heappop(order)):
-                self._take_or_place(item, due)
-        if not due:
-            return []
-        due.sort(key=itemgetter(0))
-        return [item for _, item in due]
-
-    def _take_or_place(self, item: Timed, due: list[tuple[Key, Timed]]) -> None:
-        key = item.due_key()
-        if key[0] <= self._clock:
-            item.bucket = None
-            due.append((key, item))
-        else:
-            self._place(item)
-
-    def _place(self, item: Timed) -> None:
-        key = item.due_key()
-        if key[0] - self._clock < 1 << GRAIN_BITS:
-            item.bucket = NEAR
-            self._pushed += 1
-            heappush(self._near, (key, self._pushed, item))
-        else:
-            self.add(item, key[0])
-
 
 Answer = tuple[int, int, int, Any]
 """(status, token, deadline relative to the operation's own reading, detail)."""
@@ -223,25 +55,33 @@ has been told, or can believe no more."""
 
 
 class Tenant(Timed):
-    """Exact counts of one tenant in this group, and its quota share: nothing until it is told. What is over is not
-    counted, also before its row is gone; cache holds never are. Marks count as held."""
+    """Exact counts of one tenant in this group, and its quota share: nothing until it is told. What is marked as over
+    is not counted, also before its row is gone; cache holds never are. Marks count as held."""
 
     __slots__ = (
-        "account", "awaited", "clients", "delegated", "held", "held_max", "last_client", "last_order",
-        "last_token", "marks", "metadata_max", "number", "offered", "pools", "refused", "request_ids", "seen",
-        "sessions", "sessions_max", "tree", "ttl_max", "version", "waiters", "waiters_max", "waiters_per_lock",
-        "wanted",
+        "account", "awaited", "clients", "crowd_steps", "delegated", "held", "held_max", "is_strained", "last_client",
+        "last_order", "last_token", "metadata_max", "number", "offered", "offers", "pools", "refused", "request_ids",
+        "seen", "sessions", "sessions_max", "timers", "tree", "ttl_max", "version", "waiters", "waiters_max",
+        "waiters_per_lock", "wanted", "work",
     )  # fmt: skip
 
-    def __init__(self, number: int, stamp: int = 0) -> None:
+    def __init__(self, number: int, stamp: int = 0, group_timers: Timers | None = None) -> None:
         self.number = number
+        self.timers = Timers(group_timers, number)
+        """Of all its rows, and of itself once it is gone."""
+        self.is_strained = False
+        """Whether in this entry it has deadlines that are not marked yet, or has been charged ``crowd_steps``."""
+        self.crowd_steps = 0
+        """What its operations on crowded names have cost in this entry."""
+        self.work = 0
+        """Rows that were marked, freed, dequeued, revoked or examined for it so far. No part of the state."""
         self.last_token = stamp << TOKENS_PER_SECOND_BITS
         """Invariant: never falls, so that tokens rise for every name. The tenant's own, so that no gap tells it of
         others; the same of the next."""
         self.last_client = stamp << CLIENTS_PER_SECOND_BITS
         self.held = self.waiters = self.sessions = 0
         self.delegated: dict[DelegatedHold, None] = {}
-        """Those that are not recalled, in no order that means anything."""
+        """Those that are not recalled, in the order of their tokens."""
         self.clients = 0
         """Rows of clients. Invariant: when there are none, only marks are left: a client outlives what it had, and a
         lock delay is shorter than that."""
@@ -261,17 +101,40 @@ class Tenant(Timed):
         self.request_ids = RequestIds()
         self.last_order = 0
         """Numbers tree locks, waiting claims and free offers in the order in which they came."""
-        # Indexes, which follow from the rows. Only ``tree`` and ``offered`` have an order that means something.
+        # Indexes, which follow from the rows.
         self.tree = Tree()
-        self.marks: dict[Mark, None] = {}
-        self.offered: dict[str, OrderedDict[Mark, None]] = {}
-        """Offers whose names are free, under each of their prefixes."""
+        self.offers: dict[int, Mark] = {}
+        """Offers whose names are free, by their numbers."""
+        self.offered = NameIndex()
+        """The same by name."""
         self.pools: dict[str, Lock] = {}
         """By a prefix of offers, or by names with a line end before each."""
-        self.wanted: dict[str, dict[Lock, None]] = {}
-        """The pools that have a name."""
+        self.wanted: dict[str, Lock | dict[Lock, None]] = {}
+        """The pools that have a name. Mostly one, and a dict would be several times the size of the name."""
         self.awaited: dict[Lock, None] = {}
         """Rows with a queue."""
+
+    def pools_wanting(self, name: str) -> list[Lock]:
+        found = self.wanted.get(name)
+        return [] if found is None else [found] if isinstance(found, Lock) else list(found)
+
+    def add_pool(self, pool: Lock) -> None:
+        self.pools[pool.name] = pool
+        for name in pool.name.split("\n")[1:]:
+            found = self.wanted.get(name)
+            if isinstance(found, dict):
+                found[pool] = None
+            else:
+                self.wanted[name] = pool if found is None else {found: None, pool: None}
+
+    def remove_pool(self, pool: Lock) -> None:
+        del self.pools[pool.name]
+        for name in pool.name.split("\n")[1:]:
+            found = self.wanted[name]
+            if isinstance(found, dict) and len(found) > 1:
+                del found[pool]
+            else:
+                del self.wanted[name]
 
     def next_order(self) -> int:
         self.last_order += 1
@@ -385,8 +248,8 @@ class Session(Lease):
     """One lease over any number of holds and waiters; this group's part of it."""
 
     __slots__ = (
-        "forgotten", "held", "incarnation", "lost", "metadata", "origins", "over", "revoked", "session", "text", "ttl",
-        "waiting",
+        "forgotten", "held", "held_by_seq", "incarnation", "lost", "metadata", "origins", "over", "revoked", "session",
+        "text", "ttl", "uncounted_holds", "uncounted_waiters", "waiting",
     )  # fmt: skip
 
     def __init__(self, client: Client, number: int, session: bytes, ttl: int, deadline: int) -> None:
@@ -398,8 +261,12 @@ class Session(Lease):
         self.metadata = b""
         self.held: dict[int, Hold] = {}
         """By token, in no order that means anything: rows of a snapshot come by slot."""
+        self.held_by_seq: dict[int, Hold] = {}
+        """Without what was handed over to it, which is nobody's ticket."""
         self.waiting: dict[int, Waiter] = {}
         """By seq."""
+        self.uncounted_holds = self.uncounted_waiters = 0
+        """Those that use none of the tenant's quota although the session lives, so that its end need not read all."""
         self.lost: list[tuple[int, str, int, int]] = []
         """(change number, name, token, reason) of holds that it lost while it lived, until its owner has said to know
         that change; at level 1 the first is when it was lost, and the loss is kept for 60 s."""
@@ -409,57 +276,62 @@ class Session(Lease):
         """Set once, by SEAL."""
         self.origins: dict[int, tuple[int, int]] = {}
         """Token of a hold that was handed over to it -> (client, seq) of the acquire that got it. From level 2 on."""
-        self.over: list[Hold | Waiter] | None = None
-        """What is still to be freed of it, last first, once that has begun. No part of the state, for it follows from
+        self.over: list[int] | None = None
+        """Of :meth:`next_over`: the seqs or tokens that are left, last first. No part of the state, for it follows from
         the rest; what others have freed meanwhile may still stand here."""
 
     def holds(self) -> list[Hold]:
-        return sorted(self.held.values(), key=lambda hold: hold.token)
+        return [self.held[token] for token in sorted(self.held)]
 
     def waiters(self) -> list[Waiter]:
         # By seq: the order of arrival would not survive a snapshot.
-        return sorted(self.waiting.values(), key=lambda waiter: waiter.seq)
+        return [self.waiting[seq] for seq in sorted(self.waiting)]
 
     def size(self) -> int:
         return len(self.held) + len(self.waiting)
 
-    def what_is_over(self) -> list[Hold | Waiter]:
-        """What is to be freed of it, last first: waiters, and when it is dead then its holds."""
-        if self.over is None:
-            self.over = [*self.waiters(), *(self.holds() if self.dead else ())]
-            self.over.reverse()
-        return self.over
-
-    def has(self, item: Hold | Waiter) -> bool:
-        if isinstance(item, Hold):
-            return self.held.get(item.token) is item
-        return self.waiting.get(item.seq) is item
+    def next_over(self) -> Hold | Waiter | None:
+        """Return what is to be freed next of a session that is dead or revoked: its waiters by seq, and then, if it is
+        dead, its holds by token."""
+        if not self.waiting and not (self.dead and self.held):
+            return None
+        while True:
+            if not self.over:
+                self.over = sorted(self.waiting, reverse=True) if self.waiting else sorted(self.held, reverse=True)
+            item = self.waiting.get(self.over[-1]) if self.waiting else self.held.get(self.over[-1])
+            if item is not None:
+                return item
+            self.over.pop()
 
     def attach(self, item: Hold | Waiter) -> None:
         if isinstance(item, Hold):
             self.held[item.token] = item
+            if item.seq:
+                self.held_by_seq[item.seq] = item
         else:
             self.waiting[item.seq] = item
 
     def detach(self, item: Hold | Waiter) -> None:
         if isinstance(item, Hold):
             del self.held[item.token]
-            self.origins.pop(item.token, None)
+            if item.seq:
+                del self.held_by_seq[item.seq]
+            else:
+                self.origins.pop(item.token, None)
         else:
             del self.waiting[item.seq]
+            if not self.waiting:
+                self.over = None
 
     def find_seq(self, seq: int) -> Hold | Waiter | None:
-        waiter = self.waiting.get(seq)
-        if waiter is not None or not seq:  # what was handed over is no ticket of anybody's
-            return waiter
-        return next((hold for hold in self.held.values() if hold.seq == seq), None)
+        return self.waiting.get(seq) or self.held_by_seq.get(seq)
 
 
 class Lock(Timed):
     """A name that is held, awaited, closed or marked; other names have no row."""
 
     __slots__ = (
-        "capacity", "closed_until", "held", "marks", "name", "queue", "requests", "slot", "tenant", "used",
+        "capacity", "closed_until", "held", "is_closed", "marks", "name", "queue", "requests", "slot", "tenant", "used",
     )  # fmt: skip
 
     def __init__(self, tenant: Tenant, slot: int, name: str) -> None:
@@ -475,6 +347,8 @@ class Lock(Timed):
         self.capacity = 0
         """Of the semaphore, while the lock is one; what it was last when it is none any more."""
         self.closed_until = 0
+        self.is_closed = False
+        """Whether it has a lock delay whose end has not been handled yet."""
         self.requests: dict[bytes, Hold | Waiter] | None = None
         """Holds and waiters that can be asked for again, by their request ids; None when there was none."""
         self.marks: dict[int, Mark] | None = None
@@ -492,6 +366,11 @@ class Lock(Timed):
         if isinstance(held, list):
             return held
         return [] if held is None else [held]
+
+    @property
+    def crowd(self) -> int:
+        """Its holders and waiters together."""
+        return len(self.holders) + (0 if self.queue is None else len(self.queue))
 
     def hold_of(self, token: int) -> Hold | None:
         """A delegated hold has all tokens of its range."""
@@ -556,13 +435,13 @@ class Mark(Timed):
         self.kind = kind
         self.value = value
         self.until = until
-        """0: for ever."""
+        """0: for ever. Such a mark is timed too, so that the timers list all marks of a deleted tenant in order."""
         self.order = 0
         """Of an offer, while it stands in ``Tenant.offered``."""
         self.bucket = None
 
     def due_key(self) -> Key:
-        return (self.until, KIND_MARK, self.lock.tenant.number, self.kind, 0, self.lock.name)
+        return (self.until or NEVER, KIND_MARK, self.lock.tenant.number, self.kind, 0, self.lock.name)
 
 
 class Waiter(Timed):
@@ -593,6 +472,11 @@ class Waiter(Timed):
         self.order = 0
         """Of a tree lock or a claim."""
         self.bucket = None
+
+    @property
+    def uses_quota(self) -> bool:
+        """Whether it is counted in ``Tenant.waiters``: neither it nor its lease is marked as over."""
+        return self.bucket is not None and not self.lease.dead and not self.lease.revoked
 
     def due_key(self) -> Key:
         return (self.until, KIND_WAITER, self.lock.tenant.number, self.lease.client.number, self.seq, "")
@@ -643,6 +527,11 @@ class Hold(Timed):
         anybody else was told. From level 3 on."""
         self.bucket = None
         """Timed only while it is being revoked."""
+
+    @property
+    def uses_quota(self) -> bool:
+        """Whether it is counted in ``Tenant.held``: neither it nor its lease is marked as over."""
+        return self.counted and not self.lease.dead and (self.revocation is None or self.bucket is not None)
 
     def due_key(self) -> Key:
         until = self.revocation.until if self.revocation is not None else 0

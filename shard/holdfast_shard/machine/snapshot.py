@@ -1,11 +1,10 @@
 """Snapshots of the lock table: the form of their rows, how they are written while entries are applied, and read.
 
-A snapshot is written piece by piece: globals, 256 buckets of clients with their sessions, 4,096 slots, the pools of
-claims, the history and the request ids of each tenant. A piece that is about to change meanwhile is encoded first (the
-table's ``keeper``), so that the whole is the state of one index.
-It is written in chunks of bounded size, for one tag may put any number of
-names in one slot. Plain leases are written with their lock, sessions apart from their client. Counts, indexes and
-timers are not written: they follow from the rows.
+A snapshot has globals, what is still to be freed, 256 buckets of clients with their sessions, 4,096 slots, the pools of
+claims, and the history and the request ids of each tenant. Chunks are cut by size, because one tag may put any number
+of names in a slot and one client may have any number of sessions. A row that is about to change meanwhile is encoded
+first (the table's ``keeper``), so that the whole is the state of one index. Plain leases are written with their lock.
+Counts, indexes and timers are not written: they follow from the rows.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
 
 from .account import EndedHold
 from .base import NewerRelease
-from .lock_table import CLIENT_BUCKETS, LockTable
+from .lock_table import LockTable, bucket_of
 from .request_ids import PastRequest
 from .rows import (
     CACHE,
@@ -40,12 +39,14 @@ from .rows import (
     Revocation,
     Session,
     Waiter,
+    token_of,
 )
+from .work import Span, Task
 
 VERSION: Final = 4
 VERSION_OF_LEVEL_1: Final = 3
 
-GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY, REQUEST_IDS = 0, 1, 2, 3, 4, 5
+GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY, REQUEST_IDS, UNFREED = 0, 1, 2, 3, 4, 5, 6
 """Kinds of chunks."""
 
 
@@ -100,6 +101,9 @@ class GlobalsRow(Row):
     clock: int
     tenants: list[TenantRow]
     unfreed: list[UnfreedRow]
+    """From level 5 on they have chunks of their own."""
+    # From level 5 on:
+    deferred: list[tuple[int, list[tuple[Task, Span]]]] = []
 
 
 class SessionRow(Row):
@@ -203,10 +207,14 @@ class LockRow(Row):
     queue: list[WaiterRow]
     # From level 4 on:
     marks: tuple[MarkRow, ...] = ()
+    # From level 5 on:
+    is_closed: bool = False
 
 
 CHUNK_BYTES: Final = 1 << 20
 """A chunk ends with the row that makes it this large; the largest row (10,000 holders, 10,000 waiters) has 30 MiB."""
+CHUNK_ROWS = 2000  # no Final: tests lower it
+"""A chunk also ends when so many rows, holds, waiters and answers have been looked at for it."""
 
 _Fields = tuple[Any, ...]
 """Of a row, in their order: encoded, it is the same."""
@@ -214,60 +222,123 @@ _Fields = tuple[Any, ...]
 _number_of = attrgetter("number")
 
 
+class _Chunks:
+    """Encodes rows, and cuts them into chunks of one kind and number each."""
+
+    def __init__(self) -> None:
+        self.ready: deque[bytes] = deque()
+        self._piece = (GLOBALS, 0)
+        self._rows: list[msgspec.Raw] = []
+        self._size = self._count = 0
+
+    def add(self, kind: int, number: int, row: Row | _Fields | None, count: int = 1) -> None:
+        """``count``: the work that the row took. Without a row, that work found nothing to write."""
+        if self._piece != (kind, number):
+            self.cut()
+            self._piece = (kind, number)
+        if row is not None:
+            self._rows.append(msgspec.Raw(encode(row)))
+            self._size += len(self._rows[-1])
+        self._count += count
+        if self._size >= CHUNK_BYTES or self._count >= CHUNK_ROWS:
+            # Also without rows: the node serves requests between two chunks.
+            self._finish()
+
+    def cut(self) -> None:
+        if self._rows:
+            self._finish()
+
+    def take(self) -> Iterator[bytes]:
+        while self.ready:
+            yield self.ready.popleft()
+
+    def _finish(self) -> None:
+        self.ready.append(encode((*self._piece, self._rows)))
+        self._rows, self._size, self._count = [], 0, 0
+
+
 class Export:
-    """One snapshot under way; iterate it for its chunks. Registers itself as the lock table's keeper until it ends."""
+    """One snapshot under way; iterate it for its chunks. Registers itself as the lock table's keeper until it ends.
+
+    When a slot, a bucket or a client is first written or changed, the references to its rows are copied. Each row is
+    taken from that copy when it is encoded, so rows that were added later are left out and none is written twice."""
 
     def __init__(self, lock_table: LockTable, head: _Fields) -> None:
         """``head``: the fields of a :class:`Head`."""
         self._lock_table = lock_table
         self._level = lock_table.level
         """Of the moment that the snapshot shows; the lock table's may rise meanwhile."""
-        self._todo = [bool(rows) for rows in (*lock_table.clients, *lock_table.tables)]
-        self._early: deque[bytes] = deque()
-        row = (head, lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table))
-        self._early.append(encode((GLOBALS, 0, row)))
+        self._buckets: list[dict[tuple[int, int], Client] | None] = [None if b else {} for b in lock_table.clients]
+        self._slots: list[dict[int, dict[str, Lock]] | None] = [None if table else {} for table in lock_table.tables]
+        """As ``_buckets``: the rows that are not written yet, or None before they are copied."""
+        self._leases: dict[Client, dict[int, Lease]] = {}
+        """Of the clients that are written: the leases among which sessions are not written yet."""
+        self._unfreed: list[Lease | Hold | Waiter] = []
+        self._were_there: set[Lease | Hold | Waiter] = set()
+        """Rows that changed while ``_unfreed`` was written, and so may have been freed since the snapshot began."""
+        self._chunks = _Chunks()
+        row: _Fields = (head, lock_table.clock, _tenant_rows(lock_table))
+        if self._level >= HARDENED:
+            self._unfreed = _unfreed(lock_table)
+            row = (*row, [], _deferred_rows(lock_table))
+        else:
+            row = (*row, _unfreed_rows(lock_table))
+        self._chunks.ready.append(encode((GLOBALS, 0, row)))
         self._history = _history_rows(lock_table)
         self._request_ids = _request_id_rows(lock_table)
         lock_table.keeper = self
 
-    def client(self, number: int) -> None:
-        self._encode(number)
+    # The keeper: each writes a row unless it is written already.
 
-    def slot(self, number: int) -> None:
-        self._encode(CLIENT_BUCKETS + number)
+    def client(self, client: Client) -> None:
+        number = bucket_of(client.tenant.number, client.number)
+        if self._bucket(number).pop((client.tenant.number, client.number), None) is not None:
+            self._chunks.add(CLIENTS, number, _client_row(client), 1 + len(client.answers) + len(client.ended))
+            if client.leases:
+                self._leases[client] = client.leases.copy()
 
-    def _encode(self, piece: int) -> None:
-        if not self._todo[piece]:
+    def session(self, session: Session) -> None:
+        client = session.client
+        leases = self._leases.get(client)
+        if leases is not None and leases.get(session.number) is session:
+            del leases[session.number]
+            number = bucket_of(client.tenant.number, client.number)
+            self._chunks.add(SESSIONS, number, _session_row(session, self._level), 1 + len(session.lost))
+            if self._unfreed:
+                self._were_there.add(session)
+
+    def lock(self, tenant: int, slot: int, name: str) -> None:
+        names = self._slot(slot).get(tenant)
+        lock = None if names is None else names.pop(name, None)
+        if lock is None:
             return
-        self._todo[piece] = False
-        if piece < CLIENT_BUCKETS:
-            clients = self._lock_table.clients[piece].values()
-            self._write(CLIENTS, piece, (_client_row(client) for client in clients))
-            sessions = (lease for client in clients for lease in _sessions(client))
-            self._write(SESSIONS, piece, (_session_row(lease, self._level) for lease in sessions))
-        else:
-            slot = piece - CLIENT_BUCKETS
-            tables = self._lock_table.tables[slot].values()
-            self._write(LOCKS, slot, (_lock_row(lock, self._level) for names in tables for lock in names.values()))
+        self._chunks.add(LOCKS, slot, _lock_row(lock, self._level), 1 + lock.crowd)
+        if self._unfreed:
+            items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
+            self._were_there.update(items, [item.lease for item in items if not item.lease.session])
 
-    def _write(self, kind: int, number: int, rows: Iterable[Row | _Fields]) -> None:
-        part: list[msgspec.Raw] = []
-        size = 0
-        for row in rows:
-            part.append(msgspec.Raw(encode(row)))
-            size += len(part[-1])
-            if size >= CHUNK_BYTES:
-                self._early.append(encode((kind, number, part)))
-                part, size = [], 0
-        if part:
-            self._early.append(encode((kind, number, part)))
+    def _bucket(self, number: int) -> dict[tuple[int, int], Client]:
+        rows = self._buckets[number]
+        if rows is None:
+            rows = self._buckets[number] = self._lock_table.clients[number].copy()
+        return rows
+
+    def _slot(self, slot: int) -> dict[int, dict[str, Lock]]:
+        rows = self._slots[slot]
+        if rows is None:
+            table = self._lock_table.tables[slot]
+            rows = self._slots[slot] = {tenant: names.copy() for tenant, names in table.items()}
+        return rows
 
     def __iter__(self) -> Iterator[bytes]:
+        chunks = self._chunks
         try:
-            yield from self._written()
-            for piece in [piece for piece, left in enumerate(self._todo) if left]:
-                self._encode(piece)
-                yield from self._written()
+            yield from chunks.take()
+            for _ in chain(self._write_unfreed(), self._write_clients(), self._write_locks()):
+                if chunks.ready:
+                    yield from chunks.take()
+            chunks.cut()
+            yield from chunks.take()
             for tenant, ended in self._history:
                 yield encode((HISTORY, tenant, ended))
             for tenant, records in self._request_ids:
@@ -276,9 +347,39 @@ class Export:
             if self._lock_table.keeper is self:
                 self._lock_table.keeper = None
 
-    def _written(self) -> Iterator[bytes]:
-        while self._early:
-            yield self._early.popleft()
+    # Each of these yields after every row: entries may be applied there.
+
+    def _write_unfreed(self) -> Iterator[None]:
+        """Write these first: as long as nothing else is written, the keeper sees every row that changes."""
+        for at, item in enumerate(self._unfreed):
+            was_there = item in self._were_there or _is_there(self._lock_table, item)
+            self._chunks.add(UNFREED, 0, (at, _unfreed_row(item)) if was_there else None)
+            yield
+        self._unfreed, self._were_there = [], set()
+
+    def _write_clients(self) -> Iterator[None]:
+        for number in range(len(self._buckets)):
+            for client in list(self._bucket(number).values()):
+                self.client(client)
+                yield
+            # Also those of other buckets that were written early.
+            while self._leases:
+                for client in list(self._leases):
+                    for lease in list(self._leases[client].values()):
+                        if isinstance(lease, Session):
+                            self.session(lease)
+                        else:
+                            self._chunks.add(SESSIONS, number, None)
+                        yield
+                    del self._leases[client]
+
+    def _write_locks(self) -> Iterator[None]:
+        for slot in range(len(self._slots)):
+            for tenant, names in self._slot(slot).items():
+                for name in list(names):
+                    self.lock(tenant, slot, name)
+                    yield
+            self._slots[slot] = {}
 
 
 def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
@@ -302,28 +403,34 @@ def _request_id_rows(lock_table: LockTable) -> list[tuple[int, list[PastRequest]
     return [(number, records) for number, records in rows if records]
 
 
+def _deferred_rows(lock_table: LockTable) -> list[_Fields]:
+    return [(number, list(tasks.items())) for number, tasks in lock_table.work.deferred.items()]
+
+
+def _unfreed(lock_table: LockTable) -> list[Lease | Hold | Waiter]:
+    return list(chain.from_iterable(queue for _, queue in sorted(lock_table.unfreed.items())))
+
+
 def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
-    """Without what was freed meanwhile, and can never come back."""
-    rows = []
-    for item in chain.from_iterable(queue for _, queue in sorted(lock_table.unfreed.items())):
-        lease = item if isinstance(item, Lease) else item.lease
-        client = lease.client
-        row = UnfreedRow(client.tenant.number, client.number, lease.number)
-        if isinstance(item, Lease):
-            if client.leases.get(item.number) is item:
-                rows.append(row)
-            continue
-        lock = item.lock
-        row.slot, row.name = lock.slot, lock.name if lock.slot != POOLS else ""
-        if isinstance(item, Hold):
-            row.token = item.token
-            if lock_table.hold_of(lock, item.token) is item:
-                rows.append(row)
-        else:
-            row.seq = item.seq
-            if lock.queue is not None and lock.queue.get((client.number, item.seq)) is item:
-                rows.append(row)
-    return rows
+    return [_unfreed_row(item) for item in _unfreed(lock_table) if _is_there(lock_table, item)]
+
+
+def _is_there(lock_table: LockTable, item: Lease | Hold | Waiter) -> bool:
+    """Return whether something that is over has not been freed yet. What was freed never comes back."""
+    if isinstance(item, Lease):
+        return item.client.leases.get(item.number) is item
+    if isinstance(item, Hold):
+        return lock_table.hold_of(item.lock, item.token) is item
+    return item.lock.queue is not None and item.lock.queue.get((item.lease.client.number, item.seq)) is item
+
+
+def _unfreed_row(item: Lease | Hold | Waiter) -> UnfreedRow:
+    lease = item if isinstance(item, Lease) else item.lease
+    row = UnfreedRow(lease.client.tenant.number, lease.client.number, lease.number)
+    if not isinstance(item, Lease):
+        row.slot, row.name = item.lock.slot, item.lock.name if item.lock.slot != POOLS else ""
+        row.token, row.seq = (item.token, 0) if isinstance(item, Hold) else (0, item.seq)
+    return row
 
 
 def _client_row(client: Client) -> ClientRow:
@@ -360,9 +467,11 @@ def _lock_row(lock: Lock, level: int) -> _Fields:
         [_hold_row(hold, level) for hold in lock.holders],
         [_waiter_row(waiter, level) for waiter in queue],
     )
-    if lock.marks is None:
+    is_closed = lock.is_closed and level >= HARDENED
+    if lock.marks is None and not is_closed:
         return row
-    return (*row, [MarkRow(kind, mark.value, mark.until, mark.order) for kind, mark in sorted(lock.marks.items())])
+    marks = [MarkRow(kind, mark.value, mark.until, mark.order) for kind, mark in sorted((lock.marks or {}).items())]
+    return (*row, marks, True) if is_closed else (*row, marks)
 
 
 def _lease_row(lease: Lease) -> _Fields:
@@ -402,6 +511,7 @@ def _waiter_row(waiter: Waiter, level: int) -> _Fields:
 def canonical(lock_table: LockTable) -> Iterator[bytes]:
     """Every row in an order that depends on the state alone."""
     yield encode([lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table)])
+    yield from map(encode, _deferred_rows(lock_table))
     for bucket in lock_table.clients:
         for _, client in sorted(bucket.items()):
             row = _client_row(client)
@@ -424,6 +534,7 @@ _decode_globals = decoder(GlobalsRow)
 _decode_clients = decoder(list[ClientRow])
 _decode_sessions = decoder(list[SessionRow])
 _decode_locks = decoder(list[LockRow])
+_decode_unfreed = decoder(list[tuple[int, UnfreedRow]])
 _decode_history = decoder(list[EndedHold])
 _decode_request_ids = decoder(list[PastRequest])
 
@@ -462,6 +573,11 @@ class _Import:
         self._sessions: list[SessionRow] = []
         self._history: dict[int, list[EndedHold]] = {}
         self._request_ids: dict[int, list[PastRequest]] = {}
+        self._unfreed: dict[int, UnfreedRow] = {}
+        """By their places in the order of freeing."""
+        self._marked: set[tuple[int, int, int, int]] = set()
+        """(tenant, client, token, seq) of the same. Holds and waiters whose time is over may not be among them yet."""
+        self._delegated: list[DelegatedHold] = []
         self._ordered: list[Hold | Waiter | Mark] = []
         """Tree locks and free offers: their indexes are filled in the order of their numbers."""
 
@@ -479,6 +595,8 @@ class _Import:
                 self._sessions += _decode_sessions(rows)
             elif kind == LOCKS:
                 self._locks += [(number, row) for row in _decode_locks(rows)]
+            elif kind == UNFREED:
+                self._unfreed.update(_decode_unfreed(rows))
             elif kind == HISTORY:
                 self._history[number] = _decode_history(rows)
             elif kind == REQUEST_IDS:
@@ -488,25 +606,32 @@ class _Import:
         if found is None:
             raise ValueError("a snapshot has a piece of globals")
         self._globals(found)
+        unfreed = found.unfreed + [self._unfreed[at] for at in sorted(self._unfreed)]
+        self._marked = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
         for client in self._clients:
             self._client(client)
         for session in self._sessions:
             self._session(session)
         for slot, lock in self._locks:
             self._lock(slot, lock)
-        for row in found.unfreed:
+        for row in unfreed:
             self._lock_table.over(self._dying(row))
-        for item in sorted(self._ordered, key=attrgetter("order")):
-            if isinstance(item, Mark):
-                self._lock_table.enlist(item, item.order)
-            else:
-                item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE)
+        self._fill_indexes()
         for tenant in found.tenants:
             self._account(tenant)
         for number, records in self._request_ids.items():
             for past in records:
                 self._lock_table.tenants[number].request_ids.add(past)
         return self._lock_table, found.head
+
+    def _fill_indexes(self) -> None:
+        for hold in sorted(self._delegated, key=token_of):
+            hold.lock.tenant.delegated[hold] = None
+        for item in sorted(self._ordered, key=attrgetter("order")):
+            if isinstance(item, Mark):
+                self._lock_table.enlist(item, item.order)
+            else:
+                item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE, isinstance(item, Waiter))
 
     def _account(self, row: TenantRow) -> None:
         account = self._lock_table.tenant(row.quota_share.tenant).account
@@ -525,6 +650,8 @@ class _Import:
             tenant.last_order = told.last_order
             if tenant.is_gone:
                 lock_table.watch_gone(tenant, told.seen)
+        for number, tasks in row.deferred:
+            lock_table.work.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
 
     def _client(self, row: ClientRow) -> None:
         client = Client(row.number, self._lock_table.tenant(row.tenant), row.seen)
@@ -543,7 +670,7 @@ class _Import:
         if not lease.dead:
             client.tenant.sessions += 1
             self._lock_table.sessions.setdefault(client.tenant.number, {})[lease.session] = lease
-            self._lock_table.timers.add(lease, lease.deadline)
+            client.tenant.timers.add(lease, lease.deadline)
 
     def _client_of(self, tenant: int, number: int) -> Client:
         client = self._lock_table.client(tenant, number)
@@ -559,7 +686,7 @@ class _Import:
         lease = client.leases[row.number] = Lease(client, row.number, deadline)
         lease.change, lease.dead = change, dead
         if not dead:
-            self._lock_table.timers.add(lease, deadline)
+            client.tenant.timers.add(lease, deadline)
         return lease
 
     def _lock(self, slot: int, row: LockRow) -> None:
@@ -573,8 +700,9 @@ class _Import:
             if mark.order:
                 self._ordered.append(mark)
         lock.capacity, lock.closed_until = row.capacity, row.closed_until
-        if lock.closed_until > lock_table.clock:
-            lock_table.timers.add(lock, lock.closed_until)
+        lock.is_closed = row.is_closed or lock.closed_until > lock_table.clock
+        if lock.is_closed:
+            tenant.timers.add(lock, lock.closed_until)
         for hold in row.holders:
             self._hold(lock, hold)
         if row.queue:
@@ -590,7 +718,7 @@ class _Import:
             hold = DelegatedHold(lock, lease, row.seq, row.token, row.last_token, row.since)
             hold.answer_until = row.answer_until
             if not hold.answer_until:
-                lock.tenant.delegated[hold] = None
+                self._delegated.append(hold)
         else:
             hold = Hold(lock, lease, row.seq, row.token, row.mode, row.permits, row.since)
         hold.asked, hold.count, hold.metadata = row.asked, row.count, row.metadata
@@ -609,11 +737,12 @@ class _Import:
         lease.attach(hold)
         if row.revocation is not None:
             hold.revocation = Revocation(*row.revocation)
-        over = self._lock_table.is_over(hold)
-        if hold.counted and not over:
+            if (lock.tenant.number, lease.client.number, hold.token, 0) not in self._marked:
+                lock.tenant.timers.add(hold, hold.revocation.until)
+        if hold.uses_quota:
             lock.tenant.held += 1
-        if hold.revocation is not None and hold.revocation.until > self._lock_table.clock:
-            self._lock_table.timers.add(hold, hold.revocation.until)
+        elif isinstance(lease, Session):
+            lease.uncounted_holds += 1
 
     def _waiter(self, lock: Lock, row: WaiterRow) -> None:
         lease = self._lease(lock.tenant.number, row.lease)
@@ -630,10 +759,12 @@ class _Import:
         assert lock.queue is not None
         lock.queue[(lease.client.number, waiter.seq)] = waiter
         lease.attach(waiter)
-        if not self._lock_table.is_void(waiter):
+        if (lock.tenant.number, lease.client.number, 0, waiter.seq) not in self._marked:
+            lock.tenant.timers.add(waiter, waiter.until)
+        if waiter.uses_quota:
             lock.tenant.waiters += 1
-        if waiter.until > self._lock_table.clock:
-            self._lock_table.timers.add(waiter, waiter.until)
+        elif isinstance(lease, Session):
+            lease.uncounted_waiters += 1
 
     def _dying(self, row: UnfreedRow) -> Lease | Hold | Waiter:
         client = self._client_of(row.tenant, row.client)

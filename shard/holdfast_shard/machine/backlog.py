@@ -1,0 +1,111 @@
+"""Work that follows from an entry's operations and may not fit its budget: tree locks to grant, claims to serve, and
+the tasks that earlier entries have left (``docs/locks.md``, Work per entry)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from .lock_table import LockTable
+from .rows import Lock, Tenant
+from .work import PASS_ON, RECALL, SERVE, SWEEP, TREE_STEPS, Span, Task
+
+STEPS_PER_TURN: Final = 50
+"""Steps of one tenant's tasks before it is the next tenant's turn."""
+
+
+class Backlog:
+    __slots__ = ("_lock_table", "_serve_name")
+
+    def __init__(self, lock_table: LockTable, serve_name: Callable[[Tenant, int, str], None]) -> None:
+        """``serve_name`` gives a free name to the oldest claim that wants it."""
+        self._lock_table = lock_table
+        self._serve_name = serve_name
+
+    def serve(self) -> None:
+        """Give what has become free in this entry to the tree locks that wait for it, then to the claims."""
+        lock_table = self._lock_table
+        while lock_table.unblocked or lock_table.sweeps or lock_table.woken:
+            if lock_table.unblocked or lock_table.sweeps:
+                self._pass_on_in_trees()
+                continue
+            woken, lock_table.woken = lock_table.woken, {}
+            for number, slot, name in woken:
+                # A deleted tenant may have been forgotten since.
+                tenant = lock_table.tenants.get(number)
+                if tenant is not None:
+                    self._serve_name(tenant, slot, name)
+
+    def resume(self) -> None:
+        """Work on deferred tasks, one tenant after the other. They get at least half a budget, so that the operations
+        of a busy group cannot starve them."""
+        work = self._lock_table.work
+        left = max(work.steps_left, work.steps_max // 2, 1)
+        while work.deferred and left > 0:
+            number = next(iter(work.deferred))
+            tasks = work.deferred[number]
+            work.steps_left = turn = min(left, STEPS_PER_TURN)
+            while tasks and work.steps_left > 0:
+                task, span = tasks.popitem(last=False)
+                self._run(self._lock_table.tenants[number], task, span)
+                self.serve()
+                work.steps_left -= 1
+            left -= turn - work.steps_left
+            del work.deferred[number]
+            if tasks:
+                work.deferred[number] = tasks
+
+    def _run(self, tenant: Tenant, task: Task, span: Span) -> None:
+        lock_table = self._lock_table
+        kind, slot, name = task
+        tenant.work += 1
+        if kind == PASS_ON:
+            lock = lock_table.find(tenant, slot, name)
+            if lock is not None and lock.queue is not None:
+                lock_table.pass_on(lock)
+        elif kind == SWEEP:
+            lock_table.sweeps[tenant.number, slot, name] = span
+        elif kind == SERVE:
+            self._serve_name(tenant, slot, name)
+        elif kind == RECALL:
+            lock_table.recall_all(tenant)
+
+    def _pass_on_in_trees(self) -> None:
+        """Grant the tree locks that nothing blocks any more, earliest first."""
+        lock_table, work = self._lock_table, self._lock_table.work
+        folders, lock_table.unblocked = lock_table.unblocked, {}
+        sweeps, lock_table.sweeps = lock_table.sweeps, {}
+        candidates: dict[Lock, None] = {}
+        for lock in folders:
+            if work.steps_left > 0:
+                work.steps_left -= TREE_STEPS
+                candidates[lock] = None
+            elif lock.queue is not None:
+                work.defer(lock.tenant.number, (PASS_ON, lock.slot, lock.name))
+        for (number, slot, name), span in sweeps.items():
+            tenant = lock_table.tenants.get(number)
+            if tenant is not None:
+                candidates.update(self._sweep(tenant, slot, name, span))
+        ready: dict[tuple[int, int], Lock] = {}
+        for lock in candidates:
+            lock.tenant.work += 1
+            head = None if lock.queue is None else next(iter(lock.queue.values()))
+            if head is not None and lock_table.may_go_in_tree(head):
+                ready[lock.tenant.number, head.order] = lock
+        for key in sorted(ready):
+            lock_table.pass_on(ready[key])
+
+    def _sweep(self, tenant: Tenant, slot: int, name: str, span: Span) -> dict[Lock, None]:
+        """Return the rows of the first tree locks that wait below ``name``, and defer the look at the others."""
+        lock_table, work = self._lock_table, self._lock_table.work
+        if work.steps_left <= 0:
+            work.defer(tenant.number, (SWEEP, slot, name), span)
+            return {}
+        limit = max(work.steps_left // TREE_STEPS, 1)
+        orders = tenant.tree.waiting_below(name, span[0], span[1], limit + 1)
+        if len(orders) > limit:
+            orders.pop()
+            work.defer(tenant.number, (SWEEP, slot, name), (orders[-1], span[1]))
+        work.steps_left -= TREE_STEPS * max(len(orders), 1)
+        rows = [lock_table.find(tenant, slot, tenant.tree.names[order]) for order in orders]
+        return {lock: None for lock in rows if lock is not None}

@@ -1,0 +1,123 @@
+"""An index that finds the earliest of many numbered names under a prefix.
+
+Names are kept in sorted order, where those with a common prefix are adjacent. So a name has one entry however many
+folders it has, and the index shares the string with the name's row.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator
+from heapq import merge
+from itertools import islice
+from typing import Final
+
+Entry = tuple[str, int]
+"""A name and its number in the order of arrival. Numbers are positive and unique; names may repeat."""
+
+NONE: Final = 1 << 62
+"""Later than every number."""
+PAGE_MAX = 512  # no Final: compiled code would have the number in it, and tests could not lower it
+"""A page with more entries is split. A page with less than an eighth of them is joined with its neighbour."""
+
+
+class NameIndex:
+    __slots__ = ("_bounds", "_earliest", "_orders", "_pages")
+
+    def __init__(self) -> None:
+        self._pages: list[list[Entry]] = []
+        """All entries in sorted order. No page is empty."""
+        # For each page:
+        self._bounds: list[Entry] = []
+        """Its first entry."""
+        self._orders: list[list[int]] = []
+        """Its numbers in sorted order."""
+        self._earliest: list[int] = []
+        """Its lowest number."""
+
+    def add(self, entry: Entry) -> None:
+        if not self._pages:
+            self._replace(0, 0, [entry])
+            return
+        at = self._page_of(entry)
+        insort(self._pages[at], entry)
+        insort(self._orders[at], entry[1])
+        self._changed(at)
+
+    def remove(self, entry: Entry) -> None:
+        at = self._page_of(entry)
+        page, orders = self._pages[at], self._orders[at]
+        del page[bisect_left(page, entry)]
+        del orders[bisect_left(orders, entry[1])]
+        self._changed(at)
+
+    def earliest_at(self, name: str) -> int:
+        """Return the lowest number of this very name, or ``NONE``."""
+        if not self._pages:
+            return NONE
+        at, position = self._locate(name)
+        if position < len(self._pages[at]):
+            found = self._pages[at][position]
+        elif at + 1 < len(self._pages):
+            found = self._bounds[at + 1]
+        else:
+            return NONE
+        return found[1] if found[0] == name else NONE
+
+    def earliest_under(self, prefix: str) -> int:
+        """Return the lowest number of the names that begin with ``prefix``, or ``NONE``."""
+        orders, begin, end = self._under(prefix)
+        orders += self._earliest[begin:end]
+        return min(orders) if orders else NONE
+
+    def between(self, prefix: str, low: int, high: int, limit: int) -> list[int]:
+        """Return the lowest ``limit`` numbers between ``low`` and ``high``, both excluded, of the names that begin with
+        ``prefix``."""
+        orders, begin, end = self._under(prefix)
+        orders.sort()
+        runs: list[Iterator[int]] = [
+            islice(run, bisect_right(run, low), bisect_left(run, high)) for run in [orders, *self._orders[begin:end]]
+        ]
+        return list(islice(merge(*runs), limit))
+
+    def _under(self, prefix: str) -> tuple[list[int], int, int]:
+        """Return the numbers under ``prefix`` on the pages that it covers in part, and the range of the other pages."""
+        if not self._pages:
+            return [], 0, 0
+        first, begin = self._locate(prefix)
+        last, end = self._locate(prefix[:-1] + chr(ord(prefix[-1]) + 1))
+        if first == last:
+            return self._part(first, begin, end), 0, 0
+        return self._part(first, begin, len(self._pages[first])) + self._part(last, 0, end), first + 1, last
+
+    def _part(self, at: int, begin: int, end: int) -> list[int]:
+        page = self._pages[at]
+        return list(self._orders[at]) if end - begin == len(page) else [entry[1] for entry in page[begin:end]]
+
+    def _page_of(self, entry: Entry) -> int:
+        return bisect_right(self._bounds, entry, 1) - 1
+
+    def _locate(self, name: str) -> tuple[int, int]:
+        """Return the page and the position in it before which all lower names stand."""
+        at = self._page_of((name, 0))
+        return at, bisect_left(self._pages[at], (name, 0))
+
+    def _changed(self, at: int) -> None:
+        page = self._pages[at]
+        if not page or len(page) > PAGE_MAX:
+            self._replace(at, at + 1, page)
+        elif len(page) * 8 < PAGE_MAX and len(self._pages) > 1:
+            begin = max(at - 1, 0)
+            self._replace(begin, begin + 2, self._pages[begin] + self._pages[begin + 1])
+        else:
+            self._bounds[at], self._earliest[at] = page[0], self._orders[at][0]
+
+    def _replace(self, begin: int, end: int, entries: list[Entry]) -> None:
+        """Replace a range of pages by as many as ``entries`` need: none, one or two."""
+        half = len(entries) // 2
+        pages = [entries[:half], entries[half:]] if len(entries) > PAGE_MAX else [entries] if entries else []
+        orders = [sorted([entry[1] for entry in page]) for page in pages]
+        self._pages[begin:end] = pages
+        self._bounds[begin:end] = [page[0] for page in pages]
+        self._orders[begin:end] = orders
+        self._earliest[begin:end] = [run[0] for run in orders]
