@@ -1,6 +1,7 @@
 """Several callers share one object. Each acquire gives an object for its own grant, and no call guesses."""
 
 import asyncio
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -171,3 +172,44 @@ def test_helper_thread_finishes_the_order_that_acquire_returned():
         assert [info.name for info in client.list()] == [first.name]
         helper.submit(claim.done).result(10)
     assert list(client.list()) == []
+
+
+@pytest.mark.parametrize("is_own_client", [False, True])
+async def test_order_released_by_id_does_not_become_the_order_of_another_task(
+    client, other, claim, worker, is_own_client
+):
+    await claim.acquire()
+    await (client if is_own_client else other).release(claim.id)
+    second = await worker(claim)
+    with pytest.raises(holdfast.NotHeld, match="several grants"):
+        await asyncio.shield(claim.done())
+    with pytest.raises(holdfast.LockLost):
+        await claim.done()
+    assert second.held
+
+
+@pytest.mark.parametrize("is_own_client", [False, True])
+async def test_late_release_after_a_release_by_id_leaves_the_next_holder_alone(client, other, worker, is_own_client):
+    lock = await client.lock("a").acquire()
+    await (client if is_own_client else other).release(lock.id)
+    second = await worker(lock)
+    with contextlib.suppress(holdfast.LockLost):
+        await lock.release()
+    assert await client.check("a", second.token)
+
+
+async def test_late_release_of_a_lock_acquired_under_wait_for_leaves_the_next_holder_alone(sim, client, worker):
+    lock = await asyncio.wait_for(client.lock("a").acquire(), 60)
+    await sim.expire("a")
+    second = await worker(lock)
+    with pytest.raises(holdfast.LockLost):
+        await lock.release()
+    assert await client.check("a", second.token)
+
+
+async def test_shielded_release_of_a_shared_semaphore_releases_the_permit_of_its_task(client, worker):
+    semaphore = client.semaphore("pool", 2)
+    kept = (await worker(semaphore)).token
+    await semaphore.acquire()
+    await asyncio.shield(semaphore.release())
+    assert [holder.token for holder in (await client.get("pool")).holders] == [kept]

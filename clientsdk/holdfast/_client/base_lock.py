@@ -77,7 +77,7 @@ class BaseLock(Shared[Taker]):
         renew: bool,
     ) -> None:
         self._taker = self._others = None
-        self.handed_out = self.in_block = False
+        self.handed_out = self.in_block = self._awaits_release = False
         self._link = link
         self._wait_ms = wait_ms
         self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
@@ -148,7 +148,7 @@ class BaseLock(Shared[Taker]):
     def _reset(self) -> None:
         """Forget all takers and grants. The caller replaces the hold."""
         self._taker = self._others = self._lost = self._released_by_id = None
-        self.handed_out = self.in_block = self._is_named = False
+        self.handed_out = self.in_block = self._is_named = self._awaits_release = False
 
     @property
     def _is_active(self) -> bool:
@@ -160,7 +160,7 @@ class BaseLock(Shared[Taker]):
         return not self._is_active
 
     @property
-    def _has_grant(self) -> bool:
+    def _is_granted(self) -> bool:
         return self._hold.state is HELD or self._hold.state is LOST
 
     @property
@@ -272,7 +272,8 @@ class BaseLock(Shared[Taker]):
                 raise AlreadyHeld(f"this lock object of {hold.name!r} is in use; make another with client.lock()")
         if self._lost is not None:
             self._rearm()
-        self._released_by_id, self.handed_out = None, False
+        self._released_by_id = None
+        self.handed_out = self._awaits_release = False
         waiter = self._link.waiter()
         listener = weakref.proxy(self)  # so that __del__ notices an object that the program has dropped
         reporter = self._link.reporter
@@ -292,11 +293,12 @@ class BaseLock(Shared[Taker]):
         if hold.until_ms <= core.clock():
             # The lock was granted, and lost again before the caller ran.
             lost = self._not_held()
-            hold.give_up()
+            self.abandon()
             raise lost
 
     def abandon(self) -> None:
         """Cancel the acquire or release the lock, for a caller that was interrupted or is gone."""
+        self._awaits_release = False
         self._hold.give_up()
 
     # Steps: holding.
@@ -350,6 +352,7 @@ class BaseLock(Shared[Taker]):
         """Release the grant of this object itself. Raises if it has none."""
         hold = self._hold
         hold.check_clock()
+        self._awaits_release = False
         if self._released_by_id is not None:
             released, self._released_by_id = self._released_by_id, None
             await self._link.shielded(released)
@@ -373,6 +376,7 @@ class BaseLock(Shared[Taker]):
         self.in_block = False
         hold = self._hold
         hold.check_clock()
+        self._awaits_release = False
         if hold.state is HELD:
             try:
                 await self._release()
@@ -394,6 +398,7 @@ class BaseLock(Shared[Taker]):
 
     def hold_lost(self, reason: Reason, text: str) -> None:
         hold = self._hold
+        self._awaits_release = True
         if self._link.reporter is not None:
             # The locks of a session that its owner ends are released, not lost.
             self._link.reporter.lost(reason if hold.state is LOST else Reason.RELEASED, self._granted_ms)

@@ -17,8 +17,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import warnings
+import weakref
 from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
 from functools import partial, wraps
+from itertools import islice
 from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, overload
@@ -41,6 +44,9 @@ _Task = asyncio.Task[Any]
 _OURS: Final = str(Path(__file__).parents[1])
 _release_waiter: Final = getattr(asyncio.tasks, "_release_waiter", None)
 """By which Python 3.11's ``wait_for`` hears of the end of its work, done by a task of its own; later ones make none."""
+_own_places: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("holdfast places", default=())
+"""The places through which the current task, or a task that created it, has acquired shared lock objects."""
+_OWN_PLACES_MAX: Final = 16
 
 
 class Lock(BaseLock[_Task]):
@@ -109,6 +115,14 @@ class Lock(BaseLock[_Task]):
     def _is_orphaned(self) -> bool:
         return super()._is_orphaned and (self._behind is None or self._behind.done())
 
+    def _bequeath(self, place: Self) -> None:
+        """Let the tasks that the calling task creates find its place, as in ``asyncio.shield(lock.release())``."""
+        kept = (known for known in _own_places.get() if (other := known()) is not None and other._is_used)
+        _own_places.set((weakref.ref(place), *islice(kept, _OWN_PLACES_MAX - 1)))
+
+    def _inherited(self) -> list[Self]:
+        return [place for known in _own_places.get() if (place := known()) is not None]
+
     def _mine(self) -> Self:
         return self._of(asyncio.current_task(self._link.loop)) if self._others else self
 
@@ -161,12 +175,13 @@ class Lock(BaseLock[_Task]):
             await self._ready(wait_ms)
         try:
             task, place = self._link.current_task(), self
-            if self._others is None and not self.in_block and self._hold.state is IDLE:
+            if self._others is None and self._hold.state is IDLE and not (self.in_block or self._awaits_release):
                 self._taker = task
             else:
                 behind = _behind(task) if not self.idle else None
                 # Who waits for itself is told so.
                 place = self._place(behind if self._is_of(behind) else task)
+                self._bequeath(place)
             await place.take(wait_ms)
             place._behind = _behind(task)
         except LockTimeout:
@@ -232,8 +247,9 @@ class Lock(BaseLock[_Task]):
         if not self._hold.core.ready:
             await self._ready()
         place = self
-        if self._others is not None or self.in_block or self._hold.state is not IDLE:
+        if self._others is not None or self._hold.state is not IDLE or self.in_block or self._awaits_release:
             place = self._entrance(task)
+            self._bequeath(place)
         if place.in_block:
             raise AlreadyHeld(f"this object of lock {place._hold.name!r} is in a block already; make another")
         place.in_block = True

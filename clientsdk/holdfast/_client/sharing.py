@@ -15,12 +15,14 @@ class Shared(Generic[Taker]):
     same arguments, which waits for its turn in the service like any other lock.
     """
 
-    __slots__ = ("_others", "_taker", "handed_out", "in_block")
+    __slots__ = ("_awaits_release", "_others", "_taker", "handed_out", "in_block")
 
     _taker: Taker | None
     """The taker that has acquired this object, or is about to."""
     _others: dict[Taker, Self] | None
     """The places of the other takers, oldest first."""
+    _awaits_release: bool
+    """Whether the grant has ended from outside, and its taker has yet to call release or leave its block."""
     handed_out: bool
     """Whether the lock was acquired on behalf of the first taker that enters it."""
     in_block: bool
@@ -40,6 +42,10 @@ class Shared(Generic[Taker]):
         """Whether every taker for which :meth:`_is_of` is true has ended."""
         return self._taker is None or self._has_ended(self._taker)
 
+    def _inherited(self) -> list[Self]:
+        """Return the places that the creators of the calling task had at its creation, newest first."""
+        return []
+
     def _another(self) -> Self:
         """Return an unused lock with the same arguments and callbacks."""
         raise NotImplementedError
@@ -50,8 +56,8 @@ class Shared(Generic[Taker]):
         raise NotImplementedError
 
     @property
-    def _has_grant(self) -> bool:
-        """Whether this object itself has a grant that its taker has not released. The grant may have been lost."""
+    def _is_granted(self) -> bool:
+        """Whether the hold of this object itself is held or lost."""
         raise NotImplementedError
 
     @property
@@ -69,7 +75,16 @@ class Shared(Generic[Taker]):
     @property
     def _is_used(self) -> bool:
         """A lost grant still belongs to its taker, whose release must not end a later grant of another taker."""
-        return self.in_block or not (self.idle or (self._is_left and not self._is_valid))
+        if self.in_block:
+            return True
+        if self.idle and not self._awaits_release:
+            return False
+        return not (self.handed_out or self._is_orphaned) or self._is_valid
+
+    @property
+    def _has_grant(self) -> bool:
+        """Whether this object itself has a grant that its taker has not released. The grant may have ended."""
+        return self._is_granted or (self._awaits_release and not self._is_orphaned)
 
     @property
     def _may_be_entered(self) -> bool:
@@ -94,7 +109,8 @@ class Shared(Generic[Taker]):
             return self
         places = (self, *reversed(others.values()))
         own = [place for place in places if place._is_of(taker)]
-        found = own or [place for place in places if place._has_grant]
+        granted = [place for place in places if place._has_grant]
+        found = own or [place for place in self._inherited() if place in granted] or granted
         if found:
             return found[0]
         return places[1] if self.idle else self

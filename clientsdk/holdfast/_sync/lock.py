@@ -288,7 +288,8 @@ class Lock(BaseLock[threading.Thread]):
         place, entered, asks = self, False, False
         try:
             with self._sharing:
-                if self._others is None and self._hold.state is IDLE and not (self.in_block or self._asks):
+                is_unused = self._hold.state is IDLE and not (self.in_block or self._asks or self._awaits_release)
+                if is_unused and self._others is None:
                     self._taker = threading.current_thread()
                 else:
                     place = self._entrance(threading.current_thread())
