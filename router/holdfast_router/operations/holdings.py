@@ -20,6 +20,10 @@ from .requests import Grant, Renewed, Told
 
 LOOKS_PER_TTL: Final = 12
 """How often the lease is checked for a renewal. It is renewed three times per TTL."""
+DELIVERY_PART: Final = 0.1
+DELIVERY_MS_MAX: Final = 1000
+"""A caller that hangs up to release counts from the arrival of an event. The router allows this part of the TTL, and at
+most this time, for the delivery."""
 
 
 class Lost(Told, frozen=True, kw_only=True):
@@ -80,18 +84,21 @@ class ConnectionHolding(Holding):
 
     def tell(self) -> Grant:
         hold = self._hold
-        expires_in_ms = int(hold.until_ms - hold.core.clock())
-        if expires_in_ms <= 0:
+        if hold.until_ms <= hold.core.clock():
             raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
         self._is_told, self._until_ms = True, hold.until_ms
-        return Grant(name=hold.name, token=hold.token, lock_id=self.lock_id, expires_in_ms=expires_in_ms)
+        return Grant(name=hold.name, token=hold.token, lock_id=self.lock_id, expires_in_ms=self._expires_in_ms())
+
+    def _expires_in_ms(self) -> int:
+        delivery_ms = min(self.ttl_ms * DELIVERY_PART, DELIVERY_MS_MAX)
+        return max(int(self._until_ms - self._hold.core.clock() - delivery_ms), 1)
 
     async def news(self) -> Renewed | Lost:
         while not self._lost.done():
             until_ms = self._hold.until_ms
             if until_ms > self._until_ms:
                 self._until_ms = until_ms
-                return Renewed(expires_in_ms=max(int(until_ms - self._hold.core.clock()), 0))
+                return Renewed(expires_in_ms=self._expires_in_ms())
             await asyncio.wait((self._lost,), timeout=self.ttl_ms / 1000 / LOOKS_PER_TTL)
         return self._lost.result()
 
