@@ -2,7 +2,9 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"time"
 
@@ -10,19 +12,24 @@ import (
 )
 
 func main() {
+	http.DefaultClient.Timeout = time.Nanosecond // The program's own limits must not reach the lock.
 	var client holdfast.Client
-	names := os.Args[1:]
+	ttl, _ := time.ParseDuration(os.Args[1] + "s")
+	options, names := holdfast.Options{TTL: ttl, Wait: 10 * time.Minute}, os.Args[2:]
 	for i, name := range names {
-		lock, err := client.Hold(context.Background(), name, holdfast.Options{TTL: time.Second, Wait: time.Second})
-		if err != nil {
+		err := client.WithLock(context.Background(), name, options, func(lock *holdfast.Lock) error {
+			fmt.Println("held", lock.Token)
+			if i < len(names)-1 {
+				<-lock.Context().Done()
+			}
+			return nil
+		})
+		var lost *holdfast.LockLost
+		if errors.As(err, &lost) {
+			fmt.Println("lost")
+		} else if err != nil {
 			panic(err)
 		}
-		fmt.Println("held", lock.Token)
-		if i < len(names)-1 {
-			<-lock.Context().Done()
-			fmt.Println("lost")
-		}
-		lock.Release()
 	}
 	fmt.Println("released")
 }

@@ -1,9 +1,9 @@
 import { Holdfast, LockLost } from '../../clientsdk/languages/javascript/holdfast.mjs'
 
 const holdfast = new Holdfast()
-const names = process.argv.slice(2)
+const [ttl, ...names] = process.argv.slice(2)
 const last = names.pop()
-const options = { ttlMs: 1000, waitMs: 1000 }
+const options = { ttlMs: ttl * 1000, waitMs: 600_000 }
 
 for (const name of names) {
   try {

@@ -3,23 +3,22 @@
 require __DIR__ . '/../../clientsdk/languages/php/Holdfast.php';
 
 $holdfast = new Holdfast\Client();
-$names = array_slice($argv, 1);
+$names = array_slice($argv, 2);
 $last = array_pop($names);
 
 foreach ($names as $name) {
     try {
         $holdfast->withLock($name, function (Holdfast\Lock $lock) {
             echo "held $lock->token\n";
-            while (true) {
-                $lock->check();
+            while ($lock->held()) {
                 usleep(20_000);
             }
-        }, ttlMs: 1000, waitMs: 1000);
+        }, ttlMs: 1000 * $argv[1], waitMs: 600_000);
     } catch (Holdfast\LockLost) {
         echo "lost\n";
     }
 }
 $holdfast->withLock($last, function (Holdfast\Lock $lock) {
     echo "held $lock->token\n";
-}, ttlMs: 1000, waitMs: 1000);
+}, ttlMs: 1000 * $argv[1], waitMs: 600_000);
 echo "released\n";

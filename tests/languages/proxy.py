@@ -1,85 +1,69 @@
-"""A proxy that loses answers which the router has given."""
+"""A TCP proxy before a router that fails on request."""
 
 from __future__ import annotations
 
-import re
+import contextlib
 import select
 import socket
 import threading
-from collections import Counter
-from types import TracebackType
-from typing import Self
-
-from holdfast.cluster import LocalCluster
-
-REQUEST = re.compile(rb"(?:GET|POST|DELETE) (/v1/\S*) HTTP")
 
 
-class Losing:
-    """Of the answers to requests for one path it loses the first, the fourth and so on: it cuts the connection, or says
-    nothing more on it, by turns."""
+class Proxy:
+    """``lose_first`` closes the first connection in place of passing its response on."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
-        host, port = cluster.http_url.removeprefix("http://").split(":")
+    def __init__(self, url, *, lose_first=False):
+        host, port = url.removeprefix("http://").split(":")
         self._router = (host, int(port))
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
-        self._requests: Counter[bytes] = Counter()
-        self._silences = 0
-        self._holding: set[socket.socket] = set()
+        self._lose_first = lose_first
+        self._clients = []
+        self._silent = set()
+        self.is_down = False
+        """Whether no connection passes anything on, new ones included."""
+        self.resumed = 0
+        """How many requests to resume a hold have been answered."""
 
-    @property
-    def holds(self) -> int:
-        """How many connections there are on which a lock was asked for."""
-        return len(self._holding)
+    def cut(self):
+        """Close all connections."""
+        for client in list(self._clients):
+            with contextlib.suppress(OSError):
+                client.shutdown(socket.SHUT_RDWR)
 
-    def fall_silent(self) -> None:
-        """Let nothing more through to the clients that are connected now."""
-        self._silences += 1
+    def fall_silent(self):
+        """Pass nothing more on to the clients that are connected now."""
+        self._silent.update(self._clients)
 
-    def __enter__(self) -> Self:
+    def __enter__(self):
         threading.Thread(target=self._accept, daemon=True).start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *error):
         self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
+        self.cut()
 
-    def _accept(self) -> None:
-        while True:
-            try:
+    def _accept(self):
+        with contextlib.suppress(OSError):
+            while True:
                 client, _ = self._listener.accept()
-            except OSError:
-                return
-            threading.Thread(target=self._serve, args=(client,), daemon=True).start()
+                self._clients.append(client)
+                threading.Thread(target=self._serve, args=(client,), daemon=True).start()
 
-    def _serve(self, client: socket.socket) -> None:
-        with client, socket.create_connection(self._router) as router:
-            try:
-                self._pass_on(client, router)
-            except ConnectionError:
-                pass  # as good as hanging up
-            finally:
-                self._holding.discard(client)
-
-    def _pass_on(self, client: socket.socket, router: socket.socket) -> None:
-        silences, fate = self._silences, ""
-        while True:
-            for ready in select.select((client, router), (), ())[0]:
-                data = ready.recv(65536)
-                if not data:
-                    return
-                if ready is client:
-                    if asked := REQUEST.match(data):
-                        fate = self._fate(asked[1])
-                        if asked[1] == b"/v1/hold":
-                            self._holding.add(client)
-                    router.sendall(data)
-                elif fate == "cut":
-                    return
-                elif fate != "silence" and silences == self._silences:
-                    client.sendall(data)
-
-    def _fate(self, path: bytes) -> str:
-        self._requests[path] += 1
-        return {1: "cut", 4: "silence"}.get(self._requests[path] % 6, "")
+    def _serve(self, client):
+        with contextlib.suppress(OSError), client, socket.create_connection(self._router) as router:
+            is_resuming = False
+            while True:
+                for ready in select.select((client, router), (), ())[0]:
+                    data = ready.recv(65536)
+                    if not data or (ready is router and self._lose_first and client is self._clients[0]):
+                        return
+                    if self.is_down:
+                        continue
+                    if ready is client:
+                        is_resuming |= b"/v1/hold/resume" in data
+                        router.sendall(data)
+                    elif client not in self._silent:
+                        client.sendall(data)
+                        if is_resuming and b"event: kept" in data:
+                            self.resumed, is_resuming = self.resumed + 1, False

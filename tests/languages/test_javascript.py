@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from holdfast.cluster import LocalCluster
+from tests.optional import needs
 
-from .scenario import Program, break_lock, needs, stand
+from .scenario import Program, break_lock
 
-PROGRAM = Path(__file__).with_name("program.mjs")
+pytestmark = [needs("node"), pytest.mark.long]
+
 CLIENT = Path(__file__).parents[2] / "clientsdk/languages/javascript/holdfast.mjs"
 
 
-@needs("node")
-def test_a_lock_lasts_until_it_is_lost_or_released(cluster: LocalCluster) -> None:
-    stand(["node", str(PROGRAM)], cluster, "javascript")
-
-
-@needs("node")
 def test_work_that_heeds_the_signal_ends_with_the_loss_and_a_watch_shows_it(cluster: LocalCluster) -> None:
     program = f"""
 import {{ Holdfast }} from '{CLIENT}'
@@ -42,6 +40,19 @@ try {{
 }}
 """
     with Program(["node", "--input-type=module", "-e", program], cluster) as running:
-        assert {running.said(5).split()[0] for _ in range(2)} == {"held", "seen"}
+        assert {running.said().split()[0] for _ in range(2)} == {"held", "seen"}
         break_lock(cluster, "watched")
-        assert [running.said(5) for _ in range(4)] == ["forced", "free", "invalid-argument", "(the end)"]
+        assert [running.said() for _ in range(4)] == ["forced", "free", "invalid-argument", "(the end)"]
+
+
+def test_synchronous_step_longer_than_the_ttl_keeps_the_lock_and_unknown_options_are_refused(cluster):
+    program = f"""
+import {{ Holdfast }} from '{CLIENT}'
+import {{ execSync }} from 'node:child_process'
+
+const holdfast = new Holdfast()
+console.log(await holdfast.withLock('busy', {{ ttlMs: 2000 }}, () => execSync('sleep 3; printf built').toString()))
+await holdfast.lock('busy', {{ ttl: 5 }}).catch((error) => console.log(error.message))
+"""
+    with Program(["node", "--input-type=module", "-e", program], cluster) as running:
+        assert [running.said(), running.said()] == ["built", "an option must be ttlMs, waitMs or patienceMs, got ttl"]

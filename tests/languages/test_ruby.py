@@ -2,15 +2,51 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 
-from holdfast.cluster import LocalCluster
+import pytest
 
-from .scenario import needs, stand
+from tests.optional import needs
 
-PROGRAM = Path(__file__).with_name("program.rb")
+from .scenario import Program, await_free, break_lock, state
+
+pytestmark = [needs("ruby"), pytest.mark.long]
+
+RUBY = ["ruby", "-w", "-r", Path(__file__).parents[2] / "clientsdk/languages/ruby/holdfast.rb", "-e"]
 
 
-@needs("ruby")
-def test_a_lock_lasts_until_it_is_lost_or_released(cluster: LocalCluster) -> None:
-    stand(["ruby", "-w", str(PROGRAM)], cluster, "ruby")
+def test_bare_rescue_does_not_swallow_a_loss(cluster):
+    program = """
+$stdout.sync = true
+begin
+  Holdfast.new.hold('rescued') do |lock|
+    puts "held #{lock.token}"
+    loop { sleep rescue puts 'swallowed' }
+  end
+rescue Holdfast::Lost => e
+  puts e.reason
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        running.token()
+        break_lock(cluster, "rescued")
+        assert running.said() == "forced"
+
+
+def test_forked_child_neither_releases_nor_keeps_the_lock(cluster):
+    program = """
+$stdout.sync = true
+Holdfast.new.hold('forked', ttl: 4) do |lock|
+  exit unless fork
+  Process.wait
+  fork { puts lock.held?; sleep }
+  sleep
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "false"
+        assert not state(cluster, "forked")["holders"][0]["leaving"]
+        os.kill(running.process.pid, signal.SIGKILL)
+        await_free(cluster, "forked")

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 from pathlib import Path
 
+import pytest
+
 from holdfast.cluster import LocalCluster
+from tests.cli.processes import wait_until
+from tests.optional import needs
 
-from .scenario import Program, await_free, needs, stand, state
+from .scenario import PATIENCE_S, Program, await_free, break_lock, state
 
-PROGRAM = Path(__file__).with_name("program.sh")
 CLIENT = Path(__file__).parents[2] / "clientsdk/languages/shell/holdfast.sh"
-
-
-@needs("curl")
-def test_a_command_runs_under_a_lock_until_it_is_lost_or_released(cluster: LocalCluster) -> None:
-    stand(["sh", str(PROGRAM)], cluster, "shell")
 
 
 @needs("curl")
@@ -32,16 +31,16 @@ holdfast_lock code true || echo $?
 """
     for shell in ("sh", "bash"):
         with Program([shell, "-c", script], cluster) as program:
-            assert [program.said(5) for _ in range(6)] == ["input", "7", "75", "69", "64", "(the end)"]
+            assert [program.said() for _ in range(6)] == ["input", "7", "75", "69", "64", "(the end)"]
 
 
 @needs("curl")
 def test_a_command_ends_with_the_script(cluster: LocalCluster) -> None:
     script = f". {CLIENT}; holdfast_lock told -- sh -c 'echo held $HOLDFAST_TOKEN; sleep 60'"
     with Program(["sh", "-c", script], cluster) as program:
-        program.token(5)
+        program.token()
         os.killpg(program.process.pid, signal.SIGTERM)
-        assert program.said(1) == "(the end)", "nothing is left that could say more"
+        assert program.said() == "(the end)", "nothing is left that could say more"
         await_free(cluster, "told")
 
 
@@ -54,7 +53,54 @@ read -r event <&3 && echo "$event"
 sleep 60
 """
     with Program(["bash", "-c", script], cluster) as program:
-        assert program.said(5) == "event: granted"
+        assert program.said() == "event: granted"
         os.kill(program.process.pid, signal.SIGKILL)
         assert state(cluster, "plain")["held"]
         await_free(cluster, "plain")
+
+
+def job_of(name, command):
+    return ["sh", "-c", f". {CLIENT}; holdfast_lock {name} --ttl 120 -- sh -c {shlex.quote(command)}; echo $?"]
+
+
+def is_running(pid):
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return False
+
+
+@needs("curl")
+@pytest.mark.parametrize("wrapper", ["timeout 600", "setsid -f", "env -i setsid"])
+def test_loss_stops_descendants_in_other_process_groups(cluster, wrapper):
+    name = f"descendant-{len(wrapper)}"
+    command = f"""{wrapper} sh -c 'echo $$; exec sleep 600'; sleep 600"""
+    with Program(job_of(name, command), cluster) as program:
+        pid = program.said()
+        break_lock(cluster, name)
+        await_free(cluster, name)
+        assert not is_running(pid)
+        assert program.said() == "143"
+
+
+@needs("curl")
+def test_lock_is_kept_after_a_signal_until_the_last_descendant_has_ended(cluster):
+    command = """timeout 600 sh -c 'trap "echo told" TERM; echo $$; while :; do sleep 0.05; done'; echo finished"""
+    with Program(job_of("slow", command), cluster) as program:
+        pid = int(program.said())
+        try:
+            os.killpg(program.process.pid, signal.SIGTERM)
+            assert program.said() == "told"
+            with Program(["sh", "-c", f". {CLIENT}; holdfast_lock slow --wait 1 -- true"], cluster) as second:
+                assert second.process.wait(PATIENCE_S) == 75
+        finally:
+            os.kill(pid, signal.SIGKILL)
+        await_free(cluster, "slow")
+
+
+@needs("curl")
+def test_job_is_killed_with_its_supervisor(cluster):
+    with Program(job_of("killed", "echo $$; exec sleep 600"), cluster) as program:
+        pid = program.said()
+        os.killpg(program.process.pid, signal.SIGKILL)
+        wait_until(lambda: not is_running(pid), "the job to end", PATIENCE_S)

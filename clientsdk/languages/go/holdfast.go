@@ -5,40 +5,43 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"crypto/rand"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"math/rand"
 	"net/http"
 	"os"
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
 const (
-	patience  = 15 * time.Second // to go on trying after the wait is over, while the service cannot be had
-	unheard   = 5 * time.Second  // an answer is given up so long after the time for which the lock is awaited
-	ghost     = time.Second      // a try whose answer was lost may have got the lock: free when the router sees us gone
-	releasing = 2 * time.Second
-	pauseMax  = 5 * time.Second
+	patience   = 15 * time.Second  // how long to keep trying after the wait, while the service is unavailable
+	unheard    = 5 * time.Second   // how much longer than its wait a request may take
+	ghost      = time.Second       // the shortest wait of a retry: an earlier attempt may still hold the lock
+	round      = 240 * time.Second // the longest wait of one request
+	releasing  = 2 * time.Second
+	pauseMax   = 5 * time.Second
+	attemptMin = 500 * time.Millisecond // the least time that an attempt to resume gets
+	waitMax    = 100 * 365 * 24 * time.Hour
 )
 
-// Client finds the service. What is empty is taken from HOLDFAST_HTTP_URL and HOLDFAST_API_KEY.
+// Client finds the service. Empty fields are taken from HOLDFAST_HTTP_URL and HOLDFAST_API_KEY.
 type Client struct {
 	URL, Key string
 }
 
 // Options of a lock.
 type Options struct {
-	TTL  time.Duration // how long the lock outlives a holder that is cut off; 30 s if it is 0
-	Wait time.Duration // for others to release it
+	TTL  time.Duration // how long the lock outlives a holder that is cut off or killed; 30 s if it is 0
+	Wait time.Duration // how long to wait for others to release it
 }
 
-// Problem is what the service refused.
+// Problem is a refusal by the service.
 type Problem struct {
 	Status       int
 	Code         string // stable: decide by it
@@ -48,28 +51,53 @@ type Problem struct {
 
 func (p *Problem) Error() string { return fmt.Sprintf("holdfast: %s (%s)", p.Detail, p.Code) }
 
+func (p *Problem) isTemporary() bool {
+	return p.Status == 429 || (p.Status >= 502 && p.Status <= 504) || p.Code == "not-held" || p.Code == "lock-lost"
+}
+
+// LockLost is the error of WithLock when the lock was lost before the work had ended.
+type LockLost struct {
+	Name, Reason string
+	Err          error // what the work returned
+}
+
+func (e *LockLost) Error() string { return fmt.Sprintf("holdfast: %s is lost: %s", e.Name, e.Reason) }
+func (e *LockLost) Unwrap() error { return e.Err }
+
 // Lock is held until Release, unless its Context ends before.
 type Lock struct {
-	Name   string
-	Token  int64 // greater than that of every earlier holder
-	client Client
-	id     string
-	ctx    context.Context
-	end    context.CancelFunc
-	hangUp context.CancelFunc
-	over   sync.Once
-	reason atomic.Value
+	Name       string
+	Token      int64 // greater than that of every earlier holder
+	service    service
+	ttl        time.Duration
+	id, secret string // without a secret the hold cannot be resumed, and hanging up releases it
+	ctx        context.Context
+	end        context.CancelFunc
+	connected  context.Context // ends with Release, and all streams with it
+	hangUp     context.CancelFunc
+	release    sync.Once
+
+	mutex  sync.Mutex
+	until  time.Time
+	over   bool
+	reason string
 }
 
-type event struct {
-	Token       int64
-	LockID      string `json:"lock_id"`
-	ExpiresInMS int64  `json:"expires_in_ms"`
-	Reason      string
-	Code        string
+// WithLock runs work while the lock is held. If the lock was lost meanwhile, the error is a *LockLost, whatever work returned.
+func (c Client) WithLock(ctx context.Context, name string, o Options, work func(*Lock) error) error {
+	lock, err := c.Hold(ctx, name, o)
+	if err != nil {
+		return err
+	}
+	defer lock.Release()
+	err = work(lock)
+	if reason := lock.Lost(); reason != "" {
+		return &LockLost{Name: name, Reason: reason, Err: err}
+	}
+	return err
 }
 
-// Hold waits until the lock is held. It tries again while the service cannot be had, until ctx ends, at most 15 s longer
+// Hold waits until the lock is held. It retries while the service is unavailable, until ctx ends, at most 15 s longer
 // than o.Wait. If others keep the lock, the error is a *Problem with the Code "lock-timeout".
 func (c Client) Hold(ctx context.Context, name string, o Options) (*Lock, error) {
 	if c.URL == "" {
@@ -84,178 +112,349 @@ func (c Client) Hold(ctx context.Context, name string, o Options) (*Lock, error)
 	if o.TTL == 0 {
 		o.TTL = 30 * time.Second
 	}
-	free := time.Now().Add(o.Wait)
-	trying, stop := context.WithDeadline(ctx, free.Add(patience))
-	defer stop()
-	dice := rand.New(rand.NewSource(time.Now().UnixNano())) // before Go 1.20 all programs draw the same otherwise
-	for pause, least := 100*time.Millisecond, time.Duration(0); ; least = ghost {
-		wait := time.Until(free)
-		if wait < least {
-			wait = least
-		}
-		lock, err := c.try(ctx, trying, name, o.TTL, wait)
-		if err == nil {
-			return lock, nil
-		}
-		after := pause + time.Duration(dice.Int63n(int64(pause)))
-		var problem *Problem
-		if errors.As(err, &problem) {
-			if problem.Status != 429 && problem.Status != 503 && problem.Status != 504 {
-				return nil, err
-			}
-			after += time.Duration(problem.RetryAfterMS) * time.Millisecond
-		}
-		if end, _ := trying.Deadline(); time.Until(end) <= after {
-			return nil, err
-		}
-		select {
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		case <-time.After(after):
-		}
-		if pause *= 2; pause > pauseMax {
-			pause = pauseMax
-		}
-	}
-}
-
-// Context ends when the lock is lost or released, and with the context that was given to Hold.
-func (l *Lock) Context() context.Context { return l.ctx }
-
-// Lost says why the lock was lost, and "" if it was not: stolen, forced, released, expired, left (the router stops),
-// silent, disconnected, or the code of a problem.
-func (l *Lock) Lost() string {
-	reason, _ := l.reason.Load().(string)
-	return reason
-}
-
-// Release lets go. Call it after a loss, too: the next in line has the lock when you have stopped.
-func (l *Lock) Release() {
-	mine := l.Lost() == "left"
-	l.over.Do(func() {
-		mine = true
-		l.end()
-	})
-	l.hangUp()
-	if !mine {
-		return
-	}
-	// The router notices by itself that we are gone; once it has answered, the lock is free for certain.
-	ctx, stop := context.WithTimeout(context.Background(), releasing)
-	defer stop()
-	if request, err := l.client.request(ctx, "/v1/release", map[string]any{"lock_id": l.id}); err == nil {
-		if answer, err := http.DefaultClient.Do(request); err == nil {
-			io.Copy(io.Discard, answer.Body)
-			answer.Body.Close()
-		}
-	}
-}
-
-func (l *Lock) lose(reason string) {
-	l.over.Do(func() {
-		l.reason.Store(reason)
-		l.end()
-	})
-}
-
-// try asks once. The connection outlives ctx: who is told to stop has the lock until he calls Release.
-func (c Client) try(ctx, trying context.Context, name string, ttl, wait time.Duration) (*Lock, error) {
-	connection, hangUp := context.WithCancel(context.Background())
-	request, err := c.request(connection, "/v1/hold", map[string]any{
-		"name": name, "ttl_ms": ttl.Milliseconds(), "wait_ms": wait.Milliseconds(),
-	})
+	lock := &Lock{Name: name, service: service{c, ownClient()}, ttl: o.TTL}
+	// The streams outlive ctx: a holder that is told to stop has the lock until it calls Release.
+	lock.connected, lock.hangUp = context.WithCancel(context.Background())
+	events, err := lock.acquire(ctx, shorter(o.Wait, waitMax))
 	if err != nil {
-		hangUp()
+		lock.hangUp()
 		return nil, err
 	}
-	lock := &Lock{Name: name, client: c, hangUp: hangUp}
 	lock.ctx, lock.end = context.WithCancel(ctx)
-	first := make(chan error, 1)
-	go lock.listen(request, ttl, first)
-	trying, stop := context.WithTimeout(trying, wait+unheard)
-	defer stop()
-	select {
-	case err = <-first:
-	case <-trying.Done():
-		err = fmt.Errorf("holdfast: no answer from %s: %w", c.URL, trying.Err())
-	}
-	if err != nil {
-		lock.end()
-		hangUp()
-		return nil, err
-	}
+	go lock.keep(events)
 	return lock, nil
 }
 
-// listen tells first whether the lock was had, and then hears of its loss.
-func (l *Lock) listen(request *http.Request, ttl time.Duration, first chan<- error) {
-	answer, err := http.DefaultClient.Do(request)
-	if err != nil {
-		first <- err
-		return
-	}
-	defer answer.Body.Close()
-	if answer.StatusCode != http.StatusOK {
-		first <- problemOf(answer)
-		return
-	}
-	var kind string
-	var until time.Time
-	var alarm *time.Timer
-	for lines := bufio.NewScanner(answer.Body); lines.Scan(); {
-		field, value, _ := strings.Cut(lines.Text(), ": ")
-		if field == "event" {
-			kind = value
-		}
-		if field != "data" {
-			continue
-		}
-		var news event
-		if json.Unmarshal([]byte(value), &news) != nil {
-			break
-		}
-		left := time.Duration(news.ExpiresInMS) * time.Millisecond
-		if left > ttl {
-			left = ttl // that of a grant counts from when it was asked for
-		}
-		switch {
-		case alarm == nil && kind == "granted":
-			l.Token, l.id = news.Token, news.LockID
-			alarm = time.AfterFunc(left, func() { l.lose("silent") })
-			defer alarm.Stop()
-			first <- nil
-		case alarm != nil && kind == "kept" && time.Now().Before(until):
-			alarm.Reset(left)
-		case alarm != nil && kind == "kept":
-			l.lose("silent") // it came too late, or we slept
-		default:
-			l.lose(news.Reason + news.Code)
-		}
-		until = time.Now().Add(left)
-	}
-	if alarm == nil {
-		first <- io.ErrUnexpectedEOF
-	}
-	l.lose("disconnected")
+// Context ends when the lock is lost or released, and with the context that was given to Hold.
+func (l *Lock) Context() context.Context {
+	l.Lost() // The deadline may have passed while the program was paused.
+	return l.ctx
 }
 
-func (c Client) request(ctx context.Context, path string, body any) (*http.Request, error) {
+// Lost says why the lock was lost, and "" if it was not: stolen, forced, released, expired, silent (no router answered in
+// time), or the code of a problem. If the service cannot resume holds, also left (the router stops) or disconnected.
+func (l *Lock) Lost() string {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if !l.over && remaining(l.until) <= 0 {
+		l.over, l.reason = true, "silent"
+		l.end()
+	}
+	return l.reason
+}
+
+// Release releases the lock. Call it after a loss, too: the next in line gets the lock when you have stopped.
+func (l *Lock) Release() {
+	l.release.Do(func() {
+		l.Lost()
+		l.finish("")
+		l.hangUp()
+		body := map[string]any{"lock_id": l.id}
+		if l.secret != "" {
+			body["secret"] = l.secret
+		} else if reason := l.Lost(); reason != "" && reason != "left" {
+			return
+		}
+		// If no attempt succeeds, the lock expires.
+		ctx, stop := context.WithTimeout(context.Background(), releasing)
+		defer stop()
+		for {
+			answer, err := l.service.post(ctx, "/v1/release", body, "")
+			if err == nil {
+				answer.Body.Close()
+				return
+			}
+			var problem *Problem
+			if errors.As(err, &problem) && problem.Status < 500 && problem.Status != 429 {
+				return
+			}
+			if l.secret == "" || !sleep(ctx, 200*time.Millisecond) {
+				return
+			}
+		}
+	})
+}
+
+// finish ends the hold, unless it has ended already. The reason is "" for a release.
+func (l *Lock) finish(reason string) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if !l.over {
+		l.over, l.reason = true, reason
+		l.end()
+	}
+}
+
+// acquire requests the lock until it is granted, and returns the stream of the grant.
+func (l *Lock) acquire(ctx context.Context, wait time.Duration) (*stream, error) {
+	free := time.Now().Add(wait)
+	end := free.Add(patience)
+	body := map[string]any{"name": l.Name, "ttl_ms": l.ttl.Milliseconds(), "resumable": true}
+	key, pause, least := randomKey(), 100*time.Millisecond, time.Duration(0)
+	for {
+		wait := shorter(longer(time.Until(free), least), round)
+		body["wait_ms"] = wait.Milliseconds()
+		events := l.service.open(l.connected, "/v1/hold", body, key)
+		first := events.next(ctx, shorter(wait+unheard, time.Until(end)))
+		if first.kind == "granted" {
+			l.Token, l.id, l.secret = first.Token, first.LockID, first.Secret
+			l.until = l.deadline(events, first)
+			if l.secret == "" || remaining(l.until) > l.ttl/3 {
+				return events, nil
+			}
+			// The grant took long. A copy of the request gets the same grant, with a fresh count of its time.
+			first.err = errors.New("holdfast: the grant arrived too late for its TTL")
+		}
+		events.close()
+		err, after := first.err, pause+jitter(pause)
+		var problem *Problem
+		switch {
+		case ctx.Err() != nil:
+			return nil, ctx.Err()
+		case first.kind == "granted":
+			after = 0
+		case err == nil:
+			err = fmt.Errorf("holdfast: no answer from %s: %w", l.service.URL, context.DeadlineExceeded)
+		case !errors.As(err, &problem):
+		case problem.Status == 400 && body["resumable"] != nil && strings.Contains(problem.Detail, "resumable"):
+			delete(body, "resumable") // a router of release 0.4.0
+			continue
+		case problem.Code == "lock-timeout" && wait == round:
+			key = randomKey()
+			continue
+		case !problem.isTemporary():
+			return nil, err
+		default:
+			if problem.Status == 409 { // The grant of an earlier attempt has ended.
+				key = randomKey()
+			}
+			after += time.Duration(problem.RetryAfterMS) * time.Millisecond
+		}
+		if time.Until(end) <= after {
+			return nil, err
+		}
+		if !sleep(ctx, after) {
+			return nil, ctx.Err()
+		}
+		pause, least = shorter(2*pause, pauseMax), ghost
+	}
+}
+
+// deadline returns until when an event says that the lock is held.
+func (l *Lock) deadline(from *stream, e event) time.Time {
+	margin := shorter(l.ttl/10, time.Second) // for a timer that fires late
+	left := time.Duration(e.ExpiresInMS)*time.Millisecond - margin
+	if l.secret == "" {
+		return time.Now().Add(shorter(left, l.ttl))
+	}
+	return from.sent.Add(left) // so an event that arrives late does no harm
+}
+
+// keep follows the events until the lock is lost or released. It resumes the hold when a stream ends or falls behind.
+// After a loss it leaves the stream open, because hanging up may pass the lock on.
+func (l *Lock) keep(events *stream) {
+	due := time.Now().Add(remaining(l.until) / 2) // when to replace the stream
+	for l.Lost() == "" && l.connected.Err() == nil {
+		wait := shorter(remaining(l.until), time.Second) // Timers stand still while the machine sleeps.
+		if l.secret != "" {
+			if time.Until(due) <= 0 {
+				events.close()
+				body := map[string]any{"lock_id": l.id, "secret": l.secret, "ttl_ms": l.ttl.Milliseconds()}
+				events = l.service.open(l.connected, "/v1/hold/resume", body, "")
+				due = time.Now().Add(longer(shorter(remaining(l.until)/2, unheard), attemptMin))
+			}
+			wait = shorter(wait, time.Until(due))
+		}
+		e := events.next(l.connected, wait)
+		switch {
+		case e.kind == "" || l.Lost() != "":
+		case e.kind == "kept":
+			if until := l.deadline(events, e); until.After(l.until) {
+				l.mutex.Lock()
+				l.until = until
+				l.mutex.Unlock()
+			}
+			due = time.Now().Add(remaining(l.until) / 2)
+		case e.kind == "lost" && e.Reason != "left", l.secret == "", e.Status == 401, e.Status == 403:
+			l.finish(e.Reason)
+		default:
+			events.close()
+			pause := shorter(l.ttl/20, 500*time.Millisecond)
+			due = events.sent.Add(pause + jitter(pause))
+		}
+	}
+}
+
+// An event of a stream. The kind is "" if none came in time, and "failed" if the stream has ended or was refused.
+type event struct {
+	kind        string
+	err         error
+	Token       int64
+	LockID      string `json:"lock_id"`
+	Secret      string
+	ExpiresInMS int64 `json:"expires_in_ms"`
+	Reason      string
+	Status      int
+}
+
+func failure(err error) event {
+	var problem *Problem
+	if errors.As(err, &problem) {
+		return event{kind: "failed", err: err, Status: problem.Status, Reason: problem.Code}
+	}
+	return event{kind: "failed", err: err, Reason: "disconnected"}
+}
+
+// A stream of server-sent events.
+type stream struct {
+	sent   time.Time
+	events chan event
+	close  func()
+}
+
+func (s *stream) next(ctx context.Context, limit time.Duration) event {
+	timer := time.NewTimer(limit)
+	defer timer.Stop()
+	select {
+	case e := <-s.events:
+		return e
+	case <-timer.C:
+	case <-ctx.Done():
+	}
+	return event{}
+}
+
+type service struct {
+	Client
+	http *http.Client
+}
+
+// ownClient returns a client with the program's settings for TLS and proxies, but without its timeouts and limits. Each
+// request has its own connection, so that none is sent over a dead one.
+func ownClient() *http.Client {
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment}
+	for _, shared := range []http.RoundTripper{http.DefaultTransport, http.DefaultClient.Transport} {
+		if settings, ok := shared.(*http.Transport); ok {
+			transport = settings.Clone()
+		}
+	}
+	transport.DisableKeepAlives, transport.MaxConnsPerHost, transport.ResponseHeaderTimeout = true, 0, 0
+	return &http.Client{Transport: transport}
+}
+
+func (s service) open(ctx context.Context, path string, body map[string]any, key string) *stream {
+	ctx, stop := context.WithCancel(ctx)
+	events := make(chan event)
+	opened := &stream{sent: time.Now(), events: events}
+	opened.close = func() {
+		stop()
+		opened.events = nil
+	}
+	deliver := func(e event) {
+		select {
+		case events <- e:
+		case <-ctx.Done():
+		}
+	}
+	text, _ := json.Marshal(body) // now, because the caller changes the map for its next attempt
+	go func() {
+		answer, err := s.post(ctx, path, json.RawMessage(text), key)
+		if err == nil {
+			defer answer.Body.Close()
+			err = read(answer.Body, deliver)
+		}
+		deliver(failure(err))
+	}()
+	return opened
+}
+
+// read delivers the events of a body, and returns why there are no more.
+func read(body io.Reader, deliver func(event)) error {
+	var kind string
+	for lines := bufio.NewScanner(body); lines.Scan(); {
+		switch field, value, _ := strings.Cut(lines.Text(), ": "); {
+		case field == "event":
+			kind = value
+		case field == "data" && kind == "problem":
+			problem := &Problem{}
+			json.Unmarshal([]byte(value), problem)
+			deliver(failure(problem))
+		case field == "data":
+			e := event{kind: kind}
+			if err := json.Unmarshal([]byte(value), &e); err != nil {
+				return err
+			}
+			deliver(e)
+		}
+	}
+	return io.ErrUnexpectedEOF
+}
+
+// post sends a request. A status other than 200 is returned as a *Problem.
+func (s service) post(ctx context.Context, path string, body any, key string) (*http.Response, error) {
 	text, err := json.Marshal(body)
 	if err != nil {
 		return nil, err
 	}
-	request, err := http.NewRequestWithContext(ctx, "POST", strings.TrimRight(c.URL, "/")+path, bytes.NewReader(text))
-	if err == nil {
-		request.Header.Set("Authorization", "Bearer "+c.Key)
-		request.Header.Set("Content-Type", "application/json")
+	request, err := http.NewRequestWithContext(ctx, "POST", strings.TrimRight(s.URL, "/")+path, bytes.NewReader(text))
+	if err != nil {
+		return nil, err
 	}
-	return request, err
-}
-
-func problemOf(answer *http.Response) *Problem {
+	request.Header.Set("Authorization", "Bearer "+s.Key)
+	request.Header.Set("Content-Type", "application/json")
+	if key != "" {
+		request.Header.Set("Idempotency-Key", key)
+	}
+	answer, err := s.http.Do(request)
+	if err != nil || answer.StatusCode == http.StatusOK {
+		return answer, err
+	}
+	defer answer.Body.Close()
 	seconds, _ := strconv.ParseInt(answer.Header.Get("Retry-After"), 10, 64)
 	problem := &Problem{Detail: answer.Status, RetryAfterMS: 1000 * seconds}
-	json.NewDecoder(answer.Body).Decode(problem) // what a proxy says may be no JSON
+	json.NewDecoder(answer.Body).Decode(problem) // A proxy's answer may not be JSON.
 	problem.Status = answer.StatusCode
-	return problem
+	return nil, problem
+}
+
+// remaining also consults the wall clock, because the monotonic clock stands still while the machine sleeps.
+func remaining(until time.Time) time.Duration {
+	return shorter(time.Until(until), time.Until(until.Round(0)))
+}
+
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+func randomKey() string {
+	var key [16]byte
+	if _, err := rand.Read(key[:]); err != nil {
+		panic(err) // Two callers with one key would share a grant.
+	}
+	return hex.EncodeToString(key[:])
+}
+
+func jitter(most time.Duration) time.Duration {
+	var share [1]byte
+	rand.Read(share[:])
+	return most / 256 * time.Duration(share[0])
+}
+
+func shorter(a, b time.Duration) time.Duration {
+	if a < b {
+		return a
+	}
+	return b
+}
+
+func longer(a, b time.Duration) time.Duration {
+	if a > b {
+		return a
+	}
+	return b
 }

@@ -3,31 +3,40 @@ import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpRequest.BodyPublishers;
-import java.net.http.HttpResponse.BodyHandlers;
 import java.net.http.HttpResponse.BodySubscribers;
 import java.net.http.HttpResponse.ResponseInfo;
 import java.time.Duration;
 import java.util.Set;
+import java.util.UUID;
+import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Flow;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.regex.Pattern;
 
-/** Locks of a Holdfast service, over HTTP. Threads may share it. */
+/** Locks of a Holdfast service, over HTTP. Threads may share it. It does not use the common pool, which may be full. */
 public final class Holdfast {
-    private static final long MS = 1_000_000, PAUSE_MAX = 5_000 * MS;
-    /** To go on trying after the wait is over, while the service cannot be had. */
-    private static final long PATIENCE = 15_000 * MS;
-    /** An answer is given up so long after the time for which the lock is awaited. */
-    private static final long UNHEARD = 5_000 * MS;
-    /** A try whose answer was lost may have got the lock. It is free when the router sees us gone. */
-    private static final long GHOST = 1_000 * MS;
-    private static final long RELEASING = 2_000 * MS;
+    // All times are in milliseconds.
+    private static final long PAUSE_MAX = 5_000, RELEASING = 2_000;
+    /** How long to keep trying after the wait, while the service is unavailable. */
+    private static final long PATIENCE = 15_000;
+    /** How much longer than its wait a request may take. */
+    private static final long UNHEARD = 5_000;
+    /** The shortest wait of a retry: an earlier attempt may still hold the lock. */
+    private static final long GHOST = 1_000;
+    /** The longest wait of one request. */
+    private static final long ROUND = 240_000;
+    /** The least time that an attempt to resume gets. */
+    private static final long ATTEMPT_MIN = 500;
+    private static final Duration WAIT_MAX = Duration.ofDays(36_500);
+    private static final AtomicLong CLOCK_OFFSET = new AtomicLong(Long.MIN_VALUE);
 
-    /** What the service refused. */
+    /** A refusal by the service. */
     public static final class Problem extends IOException {
         private static final long serialVersionUID = 1;
         private final int status;
@@ -38,16 +47,37 @@ public final class Holdfast {
             super(field(json, "detail", "HTTP " + status));
             this.status = status;
             code = field(json, "code", "");
-            retryAfter = Long.parseLong(field(json, "retry_after_ms", "" + 1000 * retryAfterSeconds)) * MS;
+            retryAfter = Long.parseLong(field(json, "retry_after_ms", "" + 1000 * retryAfterSeconds));
         }
 
         /** Stable: decide by it. If others keep the lock, it is {@code lock-timeout}. */
         public String code() {
             return code;
         }
+
+        private boolean isTemporary() {
+            return Set.of(429, 502, 503, 504).contains(status) || Set.of("not-held", "lock-lost").contains(code);
+        }
     }
 
-    private final HttpClient http = HttpClient.newHttpClient();
+    /** Thrown by {@link Lock#close} if the lock was lost before. */
+    public static final class LockLost extends RuntimeException {
+        private static final long serialVersionUID = 1;
+        private final String reason;
+
+        private LockLost(String name, String reason) {
+            super(name + " is lost: " + reason);
+            this.reason = reason;
+        }
+
+        /** The same as the result of {@link Lock#lost}. */
+        public String reason() {
+            return reason;
+        }
+    }
+
+    // With HTTP/2, a hold would be resumed over the connection that has just failed.
+    private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     private final String url;
     private final String key;
 
@@ -63,67 +93,77 @@ public final class Holdfast {
     }
 
     /**
-     * Waits until the lock is held. Tries again while the service cannot be had, for up to 15 s longer than {@code wait}.
+     * Waits until the lock is held. Retries while the service is unavailable, for up to 15 s longer than {@code wait}.
      *
-     * @param ttl how long the lock outlives a holder that is cut off
-     * @param wait for others to release it
-     * @throws Problem if it was refused
+     * @param ttl how long the lock outlives a holder that is cut off or killed
+     * @param wait how long to wait for others to release it
+     * @throws Problem if the service refused it
      */
     public Lock hold(String name, Duration ttl, Duration wait) throws IOException, InterruptedException {
-        long free = System.nanoTime() + wait.toNanos(), end = free + PATIENCE;
-        for (long pause = 100 * MS, least = 0; ; pause = Math.min(2 * pause, PAUSE_MAX), least = GHOST) {
-            long now = System.nanoTime(), left = Math.max(free - now, least);
-            long after = pause + ThreadLocalRandom.current().nextLong(pause);
+        long free = now() + (wait.compareTo(WAIT_MAX) < 0 ? wait : WAIT_MAX).toMillis(), end = free + PATIENCE;
+        String mode = ", \"resumable\": true", request = UUID.randomUUID().toString();
+        for (long pause = 100, least = 0; ; ) {
+            long left = Math.min(Math.max(free - now(), least), ROUND), after = withJitter(pause);
+            String body = "{\"name\": " + quoted(name) + ", \"ttl_ms\": " + ttl.toMillis() + ", \"wait_ms\": " + left + mode + "}";
+            var stream = new Stream("/v1/hold", body, request);
+            Lock lock = null;
             IOException failure;
             try {
-                return new Lock(name, ttl.toMillis(), left / MS).granted(Math.min(left + UNHEARD, end - now));
+                Event first = stream.next(Math.min(left + UNHEARD, end - now()));
+                if (first == null) throw new IOException("no answer from " + url);
+                if (!first.kind.equals("granted")) throw first.failure();
+                var granted = new Lock(name, ttl.toMillis(), stream, first.data);
+                if (granted.secret.isEmpty() || granted.until - now() > granted.ttl / 3) {
+                    start(granted::keep);
+                    lock = granted;
+                    return lock;
+                }
+                // The grant took long. A copy of the request gets the same grant, with a fresh count of its time.
+                failure = new IOException("the grant arrived too late for its TTL");
+                after = 0;
             } catch (Problem problem) {
-                if (!Set.of(429, 503, 504).contains(problem.status)) throw problem;
+                if (problem.status == 400 && !mode.isEmpty() && problem.getMessage().contains("resumable")) {
+                    mode = ""; // a router of release 0.4.0
+                    continue;
+                }
+                if (problem.status == 409) request = UUID.randomUUID().toString(); // That request has ended.
+                if (problem.code.equals("lock-timeout") && left == ROUND) continue;
+                if (!problem.isTemporary()) throw problem;
                 after += problem.retryAfter;
                 failure = problem;
             } catch (IOException broken) {
                 failure = broken;
+            } finally {
+                if (lock == null) stream.close();
             }
-            if (System.nanoTime() + after - end >= 0) throw failure;
-            TimeUnit.NANOSECONDS.sleep(after);
+            if (now() + after >= end) throw failure;
+            Thread.sleep(after);
+            pause = Math.min(2 * pause, PAUSE_MAX);
+            least = GHOST;
         }
     }
 
     /** Held until it is closed or lost. */
     public final class Lock implements AutoCloseable {
-        private final CompletableFuture<Void> granted = new CompletableFuture<>();
         private final CompletableFuture<String> lost = new CompletableFuture<>();
-        private final CompletableFuture<?> connection;
-        private final long ttl;
-        private volatile long until, token;
-        private volatile boolean over;
-        private String id;
+        /** Null while the lock is held, empty after a release, else the reason of the loss. */
+        private final AtomicReference<String> ended = new AtomicReference<>();
+        private final AtomicBoolean closed = new AtomicBoolean();
+        private final String name, id;
+        /** Without a secret the hold cannot be resumed, and hanging up releases it. */
+        private final String secret;
+        private final long ttl, token;
+        private volatile long until;
+        private volatile Stream stream;
 
-        private Lock(String name, long ttlMs, long waitMs) {
-            ttl = ttlMs * MS;
-            String asked = "{\"name\": %s, \"ttl_ms\": %d, \"wait_ms\": %d}".formatted(quoted(name), ttlMs, waitMs);
-            // No timeout of the request: since Java 26 it would end the events, too.
-            connection = http.sendAsync(request("/v1/hold", asked), head -> BodySubscribers.fromLineSubscriber(new Events(head)));
-            connection.whenComplete((done, error) -> {
-                granted.completeExceptionally(error != null ? error : new IOException("the connection broke"));
-                lose("disconnected");
-            });
-        }
-
-        private Lock granted(long limit) throws IOException, InterruptedException {
-            boolean had = false;
-            try {
-                granted.get(limit, TimeUnit.NANOSECONDS);
-                had = true;
-                return this;
-            } catch (ExecutionException error) {
-                if (error.getCause() instanceof Problem problem) throw problem;
-                throw new IOException(error.getCause());
-            } catch (TimeoutException error) {
-                throw new IOException("no answer from " + url);
-            } finally {
-                if (!had) connection.cancel(true);
-            }
+        private Lock(String name, long ttl, Stream stream, String grant) {
+            this.name = name;
+            this.ttl = ttl;
+            this.stream = stream;
+            token = Long.parseLong(field(grant, "token", ""));
+            id = field(grant, "lock_id", "");
+            secret = field(grant, "secret", "");
+            extend(grant);
         }
 
         /** Greater than that of every earlier holder. */
@@ -132,98 +172,186 @@ public final class Holdfast {
         }
 
         public boolean held() {
-            return !over && !lost.isDone() && System.nanoTime() - until < 0;
+            if (now() >= until) ended.compareAndSet(null, "silent");
+            return ended.get() == null;
         }
 
         /**
-         * Completes when the lock is lost, with the reason: stolen, forced, released, expired, left (the router stops),
-         * silent, disconnected, or the code of a problem.
+         * Completes when the lock is lost, with the reason: stolen, forced, released, expired, silent (no router answered
+         * in time), or the code of a problem. If the service cannot resume holds, also left (the router stops) or
+         * disconnected.
          */
         public CompletableFuture<String> lost() {
             return lost.copy();
         }
 
-        /** Lets go. Call it after a loss, too: the next in line has the lock when you have stopped. */
+        /**
+         * Releases the lock. Call it after a loss, too: the next in line gets the lock when you have stopped.
+         *
+         * @throws LockLost if the lock was lost before
+         */
         @Override
         public void close() {
-            if (over) return;
-            over = true;
-            connection.cancel(true);
-            if (lost.isDone() && !lost.join().equals("left")) return;
-            // The router notices by itself that we are gone; once it has answered, the lock is free for certain.
-            var release = request("/v1/release", "{\"lock_id\": %s}".formatted(quoted(id)));
+            if (closed.getAndSet(true)) return;
+            if (held()) ended.compareAndSet(null, "");
+            stream.close();
+            String reason = ended.get();
+            if (!secret.isEmpty() || reason.isEmpty() || reason.equals("left")) release();
+            if (!reason.isEmpty()) throw new LockLost(name, reason);
+        }
+
+        /** If no attempt succeeds, the lock expires. */
+        private void release() {
+            boolean interrupted = Thread.interrupted(); // A thread that was told to stop still releases.
             try {
-                http.sendAsync(release, BodyHandlers.discarding()).get(RELEASING, TimeUnit.NANOSECONDS);
+                for (long end = now() + RELEASING; now() < end; Thread.sleep(200)) {
+                    try (var release = new Stream("/v1/release", "{" + grant() + "}", null)) {
+                        Event answer = release.next(end - now());
+                        if (answer == null || secret.isEmpty()) return;
+                        if (answer.status > 0 && answer.status < 500 && answer.status != 429) return;
+                    }
+                }
             } catch (InterruptedException error) {
-                Thread.currentThread().interrupt();
-            } catch (ExecutionException | TimeoutException error) {
-                // It is free when the router has noticed.
+                interrupted = true;
+            } finally {
+                if (interrupted) Thread.currentThread().interrupt();
             }
         }
 
-        private void lose(String reason) {
-            if (!over) lost.complete(reason);
+        private String grant() {
+            return "\"lock_id\": " + quoted(id) + (secret.isEmpty() ? "" : ", \"secret\": " + quoted(secret));
         }
 
-        private void believe(String data) {
-            // That of a grant counts from when it was asked for.
-            long left = Math.min(Long.parseLong(field(data, "expires_in_ms", "0")) * MS, ttl);
-            until = System.nanoTime() + left;
-            CompletableFuture.delayedExecutor(left, TimeUnit.NANOSECONDS).execute(() -> {
-                if (System.nanoTime() - until >= 0) lose("silent");
-            });
+        private void extend(String data) {
+            long margin = Math.min(ttl / 10, 1_000); // for a timer that fires late
+            long left = Long.parseLong(field(data, "expires_in_ms", "0")) - margin;
+            // Counted from the request, an event that arrives late does no harm.
+            until = Math.max(until, secret.isEmpty() ? now() + Math.min(left, ttl) : stream.sent + left);
         }
 
-        /** Server-sent ones, or the lines of a problem. */
-        private final class Events implements Flow.Subscriber<String> {
-            private final ResponseInfo head;
-            private final StringBuilder text = new StringBuilder();
-            private String event = "";
-
-            Events(ResponseInfo head) {
-                this.head = head;
+        /** After a loss the stream stays open, because hanging up may pass the lock on. */
+        private void keep() {
+            try {
+                follow();
+            } catch (InterruptedException | RuntimeException error) {
+                ended.compareAndSet(null, "disconnected");
             }
+            if (closed.get()) stream.close(); // It may have been replaced during the close.
+            if (!ended.get().isEmpty()) lost.complete(ended.get());
+        }
 
-            @Override
-            public void onSubscribe(Flow.Subscription subscription) {
-                subscription.request(Long.MAX_VALUE);
-            }
-
-            @Override
-            public void onNext(String line) {
-                if (head.statusCode() != 200) text.append(line);
-                else if (line.startsWith("event: ")) event = line.substring(7);
-                else if (line.startsWith("data: ")) hear(line.substring(6));
-            }
-
-            private void hear(String data) {
-                if (event.equals("granted")) {
-                    token = Long.parseLong(field(data, "token", ""));
-                    id = field(data, "lock_id", "");
-                    believe(data);
-                    granted.complete(null);
-                } else if (!event.equals("kept")) lose(field(data, "reason", field(data, "code", event)));
-                else if (System.nanoTime() - until < 0) believe(data);
-                else lose("silent"); // it came too late, or we slept
-            }
-
-            @Override
-            public void onError(Throwable error) {
-                // The connection's future tells.
-            }
-
-            @Override
-            public void onComplete() {
-                if (head.statusCode() == 200) return;
-                String after = head.headers().firstValue("Retry-After").filter(text -> text.matches("\\d{1,9}")).orElse("0");
-                granted.completeExceptionally(new Problem(head.statusCode(), text.toString(), Long.parseLong(after)));
+        /** Follows the events while the lock is held. Resumes the hold when a stream ends or falls behind. */
+        private void follow() throws InterruptedException {
+            long due = (now() + until) / 2; // when to replace the stream
+            while (held()) {
+                if (!secret.isEmpty() && now() >= due) {
+                    stream.close();
+                    stream = new Stream("/v1/hold/resume", "{" + grant() + ", \"ttl_ms\": " + ttl + "}", null);
+                    due = now() + Math.max(Math.min((until - now()) / 2, UNHEARD), ATTEMPT_MIN);
+                }
+                long wait = (secret.isEmpty() ? until : Math.min(due, until)) - now();
+                Event event = stream.next(Math.min(wait, 1_000)); // Timers stand still while the machine sleeps.
+                if (event == null || !held()) continue;
+                String reason = field(event.data, "reason", field(event.data, "code", "disconnected"));
+                if (event.kind.equals("kept")) {
+                    extend(event.data);
+                    due = (now() + until) / 2;
+                } else if (secret.isEmpty() || event.status == 401 || event.status == 403
+                    || (event.kind.equals("lost") && !reason.equals("left"))) {
+                    ended.compareAndSet(null, reason);
+                } else {
+                    due = Math.min(due, stream.sent + withJitter(Math.min(ttl / 20, 500)));
+                }
             }
         }
     }
 
-    private HttpRequest request(String path, String json) {
-        return HttpRequest.newBuilder(URI.create(url + path)).header("Authorization", "Bearer " + key)
-            .header("Content-Type", "application/json").POST(BodyPublishers.ofString(json)).build();
+    /** A server-sent event, or with the kind {@code end} the end of a response. Its status is 0 if the connection broke. */
+    private record Event(String kind, String data, int status, IOException failure) {}
+
+    /** A request, and the events of its response. */
+    private final class Stream implements AutoCloseable, Flow.Subscriber<String> {
+        final long sent = now();
+        private final BlockingQueue<Event> events = new LinkedBlockingQueue<>();
+        private final StringBuffer text = new StringBuffer();
+        private final Thread reader;
+        private volatile ResponseInfo head;
+        private String kind = "";
+
+        Stream(String path, String json, String idempotencyKey) {
+            // No timeout of the request: since Java 26 it would end the events, too.
+            var request = HttpRequest.newBuilder(URI.create(url + path)).header("Authorization", "Bearer " + key)
+                .header("Content-Type", "application/json").POST(BodyPublishers.ofString(json));
+            if (idempotencyKey != null) request.header("Idempotency-Key", idempotencyKey);
+            reader = start(() -> events.add(send(request.build())));
+        }
+
+        /** Blocks, because the futures of {@code sendAsync} complete in the common pool. */
+        private Event send(HttpRequest request) {
+            try {
+                int status = http.send(request, info -> {
+                    head = info;
+                    return BodySubscribers.fromLineSubscriber(this);
+                }).statusCode();
+                if (status == 200) return new Event("end", "", status, new IOException("the response ended early"));
+                String after = head.headers().firstValue("Retry-After").filter(it -> it.matches("\\d{1,9}")).orElse("0");
+                return new Event("end", text.toString(), status, new Problem(status, text.toString(), Long.parseLong(after)));
+            } catch (IOException | InterruptedException | RuntimeException error) {
+                return new Event("end", "", 0, new IOException(error));
+            }
+        }
+
+        /** Returns null if no event came in time. */
+        Event next(long limit) throws InterruptedException {
+            return events.poll(limit, TimeUnit.MILLISECONDS);
+        }
+
+        @Override
+        public void close() {
+            reader.interrupt();
+        }
+
+        @Override
+        public void onSubscribe(Flow.Subscription subscription) {
+            subscription.request(Long.MAX_VALUE);
+        }
+
+        @Override
+        public void onNext(String line) {
+            if (head.statusCode() != 200) text.append(line);
+            else if (line.startsWith("event: ")) kind = line.substring(7);
+            else if (line.startsWith("data: ")) {
+                int status = Integer.parseInt(field(line, "status", "200"));
+                events.add(new Event(kind, line, status, kind.equals("granted") ? null : new Problem(status, line, 0)));
+            }
+        }
+
+        @Override
+        public void onError(Throwable error) {
+            // The reader reports it.
+        }
+
+        @Override
+        public void onComplete() {
+            // The reader reports it.
+        }
+    }
+
+    private static Thread start(Runnable work) {
+        var thread = new Thread(work, "holdfast");
+        thread.setDaemon(true);
+        thread.start();
+        return thread;
+    }
+
+    /** A monotonic clock that follows the wall clock forward, so that it counts the time that the machine slept. */
+    private static long now() {
+        long wall = System.currentTimeMillis(), monotonic = System.nanoTime() / 1_000_000;
+        return monotonic + CLOCK_OFFSET.accumulateAndGet(wall - monotonic, Math::max);
+    }
+
+    private static long withJitter(long pause) {
+        return pause + ThreadLocalRandom.current().nextLong(pause + 1);
     }
 
     // All objects here are flat. Within a text a quotation mark stands behind a backslash, so that no text looks like a field.

@@ -1,14 +1,26 @@
 // Holdfast: locks over HTTP. Needs fetch and nothing else: Node 18 and later, browsers, Deno, Bun.
 
-const UNHEARD_MS = 5000 // an answer is given up so long after the time for which the lock is awaited
-const GHOST_MS = 1000 // a try whose answer was lost may have got the lock: it is free when the router sees us gone
+const UNHEARD_MS = 5000 // how much longer than its wait a request may take
+const GHOST_MS = 1000 // the shortest wait of a retry: an earlier attempt may still hold the lock
+const ROUND_MS = 240_000 // the longest wait of one request
+const ATTEMPT_MIN_MS = 500 // the least time that an attempt to resume gets
+const TURN_MS = 3 // long enough for a turn of the event loop
+const DRIFT = 0.01 // the share by which the router shortens the times that it sends
 const RELEASE_MS = 2000
-const PULSE_MS = 40_000 // who watches hears something every 15 s, be it no news
+const PULSE_MS = 40_000 // a watch receives something every 15 s, even without news
 
-const now = () => performance.now()
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
+const withJitter = (ms) => ms * (1 + Math.random())
 
-/** What the service refused: `code` is stable, `detail` is for people. */
+let clockOffset = -Infinity
+/** A monotonic clock that follows the wall clock forward, so that it counts the time that the machine slept. */
+function now() {
+  const [wall, monotonic] = [Date.now(), performance.now()]
+  clockOffset = Math.max(clockOffset, wall - monotonic)
+  return monotonic + clockOffset
+}
+
+/** A refusal by the service: `code` is stable, `detail` is for people. */
 export class HoldfastError extends Error {
   constructor(problem) {
     super(problem.detail ?? problem.title ?? problem.code)
@@ -16,7 +28,8 @@ export class HoldfastError extends Error {
   }
 }
 
-/** `reason`: stolen, forced, released, expired, left (the router stops), silent or disconnected. */
+/** `reason`: stolen, forced, released, expired, silent (no router answered in time), or the code of a problem. If the
+ * service cannot resume holds, also left (the router stops) or disconnected. */
 export class LockLost extends HoldfastError {
   constructor(name, reason, text = '') {
     super({ name: 'LockLost', code: 'lock-lost', reason, detail: `${name} is lost: ${reason}${text && `, ${text}`}` })
@@ -27,7 +40,8 @@ export class Holdfast {
   #url
   #headers
 
-  constructor({ url, key } = {}) {
+  constructor({ url, key, ...unknown } = {}) {
+    refuseUnknown(unknown, 'url or key')
     const { HOLDFAST_HTTP_URL, HOLDFAST_API_KEY } = globalThis.process?.env ?? {}
     url ??= HOLDFAST_HTTP_URL
     key ??= HOLDFAST_API_KEY
@@ -42,37 +56,63 @@ export class Holdfast {
     const lock = await this.lock(name, options)
     try {
       const result = await work(lock)
-      lock.check()
+      await lock.confirm()
       return result
     } finally {
       await lock.release()
     }
   }
 
-  /** A lock that is yours until you `release` it, or its `signal` fires. `waitMs`: how long to wait while others have
-   * it. `patienceMs`: how much longer to try while the service is not to be had. */
-  async lock(name, { ttlMs = 30_000, waitMs = 0, patienceMs = 15_000 } = {}) {
-    const asked = (wait) => ({ name, ttl_ms: ttlMs, wait_ms: wait })
-    const { first, events, connection } = await this.#open('/v1/hold', { asked, waitMs, patienceMs })
-    return new Lock(first, events, connection, (lock) => this.#release(lock))
+  /** Takes a lock, which is yours until you `release` it or its `signal` fires. `waitMs`: how long to wait while others
+   * have it. `patienceMs`: how much longer to try while the service is unavailable. */
+  async lock(name, options = {}) {
+    if (typeof options !== 'object') throw new TypeError(`options must be an object, got ${typeof options}`)
+    const { ttlMs = 30_000, waitMs = 0, patienceMs = 15_000, ...unknown } = options
+    refuseUnknown(unknown, 'ttlMs, waitMs or patienceMs')
+    for (const [option, value] of Object.entries({ ttlMs, waitMs, patienceMs })) {
+      if (!(value >= 0)) throw new TypeError(`${option} must be a number of milliseconds, got ${value}`)
+    }
+    const send = this.#send.bind(this)
+    const free = now() + Number(waitMs)
+    const retries = new Retries(free + Number(patienceMs))
+    let [resumable, key] = [true, await randomKey()]
+    for (let least = 0; ; ) {
+      const wait = Math.ceil(Math.min(Math.max(free - now(), least), ROUND_MS))
+      const body = { name, ttl_ms: ttlMs, wait_ms: wait, resumable }
+      const stream = new Stream((signal) => send('/v1/hold', body, signal, key))
+      const { event, data, error = this.#unheard() } = await stream.next(Math.min(wait + UNHEARD_MS, retries.end - now()))
+      if (event === 'granted' && (!data.secret || stream.sent + data.expires_in_ms - now() > ttlMs / 3)) {
+        return new Lock(data, ttlMs, stream, send)
+      }
+      stream.close()
+      if (error.status === 409) key = await randomKey() // That request has ended.
+      if (event === 'granted') {
+        // The grant took long. A copy of the request gets the same grant, with a fresh count of its time.
+        if (now() >= retries.end) throw new Error('the grant arrived too late for its TTL')
+      } else if (error.status === 400 && resumable && error.message.includes('resumable')) {
+        resumable = undefined // a router of release 0.4.0
+      } else if (error.code !== 'lock-timeout' || wait < ROUND_MS) {
+        await retries.pause(error)
+        least = GHOST_MS
+      }
+    }
   }
 
   /** The state of a lock: as it is now, then after each change. `for await` until you `break`. */
   async *watch(name) {
-    for (;;) {
-      const path = `/v1/watch?name=${encodeURIComponent(name)}`
-      const { first, events, connection } = await this.#open(path, { pulseMs: PULSE_MS })
+    const path = `/v1/watch?name=${encodeURIComponent(name)}`
+    for (let retries = new Retries(Infinity); ; ) {
+      const stream = new Stream((signal) => this.#send(path, undefined, signal))
+      let next
       try {
-        yield first
-        for await (const { event, data } of events) {
-          if (event === 'problem') throw new HoldfastError(data)
-          yield data
+        for (next = await stream.next(UNHEARD_MS); next.event && !next.error; next = await stream.next(PULSE_MS)) {
+          retries = new Retries(Infinity)
+          if (next.data) yield next.data
         }
-      } catch (error) {
-        if (error instanceof HoldfastError) throw error // else it broke: begin anew
       } finally {
-        connection.abort()
+        stream.close()
       }
+      await retries.pause(next.error ?? this.#unheard())
     }
   }
 
@@ -81,44 +121,14 @@ export class Holdfast {
     return (await this.#send('/v1/get', { name }, AbortSignal.timeout(UNHEARD_MS))).json()
   }
 
-  /** Opens a stream and awaits its first event. Tries again while that can help. */
-  async #open(path, { asked, waitMs = 0, patienceMs = Infinity, pulseMs }) {
-    const free = now() + waitMs
-    const end = free + patienceMs
-    for (let pause = 100, least = 0; ; pause = Math.min(2 * pause, 5000), least = GHOST_MS) {
-      const wait = Math.ceil(Math.max(free - now(), least))
-      const connection = new AbortController()
-      const unheard = () => connection.abort(new Error(`no answer from ${this.#url}`))
-      const timer = setTimeout(unheard, Math.min(wait + UNHEARD_MS, end - now()))
-      let after = pause * (1 + Math.random())
-      try {
-        const answer = await this.#send(path, asked?.(wait), connection.signal)
-        const events = eventsOf(answer, pulseMs, unheard)
-        const { value } = await events.next()
-        if (!value) throw new Error(`the connection to ${this.#url} broke`)
-        if (value.event === 'problem') throw new HoldfastError(value.data)
-        return { first: value.data, events, connection }
-      } catch (error) {
-        connection.abort()
-        if (error instanceof HoldfastError) {
-          if (![429, 503, 504].includes(error.status)) throw error
-          after += error.retry_after_ms ?? 0
-        }
-        if (now() + after >= end) throw error
-      } finally {
-        clearTimeout(timer)
-      }
-      await sleep(after)
-    }
+  #unheard() {
+    return new Error(`no answer from ${this.#url}`)
   }
 
-  async #release(lock) {
-    await this.#send('/v1/release', { lock_id: lock.id }, AbortSignal.timeout(RELEASE_MS))
-  }
-
-  async #send(path, body, signal) {
-    const method = body ? 'POST' : 'GET'
-    const answer = await fetch(this.#url + path, { method, headers: this.#headers, body: JSON.stringify(body), signal })
+  async #send(path, body, signal, key) {
+    const headers = new Headers(this.#headers)
+    if (key) headers.set('idempotency-key', key)
+    const answer = await fetch(this.#url + path, { method: body ? 'POST' : 'GET', headers, body: JSON.stringify(body), signal })
     if (answer.ok) return answer
     const problem = await answer.json().catch(() => ({ detail: `HTTP ${answer.status}` })) // of a proxy, perhaps
     const after = 1000 * answer.headers.get('retry-after') || 0
@@ -127,19 +137,22 @@ export class Holdfast {
 }
 
 class Lock {
-  #connection
-  #giveBack
+  #secret // Without a secret the hold cannot be resumed, and hanging up releases it.
+  #ttlMs
+  #stream
+  #send
   #lost = new AbortController()
-  #over = false
-  #until = Infinity
-  #timer
+  #released = false
+  #until = 0
 
-  constructor({ name, token, lock_id: id, expires_in_ms: left }, events, connection, giveBack) {
+  constructor({ name, token, lock_id: id, secret, expires_in_ms: left }, ttlMs, stream, send) {
     Object.assign(this, { name, token, id })
-    this.#connection = connection
-    this.#giveBack = giveBack
-    this.#believe(left)
-    this.#listen(events)
+    this.#secret = secret
+    this.#ttlMs = ttlMs
+    this.#stream = stream
+    this.#send = send
+    this.#extend(left)
+    this.#keep()
   }
 
   /** An `AbortSignal` that fires when the lock is lost, with `LockLost` as its reason: stop then. */
@@ -147,58 +160,164 @@ class Lock {
     return this.#lost.signal
   }
 
-  /** Throws `LockLost` if it is lost. Knows it also when the program was too busy for the signal to fire. */
+  /** Throws `LockLost` unless the lock is known to be held. After a synchronous step longer than the TTL that is not
+   * known: use `confirm` there. */
   check() {
     if (now() >= this.#until) this.#lose('silent')
     if (this.signal.aborted) throw this.signal.reason
   }
 
-  /** Call it after a loss, too: the next in line has the lock when you have let go of it. */
+  /** As `check`, but first reads what the router has sent while the program was busy. */
+  async confirm() {
+    await sleep(0)
+    await sleep(0)
+    while (this.#isActive && now() >= this.#until) await sleep(TURN_MS)
+    this.check()
+  }
+
+  /** Releases the lock. Call it after a loss, too: the next in line gets the lock when you have stopped. */
   async release() {
-    if (this.#over) return
-    this.#over = true
-    clearTimeout(this.#timer)
-    const mine = !this.signal.aborted || this.signal.reason.reason === 'left'
-    if (mine) await this.#giveBack(this).catch(() => {}) // hanging up releases it as well
-    this.#connection.abort()
-  }
-
-  async #listen(events) {
-    try {
-      for await (const { event, data } of events) {
-        if (now() >= this.#until) return this.#lose('silent')
-        if (event !== 'kept') return this.#lose(data.reason ?? data.code, data.text ?? data.detail)
-        this.#believe(data.expires_in_ms)
+    if (this.#released) return
+    this.#released = true
+    this.#stream.close()
+    if (!this.#secret && this.signal.aborted && this.signal.reason.reason !== 'left') return
+    // If no attempt succeeds, the lock expires.
+    for (const signal = AbortSignal.timeout(RELEASE_MS); !signal.aborted; await sleep(200)) {
+      try {
+        await (await this.#send('/v1/release', { lock_id: this.id, secret: this.#secret }, signal)).text()
+        return
+      } catch (error) {
+        if (!this.#secret || (error.status < 500 && error.status !== 429)) return
       }
-    } catch {} // broken, or hung up by ourselves
-    this.#lose('disconnected')
+    }
   }
 
-  #believe(left) {
-    this.#until = now() + left
-    clearTimeout(this.#timer)
-    if (!this.#over) this.#timer = setTimeout(() => this.#lose('silent'), left)
+  get #isActive() {
+    return !this.#released && !this.signal.aborted
+  }
+
+  /** Follows the events while the lock is held, and resumes the hold when a stream ends or falls behind. After a loss
+   * the stream stays open, because hanging up may pass the lock on. */
+  async #keep() {
+    let due = (now() + this.#until) / 2 // when to replace the stream
+    let grace = 0
+    while (this.#isActive) {
+      const end = Math.max(this.#until, grace)
+      const wait = (this.#secret ? Math.min(due, end) : end) - now()
+      const { event, data, error } = await this.#stream.next(Math.min(wait, 1000)) // Timers stand still during sleep.
+      if (!this.#isActive) return
+      if (!event && !error && wait > 0) continue // The program may have been busy since the socket was last read.
+      if (event === 'kept' && (this.#secret || now() < this.#until)) {
+        this.#extend(data.expires_in_ms)
+        due = (now() + this.#until) / 2
+        // After a very long synchronous step the allowance for drift exceeds the TTL. The router has kept renewing, so ask.
+        const onlyDrift = now() >= this.#until && now() < this.#stream.sent + data.expires_in_ms / (1 - DRIFT)
+        grace = onlyDrift ? now() + ATTEMPT_MIN_MS : 0
+      } else if (event === 'lost' && !(this.#secret && data.reason === 'left')) {
+        this.#lose(data.reason, data.text)
+      } else if (wait <= 0 && now() >= end) {
+        this.#lose('silent')
+      } else if (error && (!this.#secret || [401, 403].includes(error.status))) {
+        this.#lose(error instanceof HoldfastError ? error.code : 'disconnected', error.detail)
+      } else if (error || event === 'lost') {
+        due = Math.min(due, this.#stream.sent + withJitter(Math.min(this.#ttlMs / 20, 500)))
+      } else if (this.#secret && now() >= due) {
+        this.#stream.close()
+        const body = { lock_id: this.id, secret: this.#secret, ttl_ms: this.#ttlMs }
+        this.#stream = new Stream((signal) => this.#send('/v1/hold/resume', body, signal))
+        due = now() + Math.max(Math.min((this.#until - now()) / 2, UNHEARD_MS), ATTEMPT_MIN_MS)
+      }
+    }
+  }
+
+  #extend(left) {
+    const margin = Math.min(this.#ttlMs / 10, 1000) // for a timer that fires late
+    // Counted from the request, an event that is read late does no harm.
+    this.#until = Math.max(this.#until, (this.#secret ? this.#stream.sent : now()) + left - margin)
   }
 
   #lose(reason, text) {
-    clearTimeout(this.#timer)
-    if (!this.#over) this.#lost.abort(new LockLost(this.name, reason, text))
+    if (this.#isActive) this.#lost.abort(new LockLost(this.name, reason, text))
   }
 }
 
-/** Server-sent events. `unheard` is called when nothing comes for `pulseMs`. */
-async function* eventsOf(answer, pulseMs, unheard) {
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader()
-  for (let text = ''; ; ) {
-    const timer = pulseMs && setTimeout(unheard, pulseMs)
-    const { value, done } = await reader.read()
-    clearTimeout(timer)
-    if (done) return
-    const parts = (text + value).split('\n\n')
-    text = parts.pop()
-    for (const part of parts) {
-      const { event, data } = Object.fromEntries(part.split('\n').map((line) => line.split(/: ?(.*)/)))
-      if (data) yield { event, data: JSON.parse(data) }
+/** A request, and the server-sent events of its response. */
+class Stream {
+  sent = now()
+  #connection = new AbortController()
+  #events = []
+  #wake
+
+  constructor(send) {
+    this.#read(send).catch((error) => this.#push({ error }))
+  }
+
+  /** Returns `{ event, data }`, `{ error }` at the end of the stream, or `{}` if nothing came in time. */
+  async next(limitMs) {
+    // After a synchronous step a timer fires before the socket is read. The short timers let the events come first.
+    for (const ms of [limitMs, TURN_MS, TURN_MS]) {
+      if (this.#events.length) break
+      let timer
+      await new Promise((resolve) => {
+        this.#wake = resolve
+        timer = setTimeout(resolve, Math.max(ms, 0))
+      })
+      clearTimeout(timer)
+    }
+    return this.#events.shift() ?? {}
+  }
+
+  close() {
+    this.#connection.abort()
+    this.#push({ error: new Error('the stream was closed') })
+  }
+
+  #push(event) {
+    this.#events.push(event)
+    this.#wake?.()
+  }
+
+  async #read(send) {
+    const reader = (await send(this.#connection.signal)).body.pipeThrough(new TextDecoderStream()).getReader()
+    for (let text = ''; ; ) {
+      // Read no further while events are waiting, so that a slow watcher does not fill the memory.
+      while (this.#events.length > 1000 && !this.#connection.signal.aborted) await sleep(TURN_MS)
+      const { value, done } = await reader.read()
+      if (done) throw new Error('the connection broke')
+      const parts = (text + value).split('\n\n')
+      text = parts.pop()
+      for (const part of parts) {
+        const { event = 'pulse', data } = Object.fromEntries(part.split('\n').map((line) => line.split(/: ?(.*)/s)))
+        const parsed = data && JSON.parse(data)
+        this.#push(event === 'problem' ? { error: new HoldfastError(parsed) } : { event, data: parsed })
+      }
     }
   }
+}
+
+/** Growing pauses between attempts, until the time `end`. */
+class Retries {
+  #pause = 100
+
+  constructor(end) {
+    this.end = end
+  }
+
+  /** Waits before the next attempt, or throws the error if no further attempt can help. */
+  async pause(error) {
+    const isTemporary = [429, 502, 503, 504].includes(error.status) || ['not-held', 'lock-lost'].includes(error.code)
+    const after = withJitter(this.#pause) + (error.retry_after_ms ?? 0)
+    if ((error instanceof HoldfastError && !isTemporary) || now() + after >= this.end) throw error
+    this.#pause = Math.min(2 * this.#pause, 5000)
+    await sleep(after)
+  }
+}
+
+async function randomKey() {
+  const source = globalThis.crypto ?? (await import(/* webpackIgnore: true */ 'node:crypto')).webcrypto // Node 18
+  return source.getRandomValues(new Uint32Array(4)).join('-')
+}
+
+function refuseUnknown(options, known) {
+  for (const option of Object.keys(options)) throw new TypeError(`an option must be ${known}, got ${option}`)
 }

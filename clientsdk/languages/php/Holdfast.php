@@ -20,24 +20,25 @@ class HoldfastError extends \RuntimeException
     }
 }
 
-/** `getCode()` is stolen, forced, released, expired, left (the router stops), silent or disconnected. */
+/**
+ * `getCode()` is stolen, forced, released, expired, silent (no router answered in time), disconnected, or the code of a
+ * problem. If the service cannot resume holds, also left (the router stops).
+ */
 final class LockLost extends HoldfastError
 {
 }
 
 final class Client
 {
-    /** An answer is given up so long after the time for which the lock is awaited. */
-    private const UNHEARD_MS = 5000;
-
-    /** A try whose answer was lost may have got the lock: it is free when the router sees us gone. */
-    private const GHOST_MS = 1000;
-
     private readonly string $url;
     private readonly string $key;
 
-    public function __construct(?string $url = null, #[\SensitiveParameter] ?string $key = null)
-    {
+    /** @param bool $helper whether, on the command line, a helper process keeps each lock: see `Helper` */
+    public function __construct(
+        ?string $url = null,
+        #[\SensitiveParameter] ?string $key = null,
+        private readonly bool $helper = true,
+    ) {
         $this->url = rtrim($url ?? (string) getenv('HOLDFAST_HTTP_URL'), '/');
         $this->key = $key ?? (string) getenv('HOLDFAST_API_KEY');
         if (!preg_match('~^https?://.~', $this->url) || $this->key === '') {
@@ -64,34 +65,20 @@ final class Client
     }
 
     /**
-     * A lock that is yours until you release it, drop it, or lose it.
+     * Takes a lock, which is yours until you release it, drop it, or lose it.
      *
      * @param int $waitMs how long to wait while others have it
-     * @param int $patienceMs how much longer to try while the service is not to be had
+     * @param int $patienceMs how much longer to try while the service is unavailable
      */
     public function lock(string $name, int $ttlMs = 30_000, int $waitMs = 0, int $patienceMs = 15_000): Lock
     {
-        $free = now() + $waitMs;
-        $end = $free + $patienceMs;
-        for ($pause = 100, $least = 0;; $pause = min(2 * $pause, 5000), $least = self::GHOST_MS) {
-            $wait = (int) max($free - now(), $least);
-            $asked = ['name' => $name, 'ttl_ms' => $ttlMs, 'wait_ms' => $wait];
-            try {
-                $answer = new Answer($this->request('/v1/hold', $asked));
-                return new Lock($this, $answer, $answer->first(min($wait + self::UNHEARD_MS, $end - now())), $ttlMs);
-            } catch (HoldfastError $error) {
-                $after = $error->retryAfterMs + $pause * (1 + lcg_value());
-                if (!in_array($error->status, [0, 429, 503, 504], true) || now() + $after >= $end) {
-                    throw $error;
-                }
-            }
-            unset($answer); // hangs up
-            usleep((int) ($after * 1000));
-        }
+        $options = [$name, $ttlMs, $waitMs, $patienceMs];
+        $keeper = $this->helper ? Helper::start($this->url, $this->key, $options) : null;
+        return new Lock($name, $keeper ?? new Hold($this, ...$options));
     }
 
-    /** Any other request, such as `call('/v1/get', ['name' => 'nightly'])`. */
-    public function call(string $path, array $body, int $timeoutMs = self::UNHEARD_MS): array
+    /** Sends any other request, such as `call('/v1/get', ['name' => 'nightly'])`. */
+    public function call(string $path, array $body, int $timeoutMs = Hold::UNHEARD_MS): array
     {
         $http = $this->request($path, $body);
         curl_setopt_array($http, [CURLOPT_RETURNTRANSFER => true, CURLOPT_TIMEOUT_MS => $timeoutMs]);
@@ -102,11 +89,12 @@ final class Client
         return json_decode($text, true);
     }
 
-    private function request(string $path, array $body): \CurlHandle
+    /** @internal */
+    public function request(string $path, array $body, array $headers = []): \CurlHandle
     {
         $http = curl_init($this->url . $path);
         curl_setopt_array($http, [
-            CURLOPT_HTTPHEADER => ["Authorization: Bearer $this->key", 'Content-Type: application/json'],
+            CURLOPT_HTTPHEADER => ["Authorization: Bearer $this->key", 'Content-Type: application/json', ...$headers],
             CURLOPT_POSTFIELDS => json_encode($body, JSON_THROW_ON_ERROR),
         ]);
         return $http;
@@ -115,101 +103,389 @@ final class Client
 
 final class Lock
 {
-    private const RELEASE_MS = 2000;
-
-    public readonly string $name;
-
     /** Greater than that of every earlier holder: pass it to what the lock protects. */
     public readonly int $token;
 
-    private readonly string $id;
-    private float $looked;
-    private float $until;
+    private readonly int $pid;
     private ?LockLost $lost = null;
 
     /** @internal */
-    public function __construct(private Client $client, private ?Answer $answer, array $grant, private int $ttlMs)
+    public function __construct(public readonly string $name, private ?Keeper $keeper)
     {
-        ['name' => $this->name, 'token' => $this->token, 'lock_id' => $this->id] = $grant;
-        $this->looked = now();
-        $this->until = $this->looked + $grant['expires_in_ms'];
+        $this->token = $keeper->token();
+        $this->pid = getmypid();
     }
 
-    /** Reads what the router has said meanwhile, and does not wait. Ask between the steps of your work. */
+    public function __destruct()
+    {
+        $this->release();
+    }
+
+    /** Ask between the steps of your work. It waits only if the hold has to be resumed. False in a forked child. */
     public function held(): bool
     {
-        if ($this->answer === null || $this->lost !== null) {
+        if ($this->keeper === null || $this->lost !== null || $this->pid !== getmypid()) {
             return false;
         }
-        $before = $this->looked;
-        $events = $this->answer->events();
-        $this->looked = now();
-        foreach ($events as [$event, $told]) {
-            if ($event !== 'kept') {
-                return $this->lose($told['reason'] ?? $told['code'], $told['text'] ?? $told['detail']);
-            }
-            $this->until = $before + $told['expires_in_ms']; // it may have come right after the last look
+        if ($loss = $this->keeper->loss()) {
+            [$reason, $text] = $loss;
+            $this->lost = new LockLost("$this->name is lost: $reason" . ($text === '' ? '' : ", $text"), $reason);
         }
-        if ($this->answer->ended) {
-            return $this->lose('disconnected');
-        }
-        // After a long step it is not known how old the events are.
-        return $this->looked < $this->until || ($events && $this->renew()) || $this->lose('silent');
+        return $this->lost === null;
     }
 
     /** Throws `LockLost` if it is lost: stop then. */
     public function check(): void
     {
         if (!$this->held()) {
-            throw $this->lost ?? new LockLost("$this->name was released", 'released');
+            $why = $this->pid === getmypid() ? 'was released' : 'belongs to the parent process';
+            throw $this->lost ?? new LockLost("$this->name $why", 'released');
         }
     }
 
-    /** After a loss, too: the next in line has the lock when you have let go of it. */
+    /** Call it after a loss, too: the next in line gets the lock when you have stopped. A forked child releases nothing. */
     public function release(): void
     {
-        if ($this->answer !== null && ($this->lost === null || $this->lost->getCode() === 'left')) {
-            try {
-                $this->client->call('/v1/release', ['lock_id' => $this->id], self::RELEASE_MS);
-            } catch (HoldfastError) {
-                // Hanging up releases it as well.
-            }
+        if ($this->pid === getmypid()) {
+            [$keeper, $this->keeper] = [$this->keeper, null];
+            $keeper?->release();
         }
-        $this->answer = null;
-    }
-
-    private function renew(): bool
-    {
-        $asked = ['lock_id' => $this->id, 'ttl_ms' => $this->ttlMs];
-        try {
-            $told = $this->client->call('/v1/renew', $asked, self::RELEASE_MS);
-        } catch (HoldfastError) {
-            return false;
-        }
-        $this->until = $this->looked + $told['expires_in_ms'];
-        return now() < $this->until;
-    }
-
-    private function lose(string $reason, string $text = ''): bool
-    {
-        $this->lost = new LockLost("$this->name is lost: $reason" . ($text === '' ? '' : ", $text"), $reason);
-        return false;
     }
 }
 
 /**
- * Server-sent events, read while they come. The connection ends with the object.
+ * Keeps a lock that it has acquired.
  *
  * @internal
  */
-final class Answer
+interface Keeper
 {
-    public bool $ended = false;
+    public function token(): int;
+
+    /** Returns the reason and the text of the loss, or null while the lock is held. */
+    public function loss(): ?array;
+
+    public function release(): void;
+}
+
+/**
+ * Keeps a lock in this process. It reads events and resumes the hold only while `loss` is called.
+ *
+ * @internal
+ */
+final class Hold implements Keeper
+{
+    /** How much longer than its wait a request may take. */
+    public const UNHEARD_MS = 5000;
+
+    /** The shortest wait of a retry: an earlier attempt may still hold the lock. */
+    private const GHOST_MS = 1000;
+
+    /** The longest wait of one request. */
+    private const ROUND_MS = 240_000;
+
+    /** The least and the most time that an attempt to resume gets. */
+    private const ATTEMPT_MIN_MS = 500;
+    private const ATTEMPT_MAX_MS = 2000;
+    private const RELEASE_MS = 2000;
+
+    private ?Stream $stream;
+    private int $token;
+
+    /** `lock_id` and `secret`. Without a secret the hold cannot be resumed, and hanging up releases it. */
+    private array $grant;
+    private float $until;
+
+    /** When to replace the stream. */
+    private float $due;
+    private float $looked;
+    private ?array $loss = null;
+
+    /** Acquires the lock. `$waiting` is called regularly until then. */
+    public function __construct(
+        private readonly Client $client,
+        string $name,
+        private readonly int $ttlMs,
+        int $waitMs,
+        int $patienceMs,
+        ?\Closure $waiting = null,
+    ) {
+        $free = now() + $waitMs;
+        $end = $free + $patienceMs;
+        $body = ['name' => $name, 'ttl_ms' => $ttlMs, 'resumable' => true];
+        for ($pause = 100, $least = 0, $key = null;;) {
+            $key ??= bin2hex(random_bytes(16));
+            $body['wait_ms'] = $wait = (int) min(max($free - now(), $least), self::ROUND_MS);
+            $this->stream = new Stream($client->request('/v1/hold', $body, ["Idempotency-Key: $key"]));
+            [$event, $data] = $this->stream->next(min($wait + self::UNHEARD_MS, $end - now()), $waiting);
+            if ($event === 'granted') {
+                if ($this->accept($data)) {
+                    return;
+                }
+                // The grant took long. A copy of the request gets the same grant, with a fresh count of its time.
+                if (now() >= $end) {
+                    throw new HoldfastError('the grant arrived too late for its TTL', 'unavailable');
+                }
+                continue;
+            }
+            $error = $data ?? new HoldfastError('no answer', 'unavailable');
+            $this->stream = null; // hangs up
+            if ($error->status === 409) {
+                $key = null; // That request has ended.
+            }
+            if ($error->status === 400 && isset($body['resumable']) && str_contains($error->getMessage(), 'resumable')) {
+                unset($body['resumable']); // a router of release 0.4.0
+            } elseif ($error->getCode() !== 'lock-timeout' || $wait < self::ROUND_MS) {
+                $isTemporary = in_array($error->status, [0, 429, 502, 503, 504], true)
+                    || in_array($error->getCode(), ['not-held', 'lock-lost'], true);
+                $after = $error->retryAfterMs + random_int($pause, 2 * $pause);
+                if (!$isTemporary || now() + $after >= $end) {
+                    throw $error;
+                }
+                usleep($after * 1000);
+                [$pause, $least] = [min(2 * $pause, 5000), self::GHOST_MS];
+            }
+        }
+    }
+
+    public function token(): int
+    {
+        return $this->token;
+    }
+
+    public function loss(): ?array
+    {
+        if ($this->loss !== null) {
+            return $this->loss;
+        }
+        [$before, $this->looked] = [$this->looked, now()];
+        while ($this->loss === null && ($next = $this->stream?->next(0) ?? [null, null])[0] !== null) {
+            $this->handle($next[0], $next[1], $before);
+        }
+        // After a long step only the service knows whether it has kept the lock. The program waits meanwhile.
+        $isUnknown = now() >= $this->until && $this->looked - $before > $this->ttlMs / 4;
+        if ($this->loss === null && isset($this->grant['secret'])) {
+            $left = $isUnknown ? self::ATTEMPT_MAX_MS : $this->until - now();
+            if ($left > 0 && ($isUnknown || now() >= $this->due)) {
+                $this->resume($isUnknown ? $left : min($left, max($left / 2, self::ATTEMPT_MIN_MS), self::ATTEMPT_MAX_MS));
+            }
+        } elseif ($this->loss === null && $isUnknown) {
+            $this->renew();
+        }
+        $this->looked = now();
+        return $this->loss ??= $this->looked < $this->until ? null : ['silent', ''];
+    }
+
+    public function release(): void
+    {
+        $this->stream = null; // hangs up
+        $isResumable = isset($this->grant['secret']);
+        if (!$isResumable && $this->loss !== null && $this->loss[0] !== 'left') {
+            return;
+        }
+        // If no attempt succeeds, the lock expires.
+        for ($end = now() + self::RELEASE_MS; ($left = $end - now()) > 0; usleep(200_000)) {
+            try {
+                $this->client->call('/v1/release', $this->grant, (int) ceil($left));
+                return;
+            } catch (HoldfastError $error) {
+                if (!$isResumable || ($error->status > 0 && $error->status < 500 && $error->status !== 429)) {
+                    return;
+                }
+            }
+        }
+    }
+
+    /** Takes over a grant, and returns whether enough of its time is left. */
+    private function accept(array $grant): bool
+    {
+        $this->token = $grant['token'];
+        $this->grant = array_intersect_key($grant, ['lock_id' => 0, 'secret' => 0]);
+        $this->until = $this->looked = now();
+        $this->handle('kept', $grant, $this->looked);
+        return !isset($grant['secret']) || $this->until - now() > $this->ttlMs / 3;
+    }
+
+    /** `$earliest`: the event did not arrive before this time. */
+    private function handle(string $event, array|HoldfastError $data, float $earliest): void
+    {
+        $isResumable = isset($this->grant['secret']);
+        if ($event === 'kept') {
+            // Counted from the request, an event that is read late does no harm. Otherwise allow for its delivery.
+            $from = $isResumable ? $this->stream->sent : $earliest - min($this->ttlMs / 10, 1000);
+            $this->until = max($this->until, $from + $data['expires_in_ms']);
+            $this->due = (now() + $this->until) / 2;
+        } elseif ($event === 'lost' && !($isResumable && $data['reason'] === 'left')) {
+            $this->loss = [$data['reason'], $data['text']]; // The stream stays open: hanging up may pass the lock on.
+        } elseif ($event === 'failed' && (!$isResumable || in_array($data->status, [401, 403], true))) {
+            $this->loss = $data->status ? [$data->getCode(), $data->getMessage()] : ['disconnected', ''];
+        } else {
+            $pause = (int) min($this->ttlMs / 20, 500);
+            $this->due = $this->stream->sent + random_int($pause, 2 * $pause);
+            $this->stream = null;
+        }
+    }
+
+    private function resume(float $timeoutMs): void
+    {
+        $this->stream = new Stream($this->client->request('/v1/hold/resume', $this->grant + ['ttl_ms' => $this->ttlMs]));
+        [$event, $data] = $this->stream->next($timeoutMs);
+        if ($event !== null) {
+            $this->handle($event, $data, $this->stream->sent);
+        }
+    }
+
+    private function renew(): void
+    {
+        try {
+            $renewed = $this->client->call('/v1/renew', $this->grant + ['ttl_ms' => $this->ttlMs], self::ATTEMPT_MAX_MS);
+            $this->until = $this->looked + $renewed['expires_in_ms'];
+        } catch (HoldfastError) {
+            // The lock counts as lost.
+        }
+    }
+}
+
+/**
+ * Keeps a lock in a helper process, which runs a `Hold`. PHP cannot keep a connection from the script's children: they
+ * would keep the lock after the script's death, and end its TLS session when they exit. The helper also resumes the hold
+ * during a long step. It releases the lock when the script has ended.
+ *
+ * @internal
+ */
+final class Helper implements Keeper
+{
+    private const POLL_US = 25_000;
+
+    /** Longer than the helper takes to resume or to release. */
+    private const REPLY_MS = 5000;
+
+    private int $token;
+
+    /** @param resource $process @param resource $socket */
+    private function __construct(private $process, private $socket)
+    {
+    }
+
+    /** Acquires the lock in a new helper. Returns null if there can be no helper here. */
+    public static function start(string $url, #[\SensitiveParameter] string $key, array $options): ?self
+    {
+        $request = json_encode([$url, $key, getmypid(), $options], JSON_THROW_ON_ERROR);
+        if (PHP_SAPI !== 'cli' || PHP_OS_FAMILY === 'Windows' || !function_exists('proc_open')) {
+            return null;
+        }
+        $php = [PHP_BINARY, ...(php_ini_loaded_file() ? ['-c', php_ini_loaded_file()] : [])];
+        foreach (['curl.cainfo', 'openssl.cafile'] as $setting) {
+            array_push($php, '-d', $setting . '="' . ini_get($setting) . '"');
+        }
+        array_push($php, '-d', 'display_errors=stderr', '-r', 'require $argv[1]; Holdfast\Helper::serve();', __FILE__);
+        // The helper is no child of the script, which may wait for all its children. Process 1 would inherit it again.
+        $shell = 'trap "" HUP INT TERM; exec "$@" <&1 3<&- 4<&- 5<&- 6<&- 7<&- 8<&- 9<&-' . (getmypid() === 1 ? '' : ' &');
+        $descriptors = [['null'], ['socket'], ['null']];
+        $process = @proc_open(['/bin/sh', '-c', $shell, 'holdfast', ...$php], $descriptors, $pipes);
+        if ($process === false) {
+            return null;
+        }
+        while (getmypid() !== 1 && proc_get_status($process)['running']) {
+            usleep(200);
+        }
+        $helper = new self($process, $pipes[1]);
+        $reply = $helper->ask($request, INF);
+        if (is_array($reply)) {
+            throw new HoldfastError(...$reply);
+        }
+        if (!is_int($reply)) {
+            return null;
+        }
+        $helper->token = $reply;
+        return $helper;
+    }
+
+    /** Runs in the helper. Replies with the token or an error, and then to each line with the loss or null. */
+    public static function serve(): void
+    {
+        [$url, $key, $script, $options] = json_decode(fgets(STDIN), true);
+        // A forked child keeps the socket open after the script's death.
+        $isAlive = static fn (): bool => is_dir('/proc/self')
+            ? preg_match('/\) [^ZX][^)]*$/', (string) @file_get_contents("/proc/$script/stat")) === 1
+            : !function_exists('posix_kill') || posix_kill($script, 0);
+        $reply = static fn (mixed $value) => @fwrite(STDOUT, json_encode($value, JSON_INVALID_UTF8_SUBSTITUTE) . "\n");
+        try {
+            $waiting = static fn () => $isAlive() && !self::isReadable(STDIN, 0) || exit;
+            $hold = new Hold(new Client($url, $key), ...$options, waiting: $waiting);
+        } catch (HoldfastError $error) {
+            $reply([$error->getMessage(), $error->getCode(), $error->status, $error->retryAfterMs]);
+            return;
+        }
+        $reply($hold->token());
+        while ($isAlive()) {
+            if (!self::isReadable(STDIN, self::POLL_US)) {
+                $hold->loss();
+            } elseif (fgets(STDIN) === "check\n") {
+                $reply($hold->loss());
+            } else {
+                break;
+            }
+        }
+        $hold->release();
+        $reply(null);
+    }
+
+    public function token(): int
+    {
+        return $this->token;
+    }
+
+    public function loss(): ?array
+    {
+        $reply = $this->ask('check', self::REPLY_MS);
+        return $reply === false ? ['disconnected', 'its helper process does not answer'] : $reply;
+    }
+
+    public function release(): void
+    {
+        $this->ask('release', self::REPLY_MS);
+        proc_close($this->process);
+    }
+
+    /** Returns the helper's reply, or false if there is none. */
+    private function ask(string $line, float $timeoutMs): mixed
+    {
+        while (self::isReadable($this->socket, 0) && fgets($this->socket) !== false) {
+            // a reply that an exception from a signal handler has left unread
+        }
+        @fwrite($this->socket, "$line\n");
+        for ($turns = $timeoutMs / 100; $turns > 0; $turns--) {
+            if (self::isReadable($this->socket, 100_000)) {
+                $reply = fgets($this->socket);
+                return $reply === false ? false : json_decode($reply, true);
+            }
+        }
+        return false;
+    }
+
+    /** @param resource $stream */
+    private static function isReadable($stream, int $timeoutUs): bool
+    {
+        [$streams, $none] = [[$stream], null];
+        return @stream_select($streams, $none, $none, 0, $timeoutUs) > 0;
+    }
+}
+
+/**
+ * A request, and the server-sent events of its response. The connection ends with the object.
+ *
+ * @internal
+ */
+final class Stream
+{
+    public readonly float $sent;
     private string $text = '';
     private readonly \CurlMultiHandle $multi;
 
     public function __construct(private readonly \CurlHandle $http)
     {
+        $this->sent = now();
         $text = &$this->text; // with $this, the function would keep the object alive
         curl_setopt($http, CURLOPT_WRITEFUNCTION, static function ($http, string $part) use (&$text): int {
             $text .= $part;
@@ -219,51 +495,51 @@ final class Answer
         curl_multi_add_handle($this->multi, $http);
     }
 
-    /** The grant. */
-    public function first(float $timeoutMs): array
+    /** Returns the name and the data of an event, `failed` and an error at the end, or two nulls if nothing came in time. */
+    public function next(float $timeoutMs, ?\Closure $waiting = null): array
     {
-        $end = now() + $timeoutMs;
-        while (!($events = $this->events()) && !$this->ended && now() < $end) {
-            if (curl_multi_select($this->multi, ($end - now()) / 1000) < 1) {
+        for ($end = now() + $timeoutMs;;) {
+            do {
+                $had = strlen($this->text);
+                curl_multi_exec($this->multi, $running);
+            } while (strlen($this->text) > $had);
+            if (preg_match('/^(?::\n\n)*+event: (.*)\ndata: (.*)\n\n/', $this->text, $found)) {
+                $this->text = substr($this->text, strlen($found[0]));
+                [, $event, $data] = $found;
+                return $event === 'problem' ? ['failed', refusal($this->http, $data)] : [$event, json_decode($data, true)];
+            }
+            if (!$running) {
+                curl_multi_info_read($this->multi); // for curl_error()
+                return ['failed', refusal($this->http, $this->text)];
+            }
+            if (now() >= $end) {
+                return [null, null];
+            }
+            if (curl_multi_select($this->multi, max(min($end - now(), 100), 0) / 1000) < 1) {
                 usleep(1000); // there may be nothing yet to wait for
             }
+            $waiting && $waiting();
         }
-        return ($events[0][0] ?? '') === 'granted' ? $events[0][1] : throw refusal($this->http, $this->text);
-    }
-
-    /** Those that have come, as name and data. */
-    public function events(): array
-    {
-        do {
-            $had = strlen($this->text);
-            curl_multi_exec($this->multi, $running);
-        } while (strlen($this->text) > $had);
-        if (!$running) {
-            $this->ended = true;
-            curl_multi_info_read($this->multi); // for curl_error()
-        }
-        $events = [];
-        while (preg_match('/^event: (.*)\ndata: (.*)\n\n/', $this->text, $found)) {
-            $events[] = [$found[1], json_decode($found[2], true)];
-            $this->text = substr($this->text, strlen($found[0]));
-        }
-        return $events;
     }
 }
 
 function refusal(\CurlHandle $http, string $text): HoldfastError
 {
     $status = curl_getinfo($http, CURLINFO_RESPONSE_CODE);
-    $told = json_decode($text, true) ?? []; // a proxy may answer otherwise
+    $told = (array) json_decode($text, true); // A proxy's answer may not be JSON.
     return new HoldfastError(
         $told['detail'] ?? (curl_error($http) ?: ($status >= 400 ? "HTTP $status" : 'no answer')),
         $told['code'] ?? 'unavailable',
-        $status >= 400 ? $status : 0,
+        $status >= 400 ? $status : $told['status'] ?? 0,
         $told['retry_after_ms'] ?? 1000 * curl_getinfo($http, CURLINFO_RETRY_AFTER),
     );
 }
 
+/** A monotonic clock that follows the wall clock forward, so that it counts the time that the machine slept. */
 function now(): float
 {
-    return hrtime(true) / 1e6;
+    static $offset = -INF;
+    [$wall, $monotonic] = [microtime(true) * 1000, hrtime(true) / 1e6];
+    $offset = max($offset, $wall - $monotonic);
+    return $monotonic + $offset;
 }

@@ -3,37 +3,45 @@
 require 'json'
 require 'net/http'
 require 'openssl'
+require 'securerandom'
 
-# Locks of a Holdfast service, over HTTP. Threads may share it.
+# Locks of a Holdfast service, over HTTP. Threads may share it. All times are in seconds.
 class Holdfast
-  PATIENCE = 15 # seconds to go on trying after the wait is over, while the service cannot be had
-  UNHEARD = 5 # an answer is given up so long after the time for which the lock is awaited
-  GHOST = 1 # a try whose answer was lost may have got the lock: it is free when the router sees us gone
+  PATIENCE = 15 # how long to keep trying after the wait, while the service is unavailable
+  UNHEARD = 5 # how much longer than its wait a request may take
+  GHOST = 1 # the shortest wait of a retry: an earlier attempt may still hold the lock
+  ROUND = 240 # the longest wait of one request
+  ATTEMPT_MIN = 0.5 # the least time that an attempt to resume gets
   RELEASING = 2
   PAUSE_MAX = 5
   BROKEN = [SystemCallError, IOError, SocketError, Timeout::Error, OpenSSL::SSL::SSLError, Net::ProtocolError,
             Net::HTTPBadResponse].freeze
+  # Linux's monotonic clock stands still while the machine sleeps.
+  CLOCK = defined?(Process::CLOCK_BOOTTIME) ? Process::CLOCK_BOOTTIME : Process::CLOCK_MONOTONIC
 
-  # What the service refused. Decide by +code+, which is stable; if others keep the lock, it is "lock-timeout".
+  # A refusal by the service. Decide by +code+, which is stable; if others keep the lock, it is "lock-timeout".
   class Problem < StandardError
     attr_reader :status, :code, :retry_after
 
-    def initialize(answer)
+    def initialize(answer, body = answer.body)
       told = begin
-        JSON.parse(answer.body)
-      rescue JSON::ParserError
-        {} # of a proxy
+        Hash(JSON.parse(body.to_s))
+      rescue JSON::ParserError, TypeError
+        {} # A proxy's answer may not be JSON.
       end
-      @status = answer.code.to_i
+      @status = answer.is_a?(Net::HTTPOK) ? told['status'] : answer.code.to_i
       @code = told['code']
       @retry_after = told['retry_after_ms']&.fdiv(1000) || answer['Retry-After'].to_i
       super(told['detail'] || "HTTP #{@status}")
     end
+
+    def temporary? = [429, 502, 503, 504].include?(status) || %w[not-held lock-lost].include?(code)
   end
 
-  # Raised in the block of +hold+. +reason+: stolen, forced, released, expired, left (the router stops), silent,
-  # disconnected, or the code of a problem.
-  class Lost < StandardError
+  # Raised in the block of +hold+. It is no StandardError, so a bare +rescue+ does not swallow it. +reason+: stolen,
+  # forced, released, expired, silent (no router answered in time), or the code of a problem. If the service cannot
+  # resume holds, also left (the router stops) or disconnected.
+  class Lost < Exception # rubocop:disable Lint/InheritException
     attr_reader :reason
 
     def initialize(name, reason)
@@ -42,16 +50,16 @@ class Holdfast
     end
   end
 
-  def self.now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
+  def self.now = Process.clock_gettime(CLOCK)
 
   def initialize(url: ENV.fetch('HOLDFAST_HTTP_URL'), key: ENV.fetch('HOLDFAST_API_KEY'))
     @url = URI(url.chomp('/'))
     @headers = { 'Authorization' => "Bearer #{key}", 'Content-Type' => 'application/json' }
   end
 
-  # Runs the block, with the lock, while it is held; raises Lost in it when it is not any more.
-  # +ttl+: seconds that the lock outlives a holder that is cut off. +wait+: seconds for others to release it. It tries
-  # again while the service cannot be had, for up to 15 s longer.
+  # Runs the block while the lock is held. If the lock is lost, raises Lost in the block, and again after a block that
+  # has rescued it. +ttl+: how long the lock outlives a holder that is cut off or killed. +wait+: how long to wait for
+  # others to release it. It retries while the service is unavailable, for up to 15 s longer.
   def hold(name, ttl: 30, wait: 0)
     lock = Lock.new(self, name, ttl)
     Thread.handle_interrupt(Lost => :never) do
@@ -59,21 +67,93 @@ class Holdfast
         lock.acquire(wait)
         yield lock
       end
+    rescue Exception => e # rubocop:disable Lint/RescueException
+      raise
     ensure
-      lock.release
+      lost = lock.release
+      raise lost if lost && !e
     end
   end
 
-  def post(path, body, read_timeout:, open_timeout: UNHEARD, &block) # :nodoc:
-    request = Net::HTTP::Post.new(@url.path + path, @headers)
+  def post(path, body, headers: {}, read_timeout: nil, open_timeout: UNHEARD, &block) # :nodoc:
+    request = Net::HTTP::Post.new(@url.path + path, @headers.merge(headers))
     request.body = JSON.generate(body)
     limits = { open_timeout:, read_timeout:, write_timeout: UNHEARD }
     Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits) do |http|
+      socket = http.instance_variable_get(:@socket)&.io&.to_io
+      Forks::SOCKETS[socket] = true if socket
       http.request(request) { |answer| block&.call(answer, http) }
     end
   end
 
-  # What the block of +hold+ is given.
+  # Closes our sockets in a forked child. Otherwise the router would renew the lock of a dead parent for as long as the
+  # child lives. Closing the plain socket sends nothing, so the parent's TLS session goes on.
+  module Forks
+    SOCKETS = ObjectSpace::WeakMap.new
+
+    def _fork
+      super.tap { |pid| SOCKETS.keys.each(&:close) if pid.zero? }
+    end
+
+    Process.singleton_class.prepend(self)
+  end
+
+  # A request, and the server-sent events of its response.
+  class Stream
+    attr_reader :sent
+
+    def initialize(client, path, body, headers = {})
+      @sent = Holdfast.now
+      @events = []
+      @mutex = Mutex.new
+      @arrived = ConditionVariable.new
+      @reader = Thread.new do
+        # A thread inherits its creator's mask of interrupts, and +close+ must be able to end it.
+        Thread.handle_interrupt(Object => :immediate) { client.post(path, body, headers:) { |answer| read(answer) } }
+        push('end', EOFError.new('the response ended early'))
+      rescue StandardError => e
+        push('failed', e)
+      end
+    end
+
+    # Returns the kind and the data of an event, "end" or "failed" and an error, or nil if nothing came in time.
+    def next(limit)
+      last = Holdfast.now + limit
+      @mutex.synchronize do
+        while @events.empty? && (left = last - Holdfast.now).positive?
+          @arrived.wait(@mutex, left)
+        end
+        @events.shift
+      end
+    end
+
+    def close = @reader.kill
+
+    private
+
+    def read(answer)
+      raise Problem, answer.tap(&:read_body) unless answer.is_a?(Net::HTTPOK)
+
+      text = ''.b
+      answer.read_body do |part|
+        text << part.b
+        while (event = text.slice!(/\A.*?\n\n/m))
+          kind = event[/^event: (.*)/, 1]
+          data = event[/^data: (.*)/, 1] || next
+          kind == 'problem' ? push('failed', Problem.new(answer, data)) : push(kind, JSON.parse(data))
+        end
+      end
+    end
+
+    def push(*event)
+      @mutex.synchronize do
+        @events << event
+        @arrived.signal
+      end
+    end
+  end
+
+  # The argument of the block of +hold+.
   class Lock
     # The token is greater than that of every earlier holder.
     attr_reader :name, :token
@@ -83,21 +163,33 @@ class Holdfast
       @name = name
       @ttl = ttl
       @owner = Thread.current
+      @pid = Process.pid
       @mutex = Mutex.new
     end
 
-    def held? = !@over && Holdfast.now < @until
+    # False in a forked child, which would not hear of a loss.
+    def held? = !@released && !@lost && Process.pid == @pid && Holdfast.now < @until
 
     def acquire(wait) # :nodoc:
       free = Holdfast.now + wait
+      options = { name: @name, ttl_ms: (@ttl * 1000).to_i, resumable: true }
+      key = SecureRandom.hex
       pause = 0.1
       least = 0
       begin
-        try([free - Holdfast.now, least].max)
+        left = (free - Holdfast.now).clamp(least, ROUND)
+        # If the grant took long, a copy of the request gets the same grant, with a fresh count of its time.
+        until granted?(options.merge(wait_ms: (left * 1000).to_i), key, left + UNHEARD)
+          raise Timeout::Error, 'the grant arrived too late for its TTL' if Holdfast.now >= free + PATIENCE
+        end
       rescue Problem, *BROKEN => e
+        @stream.close
         after = pause * rand(1.0..2.0)
         if e.is_a?(Problem)
-          raise unless [429, 503, 504].include?(e.status)
+          key = SecureRandom.hex if e.status == 409 # That request has ended.
+          retry if e.status == 400 && e.message.include?('resumable') && options.delete(:resumable) # release 0.4.0
+          retry if e.code == 'lock-timeout' && left == ROUND
+          raise unless e.temporary?
 
           after += e.retry_after
         end
@@ -108,76 +200,92 @@ class Holdfast
         least = GHOST
         retry
       end
+      @keeper = Thread.new { Thread.handle_interrupt(Object => :immediate) { keep } }
     end
 
+    # Returns the loss, if there was one. A forked child leaves the lock to its parent.
     def release # :nodoc:
-      lost = @mutex.synchronize { @over.tap { @over ||= 'released' } }
-      @listener&.kill # hangs up
-      return if !@id || (lost && lost != 'left')
+      return if Process.pid != @pid
 
-      # The router notices by itself that we are gone; once it has answered, the lock is free for certain.
-      @client.post('/v1/release', { lock_id: @id }, read_timeout: RELEASING, open_timeout: RELEASING)
-    rescue *BROKEN
-      nil # it is free when the router has noticed
+      @mutex.synchronize do
+        @lost ||= Lost.new(@name, 'silent') if @keeper && Holdfast.now >= @until
+        @released = true
+      end
+      @keeper&.kill&.join
+      @stream&.close
+      send_release if @id && (@secret || !@lost || @lost.reason == 'left')
+      @lost
     end
 
     private
 
-    def try(wait)
-      first = Queue.new
-      @listener = Thread.new { listen(wait, first) }
-      error = first.pop # it comes: all that the listener does until then has a time limit
-      raise error if error
+    def granted?(body, key, limit)
+      @stream&.close
+      @stream = Stream.new(@client, '/v1/hold', body, 'Idempotency-Key' => key)
+      kind, data = @stream.next(limit)
+      raise data || Net::ReadTimeout unless kind == 'granted'
+
+      # Without a secret the hold cannot be resumed, and hanging up releases it.
+      @token, @id, @secret = data.values_at('token', 'lock_id', 'secret')
+      @until = deadline(data)
+      !@secret || @until - Holdfast.now > @ttl / 3.0
     end
 
-    def listen(wait, first)
-      asked = { name: @name, ttl_ms: (@ttl * 1000).to_i, wait_ms: (wait * 1000).to_i }
-      @client.post('/v1/hold', asked, read_timeout: wait + UNHEARD) do |answer, http|
-        raise Problem, answer.tap(&:read_body) unless answer.is_a?(Net::HTTPOK)
-
-        lose(why_lost(answer, http, first))
-        sleep # hanging up passes the lock on: that is for +release+, when the block has stopped
-      end
-    rescue StandardError => e
-      first << e
+    # Counted from the request, an event that arrives late does no harm.
+    def deadline(data)
+      margin = [@ttl / 10.0, 1].min # for a timer that fires late
+      left = (data['expires_in_ms'] / 1000.0) - margin
+      @secret ? @stream.sent + left : Holdfast.now + [left, @ttl].min
     end
 
-    def why_lost(answer, http, first)
-      text = ''.b
-      answer.read_body do |part|
-        text << part
-        while (event = text.slice!(/\A.*?\n\n/m))
-          kind = event[/^event: (.*)/, 1]
-          news = JSON.parse(event[/^data: (.*)/, 1] || next)
-          return news['reason'] || news['code'] unless %w[granted kept].include?(kind)
-          return 'silent' if @until && Holdfast.now >= @until # it came too late, or we slept
+    # After a loss the stream stays open, because hanging up may pass the lock on.
+    def keep
+      lost = Lost.new(@name, follow)
+      @mutex.synchronize { @owner.raise(@lost = lost) unless @released }
+    end
 
-          # That of a grant counts from when it was asked for.
-          http.read_timeout = [news['expires_in_ms'] / 1000.0, @ttl].min
-          @until = Holdfast.now + http.read_timeout
-          next unless kind == 'granted'
+    # Follows the events, and resumes the hold when a stream ends or falls behind. Returns why the lock is lost.
+    def follow
+      due = (Holdfast.now + @until) / 2 # when to replace the stream
+      loop do
+        due = resume if @secret && Holdfast.now >= due
+        wait = (@secret ? [due, @until].min : @until) - Holdfast.now
+        kind, data = @stream.next([wait, 1].min) # Timers stand still while the machine sleeps.
+        return data['reason'] if kind == 'lost' && !(@secret && data['reason'] == 'left')
+        return 'silent' if Holdfast.now >= @until
 
-          @token, @id = news.values_at('token', 'lock_id')
-          first << nil
+        if kind == 'kept'
+          @until = [@until, deadline(data)].max
+          due = (Holdfast.now + @until) / 2
+        elsif kind
+          return data.code || 'disconnected' if data.is_a?(Problem) && (!@secret || [401, 403].include?(data.status))
+          return 'disconnected' unless @secret
+
+          due = [due, @stream.sent + ([@ttl / 20.0, 0.5].min * rand(1.0..2.0))].min
         end
       end
-      raise EOFError, 'the connection broke' unless @id
-
-      'disconnected'
-    rescue *BROKEN => e
-      raise unless @id
-
-      e.is_a?(Net::ReadTimeout) ? 'silent' : 'disconnected'
     end
 
-    def lose(reason)
-      @mutex.synchronize do
-        next if @over
+    # Replaces the stream, and returns when to give the new one up.
+    def resume
+      @stream.close
+      body = { lock_id: @id, secret: @secret, ttl_ms: (@ttl * 1000).to_i }
+      Thread.handle_interrupt(Object => :never) { @stream = Stream.new(@client, '/v1/hold/resume', body) }
+      Holdfast.now + ((@until - Holdfast.now) / 2).clamp(ATTEMPT_MIN, UNHEARD)
+    end
 
-        @over = reason
-        @owner.raise(Lost.new(@name, reason))
+    # If no attempt succeeds, the lock expires.
+    def send_release
+      last = Holdfast.now + RELEASING
+      while Holdfast.now < last
+        @stream = Stream.new(@client, '/v1/release', { lock_id: @id, secret: @secret }.compact)
+        kind, error = @stream.next(last - Holdfast.now)
+        @stream.close
+        return if kind != 'failed' || !@secret || (error.is_a?(Problem) && error.status < 500 && error.status != 429)
+
+        sleep 0.2
       end
     end
   end
-  private_constant :Lock
+  private_constant :Forks, :Stream, :Lock
 end
