@@ -16,12 +16,10 @@ class Program {
         try (var lock = new Holdfast().hold(name, ttl, wait)) {
             report("granted", now(), lock.token());
             lock.lost().thenAccept(reason -> report("lost", now(), "lost " + reason));
-            var outcome = "ok";
             while (!Files.exists(finish)) {
                 var at = now();
                 if (!lock.held()) {
                     report("lost", now(), "held");
-                    outcome = "lost";
                     break;
                 }
                 report("relies", at, "");
@@ -29,7 +27,9 @@ class Program {
             }
             Thread.sleep(300);
             report("stopped", now(), "");
-            return outcome;
+            return "ok";
+        } catch (Holdfast.LockLost error) {
+            return "lost";
         } catch (InterruptedException error) {
             return "cancelled";
         } catch (IOException error) {

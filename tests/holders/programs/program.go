@@ -26,28 +26,12 @@ func exists(path string) bool {
 	return err == nil
 }
 
-func hold(name string, options holdfast.Options, finish string) string {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
-	defer stop()
-	var client holdfast.Client
-	var problem *holdfast.Problem
-	lock, err := client.Hold(ctx, name, options)
-	switch {
-	case errors.As(err, &problem) && problem.Code == "lock-timeout":
-		return "timeout"
-	case errors.Is(err, context.Canceled):
-		return "cancelled"
-	case err != nil:
-		return "error " + err.Error()
-	}
-	defer lock.Release()
+func work(lock *holdfast.Lock, finish string) {
 	fmt.Println("granted", now(), lock.Token)
-	outcome := "ok"
 	for !exists(finish) {
 		at := now()
 		if lock.Context().Err() != nil {
 			fmt.Println("lost", now(), "context", lock.Lost())
-			outcome = "lost"
 			break
 		}
 		fmt.Println("relies", at)
@@ -55,7 +39,29 @@ func hold(name string, options holdfast.Options, finish string) string {
 	}
 	time.Sleep(300 * time.Millisecond)
 	fmt.Println("stopped", now())
-	return outcome
+}
+
+func hold(name string, options holdfast.Options, finish string) string {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
+	defer stop()
+	var client holdfast.Client
+	err := client.WithLock(ctx, name, options, func(lock *holdfast.Lock) error {
+		work(lock, finish)
+		return nil
+	})
+	var lost *holdfast.LockLost
+	var problem *holdfast.Problem
+	switch {
+	case err == nil:
+		return "ok"
+	case errors.As(err, &lost):
+		return "lost"
+	case errors.As(err, &problem) && problem.Code == "lock-timeout":
+		return "timeout"
+	case errors.Is(err, context.Canceled):
+		return "cancelled"
+	}
+	return "error " + err.Error()
 }
 
 func main() {
