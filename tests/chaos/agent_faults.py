@@ -103,7 +103,7 @@ async def rob_cut_off_agent(scene: Scene) -> None:
                 cycling = _cycle(awaitable(blocking), local, wish, stopping)
                 tasks = [asyncio.create_task(asyncio.to_thread(asyncio.run, cycling))]
                 try:
-                    await scene.pause(0.3, 0.6)
+                    await scene.pause(4 * ROBBED_HOLD_S, 6 * ROBBED_HOLD_S)  # From the second grant on it has a range.
                     with _cut_off(scene, agent):
                         with contextlib.suppress(holdfast.HoldfastError):  # Other faults go on.
                             await robber.force(client, wish.name, at_once=True)

@@ -36,6 +36,8 @@ class Proxies:
     def __init__(self, count: int, listen: Mapping[int, str] | None = None) -> None:
         self._hosts = range(1, count + 1)
         self._listen = dict(listen or {})
+        self._starts_hosts = False
+        """Whether any process runs on a host. Otherwise every connection comes from the hub."""
         self._reach: dict[int, str] = {}
         self._cut: set[tuple[int, int]] = set()
         self._bytes_per_s: dict[int, float] = {}
@@ -69,6 +71,7 @@ class Proxies:
         return self._reach[host]
 
     def prefix(self, host: int) -> list[str]:
+        self._starts_hosts |= host != HUB
         return [] if host == HUB else ["env", f"{HOST_VARIABLE}={host}"]
 
     def cut(self, source: int, target: int) -> None:
@@ -122,7 +125,9 @@ class Proxies:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, target: int) -> None:
         writers = [writer]
         try:
-            source = _host_behind(writer.get_extra_info("peername")[1])
+            # The lookup reads the sockets of all processes, which must not stall the other connections.
+            peer_port = writer.get_extra_info("peername")[1]
+            source = await asyncio.to_thread(_host_behind, peer_port) if self._starts_hosts else HUB
             address, _, port = self._listen[target].rpartition(":")
             onward_reader, onward_writer = await asyncio.open_connection(address, int(port))
             writers.append(onward_writer)
