@@ -146,8 +146,10 @@ class Http:
     def answer(self, what: str, came: bytes) -> Fields:
         """Raises :class:`Refused`, and :class:`NoAnswer` for one that was cut off."""
         head, end, body = came.partition(b"\r\n\r\n")
+        if not end:
+            raise NoAnswer
         fields = dict(line.lower().split(b": ", 1) for line in head.split(b"\r\n")[1:])
-        if not end or len(body) < int(fields.get(b"content-length", 0)):
+        if len(body) < int(fields.get(b"content-length", 0)):
             raise NoAnswer
         told: Fields = msgspec.json.decode(body)
         if int(head.split()[1]) >= 400:

@@ -69,6 +69,8 @@ STATES = (
     "upgraded",
     "waiter granted",
     # Of losses, and of holds that are taken with ``now``.
+    "acquire repeated at the next agent",
+    "an agent was silent until the deadline",
     "delegated hold taken at once",
     "granted after a hold was taken at once",
     "loss reported",

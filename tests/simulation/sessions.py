@@ -20,7 +20,7 @@ KEEPALIVES_S = (0.001, 0.05, 0.3)
 """Pauses between two keepalives: far shorter than needed, so that they meet whatever else happens to the session."""
 MESSAGES = (1, 3, 8)
 """How many messages a client sends on one ``Attach`` stream."""
-UNREAD_SHARE = 0.3
+UNREAD_SHARE = 0.5
 """The share of streams whose last responses never reach the client, although the router goes on renewing."""
 SESSION_LOST = "session-lost"
 
@@ -59,7 +59,9 @@ class SessionCaller(Caller):
         """Do the same, changing between ``Attach`` streams and keepalives."""
 
         async def keep(session: _Session) -> None:
-            await self._chance.choice((self._attached, self._attached, self._keep_alive))(session)
+            await self._attached(session)
+            if self._chance.random() < 0.7:
+                await self._keep_alive(session)
 
         await self._hold_in_session(step, keep)
 
@@ -86,7 +88,7 @@ class SessionCaller(Caller):
     async def _hold_in_session(self, step: Step, keep: Callable[[_Session], Awaitable[None]]) -> None:
         self._front = self._http
         told, sent = await self._ask("sessions", {"ttl_ms": int(step.ttl * 1000)}, again=True)
-        session = _Session(told["session"], Lease(self._process))
+        session = _Session(told["session"], Lease(self._process), told["seen"] if step.number else "")
         session.lease.extend(sent, told)
         keeping = asyncio.ensure_future(self._keep(session, keep))
         try:

@@ -34,11 +34,15 @@ def test_holder_that_is_cut_off_hears_of_its_loss() -> None:
     _check(_plan(holder, faults=(Fault(1.3, "cut_client", seconds=1.5, amount=1.0),)), "loss reported")
 
 
+def test_holder_hears_of_its_loss_although_its_agent_is_gone() -> None:
+    step = Step("kill_agent", "a", ttl=0.3, hold=0.5, think=START_S, flag=True, number=2)
+    _check(_plan(Client(False, ((step,),), agent=True)), "loss reported", "an agent was silent until the deadline")
+
+
 @pytest.mark.parametrize("robbery", ["steal_now", "force_now"])
 def test_agent_that_is_cut_off_grants_nothing_after_now(robbery: str) -> None:
-    _check(
-        with_robbed_agent(_plan(), robbery), "delegated hold taken at once", "granted after a hold was taken at once"
-    )
+    plan = with_robbed_agent(_plan(), robbery)
+    _check(plan, "delegated hold taken at once", "granted after a hold was taken at once")
 
 
 @pytest.mark.parametrize("step", ["keep", "keep_resumable"])
@@ -70,10 +74,10 @@ def test_ended_session_is_refused_beside_its_successor() -> None:
     _check(_plan(_client(*steps)), "session sealed", "ended session refused beside its successor")
 
 
-def test_attached_session_hears_of_every_steal() -> None:
-    owner = _client(*(Step("attach", "name-0", ttl=0.6, hold=1.2),) * 4)
-    thief = _client(*(Step("force", f"name-{number % 2}", think=0.5) for number in range(10)), sdk=True)
-    _check(_plan(owner, thief, seconds=6.0), "session kept by Attach", "lost from an attached session")
+def test_attached_session_hears_of_every_break() -> None:
+    owner = _client(*(Step("attach", "name-0", ttl=1.0, hold=1.6, number=2),) * 4)
+    thief = _client(*(Step("force", f"name-{number % 2 * 2}", think=0.4) for number in range(16)), sdk=True)
+    _check(_plan(owner, thief, seconds=7.0), "session kept by Attach", "lost from an attached session")
 
 
 def test_work_is_done_without_waiting_through_an_agent() -> None:

@@ -28,6 +28,10 @@ class Violation(AssertionError):
         self.rule = rule
 
 
+class _RunOver(BaseException):
+    pass
+
+
 class World:
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -89,10 +93,12 @@ class World:
         self._kept.append(task)
 
     def dispose(self) -> None:
-        """Close what the run left unfinished; some of it would rather go on."""
+        """End the tasks that the run left unfinished. ``close()`` alone would not reach asynchronous generators."""
         for task in self._kept:
-            with contextlib.suppress(Exception):
-                if not task.done():
+            if not task.done():
+                with contextlib.suppress(Exception, _RunOver):
+                    task.get_coro().throw(_RunOver)
+                with contextlib.suppress(Exception, _RunOver):
                     task.get_coro().close()
         self._kept.clear()
         self._events.clear()

@@ -1,0 +1,125 @@
+"""One bug for each of the simulator's checks of losses, holds over HTTP, repeated requests and sessions.
+
+Each is tried on a short scenario, so it shows that the check works without depending on a seed.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+import holdfast
+from holdfast.core.agent import AgentCore
+from holdfast.core.lock import Hold
+from holdfast.protocol.frames import BY_HOLDER, Reason
+from holdfast.protocol.limits import SESSION_ID_BYTES
+from holdfast.recipes.claims import Claim
+from holdfast_router.grpc import calls
+from holdfast_router.http import application
+from holdfast_router.operations import locks, sessions
+from holdfast_router.operations.holdings import ConnectionHolding
+from holdfast_router.operations.resumable import ResumableHolding
+from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine.marks import Marks
+from holdfast_shard.machine.request_ids import RequestIds
+
+from .mutant import Apply, Mutant, Promise, Selection, patch, patches
+
+_END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, Claim._done, Hold._fail
+_FINISH, _SESSION = Marks._finish, LockTable.session
+
+
+def _nothing(*_: object) -> None:
+    """Stand in for a step that is forgotten."""
+
+
+def _only_sets_lost(self: holdfast.Lock, reason: Reason) -> None:
+    self.lost.set(reason)
+
+
+def _keeps_no_time(self: AgentCore) -> None:
+    self.wake_ms = inf
+
+
+def _takes_any_end_for_a_hang_up(self: ConnectionHolding, *, hung_up: bool) -> None:
+    _END_CONNECTION(self, hung_up=True)
+
+
+def _releases_at_its_end(self: ResumableHolding, *, hung_up: bool) -> None:
+    self.core.group_of(self.name).give_back(self.name, self.token)
+    _END_RESUMABLE(self, hung_up=hung_up)
+
+
+def _fails_for_certain(self: Hold, error: holdfast.HoldfastError) -> None:
+    _FAIL(self, error)
+    error.definite = True
+
+
+async def _releases_if_not_awaited(self: Claim, *, wait: bool = True) -> None:
+    await (_DONE(self) if wait else self.release())
+
+
+def _finishes_without_release(self: Marks, *arguments: Any) -> Any:
+    release, self._release = self._release, lambda *_: (0, 0, 0, None)
+    try:
+        return _FINISH(self, *arguments)
+    finally:
+        self._release = release
+
+
+def _ignores_the_incarnation(self: LockTable, tenant: Any, session: bytes) -> Any:
+    return _SESSION(self, tenant, session[:SESSION_ID_BYTES])
+
+
+def _mutant(name: str, breaks: Promise, apply: Apply, test: str) -> Mutant:
+    return Mutant(f"simulated: {name}", breaks, apply, (Selection((f"tests/simulation/test_scenarios.py::{test}",)),))
+
+
+_CUT_OFF = "test_holder_that_is_cut_off_hears_of_its_loss"
+_ROUTERS_STOP = "test_hold_over_http_outlasts_its_routers"
+_LATE_COPY = "test_late_copy_of_a_steal_is_refused_by_restarted_routers"
+_DONE_AT_ONCE = "test_work_is_done_without_waiting_through_an_agent"
+
+MUTANTS = (
+    _mutant("lost stays unset", Promise.TOLD, patch(holdfast.Lock, "_notify_loss", _nothing), _CUT_OFF),
+    _mutant("on_lost is not called", Promise.TOLD, patch(holdfast.Lock, "_notify_loss", _only_sets_lost), _CUT_OFF),
+    _mutant(
+        "only the agent reports a loss", Promise.TOLD, patch(AgentCore, "advance", _keeps_no_time),
+        "test_holder_hears_of_its_loss_although_its_agent_is_gone",
+    ),
+    _mutant(
+        "a stopping router releases its holds", Promise.ONE_HOLDER,
+        patch(ConnectionHolding, "end", _takes_any_end_for_a_hang_up), _ROUTERS_STOP,
+    ),
+    _mutant(
+        "a resumable hold ends with its stream", Promise.ONE_HOLDER,
+        patch(ResumableHolding, "end", _releases_at_its_end), _ROUTERS_STOP,
+    ),
+    _mutant(
+        "a release by LockID counts as the holder's", Promise.ONE_HOLDER, patch(locks, "FOR_OTHER", BY_HOLDER),
+        "test_hold_over_http_is_only_revoked_by_a_third_party",
+    ),
+    _mutant("request ids are forgotten", Promise.ONCE, patch(RequestIds, "add", _nothing), _LATE_COPY),
+    _mutant(
+        "the refusal of a steal's copy is definite", Promise.REJECTED,
+        patches(
+            patch(Hold, "_fail", _fails_for_certain), patch(application, "takes_from_holder", _nothing),
+            patch(calls, "_may_have_robbed", _nothing),
+        ),
+        _LATE_COPY,
+    ),
+    _mutant(
+        "an ended session acts as its successor", Promise.ONE_HOLDER,
+        patch(LockTable, "session", _ignores_the_incarnation), "test_ended_session_is_refused_beside_its_successor",
+    ),
+    _mutant(
+        "Attach swallows a loss", Promise.TOLD, patch(sessions, "_names_all_lost", lambda view, known: True),
+        "test_attached_session_hears_of_every_break",
+    ),
+    _mutant(
+        "done(wait=False) only releases", Promise.WORK, patch(Claim, "_done", _releases_if_not_awaited), _DONE_AT_ONCE
+    ),
+    _mutant(
+        "FINISH keeps the lock", Promise.NOTHING_LEFT, patch(Marks, "_finish", _finishes_without_release), _DONE_AT_ONCE
+    ),
+)  # fmt: skip
