@@ -68,7 +68,7 @@ optional: browser .venv/fuzz-installed  ## Run only the fast tests that need opt
 	$(PYTEST) -n 3 --dist loadfile -m 'needs and not long'
 
 holders: .venv/installed  ## Run every scenario over every way to hold a lock
-	$(PYTEST) -n 4 --dist worksteal tests/holders
+	$(PYTEST) -n 3 --dist worksteal tests/holders
 
 # OTHER_PYTHON: the interpreter of another .venv, which writes the logs of the newest level for this one to replay.
 digests: .venv/installed  ## Check that logs have the same digests under this Python as where they were written
