@@ -23,7 +23,8 @@ COMPILED = {
     """,
     "shard/holdfast_shard": """
         raft/host raft/links raft/log raft/member raft/replication raft/segments
-        machine/account machine/claims machine/expiry machine/lock_table machine/operations machine/rows
+        machine/account machine/backlog machine/claims machine/deadlines machine/expiry machine/lock_table
+        machine/name_index machine/operations machine/rows machine/tree machine/work
     """,
     "router/holdfast_router": """
         admission/limiter

@@ -29,7 +29,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import READ_BYTES_PER_GROUP_REQUEST_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX
 
-from .rows import Timers
+from .deadlines import Timers
 
 PLAIN_VERSION = 1
 CONTROL_VERSION = 2
