@@ -33,6 +33,7 @@ from ..operations.requests import HoldLock, Watch, takes_from_holder
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer
 from . import docs_page, event_stream, openapi, responses
+from .arriving import ArrivingBodies
 from .connection import HEAD_TOO_LARGE, HEADER_BYTES_MAX, TENANT
 from .endpoints import ENDPOINTS, Endpoint
 from .idempotency import FirstAnswers, request_id, told_again
@@ -82,6 +83,7 @@ class Application:
         self.stopping = False
         """Whether new requests are refused."""
         self._is_closed = False
+        self._arriving = ArrivingBodies()
         self._first_answers = FirstAnswers()
         self._holdings: dict[Holding, None] = {}
         self._call_limit = CallLimit(REQUESTS_MAX)
@@ -307,9 +309,11 @@ class Application:
         asked: Struct | None = None
         is_copy = False
         try:
-            came_whole = request.exchange.whole
-            asked = await read_request(endpoint, request)
-            if not came_whole:
+            if request.exchange.whole:
+                asked = await read_request(endpoint, request)
+            else:
+                with self._arriving.counted(caller.tenant, request):
+                    asked = await read_request(endpoint, request)
                 caller = caller.heard()
             is_resumable = isinstance(asked, HoldLock) and asked.resumable
             if (endpoint.changes or is_resumable) and request.has(b"idempotency-key"):
