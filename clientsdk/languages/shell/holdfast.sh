@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2016,SC2030,SC2031
-# Holdfast: locks over HTTP. To be sourced by any POSIX shell on Linux. Needs curl, setsid and timeout.
+# Holdfast: locks over HTTP. To be sourced by any POSIX shell on Linux. Needs curl, awk, setsid and timeout.
 #
 #   holdfast_lock NAME [--wait SECONDS] [--ttl SECONDS] -- COMMAND...
 #
