@@ -340,7 +340,7 @@ def generous_to_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever has no quota share may hold a little, as if that could not add up over groups."""
     real = Tenant.__init__
 
-    def init(self: Tenant, number: int, *given: Any) -> None:
+    def init(self: Tenant, number: int, *given: object) -> None:
         real(self, number, *given)
         self.held_max = 10
 

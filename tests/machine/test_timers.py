@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from random import Random
+
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast_shard.machine.deadlines import NEVER, Key, Timed, Timers
+from holdfast_shard.machine.deadlines import BUCKET_MAX, NEVER, Key, Timed, Timers
 
 
 class Item(Timed):
@@ -99,3 +102,27 @@ def test_what_was_discarded_may_have_the_key_of_what_came_later() -> None:
             timers.next_due()
         assert take(timers, 1060) == []
         assert take(timers, 1200) == [second]
+
+
+class CountedItem(Item):
+    looks = 0
+
+    def due_key(self) -> Key:
+        CountedItem.looks += 1
+        return super().due_key()
+
+
+@pytest.mark.parametrize("spread_ms", [1, 5000])
+def test_taking_a_few_of_many_due_items_looks_at_one_bucket(spread_ms: int) -> None:
+    timers, rng = Timers(), Random(0)
+    items = [CountedItem(number, 100 + rng.randrange(spread_ms)) for number in rng.sample(range(12_000), 12_000)]
+    for item in items:
+        timers.add(item, item.due)
+    for item in items[:2000]:
+        timers.discard(item)
+    taken: list[Timed] = []
+    while timers.has_due(10_000):
+        CountedItem.looks = 0
+        taken += [item for _, item in timers.take(10_000, 100)]
+        assert CountedItem.looks < BUCKET_MAX + 500
+    assert taken == sorted(items[2000:], key=Item.due_key)
