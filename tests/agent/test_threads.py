@@ -633,7 +633,17 @@ def test_close_in_another_thread_ends_the_block_with_lock_lost(shared):
         assert lost.wait(LOST_S)
 
 
-def test_release_by_id_frees_an_unrenewed_lock_after_its_program_exited(shared, operator):
-    program = "import holdfast.sync; print(holdfast.sync.connect().lock('handed', ttl=3600, renew=False).acquire().id)"
+@pytest.mark.parametrize("call", ["work()", "multiprocessing.get_context('fork').Process(target=work).start()"])
+def test_release_by_id_frees_an_unrenewed_lock_after_its_program_exited(shared, operator, call):
+    program = f"""
+import multiprocessing, holdfast.sync
+
+def work():
+    global client
+    client = holdfast.sync.connect()
+    print(client.lock("handed", ttl=3600, renew=False).acquire().id)
+
+{call}
+"""
     operator.release(output_of(shared, program))
     assert not operator.get("handed").held

@@ -26,6 +26,7 @@ from holdfast.core.agent_hold import AgentHold
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.errors import HoldfastError
+from holdfast.exit_handlers import notice_end
 from holdfast.protocol.agent import Lost
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
@@ -95,6 +96,7 @@ class AgentLink:
         self._listeners: list[Callable[[bool], object]] = []
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
+        notice_end()
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
         self.core.on_connection = self._tell_listeners
         self.reporter = reporter_of(telemetry, boottime_ms, self.log)
