@@ -32,6 +32,11 @@ def relied_until(caller: Timeline) -> float:
     return max(last_poll, min(stopped.at if stopped else inf, deadline))
 
 
+def _runs_since(caller: Timeline) -> float:
+    """Return the end of the caller's pause. A paused process can report nothing."""
+    return (caller.first("SIGCONT") or caller.first("started")).at
+
+
 def check_grants(callers: list[Timeline]) -> None:
     """Check that tokens rise, and that each holder had stopped or was told of its loss before the next grant."""
     holders = sorted((caller for caller in callers if caller.first("granted")), key=lambda c: c.first("granted").at)
@@ -43,7 +48,7 @@ def check_grants(callers: list[Timeline]) -> None:
         overlap_s = relied_until(earlier) - granted_at
         assert overlap_s <= 0, f"{later.label} got the lock {overlap_s:.3f} s before {earlier.label} had to stop"
         for report in earlier.all("lost"):
-            late_s = report.at - granted_at
+            late_s = report.at - max(granted_at, _runs_since(earlier))
             assert late_s <= LATE_S, f"{report.details[0]!r} came {late_s:.3f} s after {later.label} got the lock"
 
 
@@ -53,7 +58,8 @@ def check_loss(holder: Timeline, signals: tuple[str, ...], deadline: float, reas
     for signal in signals:
         times = [report.at for report in reports if report.details[0] == signal]
         assert times, f"{signal!r} did not report the loss to {holder.label}"
-        assert min(times) <= deadline + LATE_S, f"{signal!r} came {min(times) - deadline:.3f} s after the deadline"
+        late_s = min(times) - max(deadline, _runs_since(holder))
+        assert late_s <= LATE_S, f"{signal!r} came {late_s:.3f} s after the deadline"
     reasons = {word for report in reports for word in report.details[1:]}
     assert not reason or reasons <= {reason}, f"the reason of the loss must be {reason!r}, got {sorted(reasons)}"
 

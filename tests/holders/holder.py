@@ -100,9 +100,12 @@ class Holder(Timeline):
         await self.reported("ended", timeout_s)
         assert self.outcome == outcome, f"{self.label} must end with {outcome!r}, got {self.outcome!r}"
 
-    async def finish(self) -> None:
-        """Let the program finish its work, which must succeed."""
+    def end_work(self) -> None:
         self._finish.touch()
+
+    async def finish(self) -> None:
+        """Let the program end its work, which must succeed."""
+        self.end_work()
         await self.ends_with("ok")
 
     def send(self, number: signal.Signals) -> None:

@@ -17,7 +17,10 @@ class Exemption(NamedTuple):
 
 EXEMPTIONS = (
     Exemption(
-        ("agent_paused", "agent_gone", "agent_killed", "agent_stopped", "agent_reloaded", "key_file_replaced"),
+        (
+            *("agent_paused", "agent_gone", "agent_killed", "agent_stopped", "agent_reloaded"),
+            *("queue_through_agent_reload", "steal_during_agent_restart", "key_file_replaced"),
+        ),
         lambda way: not way.has(Trait.AGENT),
         "The way does not use an agent.",
     ),
@@ -47,6 +50,21 @@ EXEMPTIONS = (
         "No client outlives the call to release a grant whose response was lost. The lock ends with its TTL.",
     ),
     Exemption(
+        ("release_in_outage",),
+        lambda way: not way.has(Trait.SDK | Trait.REQUEST_ID),
+        "No client outlives the block to send the release again after an outage. The lock ends with its TTL.",
+    ),
+    Exemption(
+        ("holder_paused",),
+        lambda way: way.has(Trait.COMMAND),
+        "A command does not check the lock. After a pause it runs until a signal stops it, so only its token protects.",
+    ),
+    Exemption(
+        ("holder_paused",),
+        lambda way: way.has(Trait.HANG_UP),
+        "Times count from the arrival of an event, and a paused program cannot know when an event arrived.",
+    ),
+    Exemption(
         ("late_copy_after_restart",),
         lambda way: not way.has(Trait.REQUEST_ID),
         "The caller cannot send a request again after it has received the response.",
@@ -62,9 +80,9 @@ EXEMPTIONS = (
         "The router cannot tell a proxy that closes the connection from a holder that hangs up to release.",
     ),
     Exemption(
-        ("repeat_after_restart",),
+        ("repeat_after_restart", "steal_during_router_restart"),
         lambda way: way.has(Trait.HANG_UP),
-        "A hold ends with its connection, so a request on another connection is a new request.",
+        "A hold ends with its connection, so another router can neither repeat nor continue it.",
     ),
 )
 

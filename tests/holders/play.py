@@ -57,7 +57,7 @@ async def _play(scenario: Scenario, ways: list[Way], built: Path, ttl_s: int) ->
     # The path of a socket has at most 107 bytes, which pytest's own folders can exceed.
     with tempfile.TemporaryDirectory(prefix="holders-") as folder:
         stage = Stage(Path(folder), built, len(ways))
-        async with stage.running(agent_reloads=scenario.id == "agent_reloaded"):
+        async with stage.running(agent_reloads="agent_reload" in scenario.id):
             playing = [Case(stage, way, ttl_s) for way in ways]
             results = await asyncio.gather(*map(run, playing))
     was_slow = stage.longest_fault_s > SHORT_OUTAGE * ttl_s

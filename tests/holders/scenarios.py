@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import holdfast
 
 from .case import LONG_TTL_S, NAME, Case
-from .holder import PATIENCE_S, Holder
+from .holder import PATIENCE_S, Holder, wait_until
 from .ways import Trait
 
 EXPIRING_TTL_S = 4
@@ -47,11 +47,12 @@ def scenario(*guarantees: int, ttl_s: int = LONG_TTL_S, is_fast: bool = False):
 # Waiting.
 
 
-@scenario(5)
-async def queue(case: Case) -> None:
-    """Three callers get the lock one at a time, in the order in which they asked."""
+async def serve_in_order(case: Case, meanwhile: Callable[[], Awaitable[object]] | None = None) -> None:
+    """Check that three callers get the lock one at a time, in the order in which they asked."""
     rival = await case.rival().granted()
     holders = [await case.enqueue(place) for place in (1, 2, 3)]
+    if meanwhile is not None:
+        await meanwhile()
     await rival.release()
     for holder, behind in zip(holders, (2, 1, 0), strict=True):
         await holder.reported("granted")
@@ -59,6 +60,16 @@ async def queue(case: Case) -> None:
         if behind:
             await case.offer()
         await holder.finish()
+
+
+@scenario(5)
+async def queue(case: Case) -> None:
+    await serve_in_order(case)
+
+
+@scenario(5)
+async def queue_through_agent_reload(case: Case) -> None:
+    await serve_in_order(case, lambda: case.stage.together("the agent is reloaded", case.agent.reload))
 
 
 @scenario(6)
@@ -101,16 +112,19 @@ async def cancel_after_grant(case: Case) -> None:
 # Repeated requests.
 
 
-@scenario(4)
-async def repeat_after_restart(case: Case) -> None:
-    """The response to an acquire is lost with its router. The repeated request gets the first grant."""
-
-    async def restart() -> None:
+async def replace_router_and_connections(case: Case) -> None:
+    async def replace() -> None:
         await case.stage.restart_router(signal.SIGKILL)
         case.stage.proxy.reset()
 
+    await case.stage.together("the router is killed and started, and the proxy works again", replace)
+
+
+@scenario(4)
+async def repeat_after_restart(case: Case) -> None:
+    """The response to an acquire is lost with its router. The repeated request gets the first grant."""
     holder, token = await grant_without_response(case)
-    await case.stage.together("the router is killed and started", restart)
+    await replace_router_and_connections(case)
     await holder.reported("granted")
     assert holder.token == token, f"the repeated request must get token {token}, got {holder.token}"
     await holder.finish()
@@ -144,6 +158,31 @@ async def steal_now(case: Case) -> None:
     holder = await case.hold()
     await case.thief(now=True).granted()
     await case.loses(holder, time.monotonic())
+
+
+@scenario(7)
+async def steal_during_router_restart(case: Case) -> None:
+    """The news of a steal is lost with the router. The holder learns of it from the next, and the lock passes on."""
+
+    async def is_revoked() -> bool:
+        return any(holder.leaving for holder in (await case.client.get(NAME)).holders) or thief.task.done()
+
+    holder = await case.hold()
+    await case.stage.together("the proxy drops everything", case.stage.proxy.drop_everything)
+    thief = case.thief()
+    await wait_until(is_revoked, "the steal to reach the service")
+    await replace_router_and_connections(case)
+    await case.loses(holder, time.monotonic())
+
+
+@scenario(7, ttl_s=KEPT_TTL_S)
+async def steal_during_agent_restart(case: Case) -> None:
+    """The holder claims a lock from the next agent that is being stolen."""
+    holder = await case.hold()
+    killed_at = await case.stage.together("the agent is killed", case.agent.stop)
+    case.thief()
+    await case.stage.together("the agent is started", case.agent.start)
+    await case.loses(holder, killed_at)
 
 
 @scenario(7)
@@ -189,6 +228,27 @@ async def holder_killed(case: Case) -> None:
     holder = await case.hold()
     case.rival()
     holder.kill()
+
+
+@scenario(7, ttl_s=EXPIRING_TTL_S)
+async def holder_paused(case: Case) -> None:
+    """The lock is stolen from a paused process. When it continues, no old response makes it rely on the lock."""
+    holder = await case.hold()
+    holder.send(signal.SIGSTOP)
+    await case.thief().granted(case.patience_s)
+    holder.send(signal.SIGCONT)
+    await case.loses(holder, time.monotonic())
+
+
+@scenario()
+async def release_in_outage(case: Case) -> None:
+    """The block ends while the client is cut off. The client sends its release again when it can."""
+    holder = await case.hold()
+    await case.stage.together("the proxy drops everything", case.stage.proxy.drop_everything)
+    holder.end_work()
+    await holder.reported("stopped")
+    await case.stage.together("the proxy works again", case.stage.proxy.reset)
+    await holder.ends_with("ok")
 
 
 # The holder cannot renew.
