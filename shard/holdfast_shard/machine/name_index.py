@@ -86,13 +86,16 @@ class NameIndex:
             return [], 0, 0
         first, begin = self._locate(prefix)
         last, end = self._locate(prefix[:-1] + chr(ord(prefix[-1]) + 1))
-        if first == last:
-            return self._part(first, begin, end), 0, 0
-        return self._part(first, begin, len(self._pages[first])) + self._part(last, 0, end), first + 1, last
-
-    def _part(self, at: int, begin: int, end: int) -> list[int]:
-        page = self._pages[at]
-        return list(self._orders[at]) if end - begin == len(page) else [entry[1] for entry in page[begin:end]]
+        if first == last and end - begin < len(self._pages[first]):
+            return [entry[1] for entry in self._pages[first][begin:end]], 0, 0
+        orders: list[int] = []
+        if begin:
+            orders += [entry[1] for entry in self._pages[first][begin:]]
+            first += 1
+        if end < len(self._pages[last]):
+            orders += [entry[1] for entry in self._pages[last][:end]]
+            last -= 1
+        return orders, first, last + 1
 
     def _page_of(self, entry: Entry) -> int:
         return bisect_right(self._bounds, entry, 1) - 1
