@@ -246,5 +246,7 @@ def test_what_a_lock_has_made_is_accepted_and_nothing_broken_is() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
 def test_it_is_so_for_thousands() -> None:
     _judge(5000)

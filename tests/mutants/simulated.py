@@ -1,32 +1,38 @@
-"""One bug for each of the simulator's checks of losses, holds over HTTP, repeated requests and sessions.
+"""One bug for each of the simulator's checks of losses, holds over HTTP, repeated requests, sessions and costs.
 
 Each is tried on a short scenario, so it shows that the check works without depending on a seed.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from math import inf
 from typing import Any
 
 import holdfast
+from holdfast.core import delegated
 from holdfast.core.agent import AgentCore
 from holdfast.core.lock import Hold
 from holdfast.protocol.frames import BY_HOLDER, Reason
 from holdfast.protocol.limits import SESSION_ID_BYTES
+from holdfast.protocol.names import prefixes_of
 from holdfast.recipes.claims import Claim
 from holdfast_router.grpc import calls
 from holdfast_router.http import application
 from holdfast_router.operations import locks, sessions
 from holdfast_router.operations.holdings import ConnectionHolding
 from holdfast_router.operations.resumable import ResumableHolding
+from holdfast_shard.machine import marks
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.marks import Marks
 from holdfast_shard.machine.request_ids import RequestIds
+from holdfast_shard.machine.rows import Mark
+from holdfast_shard.machine.work import UNLIMITED, Work
 
 from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 
 _END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, Claim._done, Hold._fail
-_FINISH, _SESSION = Marks._finish, LockTable.session
+_FINISH, _SESSION, _BEGIN_ENTRY = Marks._finish, LockTable.session, Work.begin_entry
 
 
 def _nothing(*_: object) -> None:
@@ -71,6 +77,16 @@ def _ignores_the_incarnation(self: LockTable, tenant: Any, session: bytes) -> An
     return _SESSION(self, tenant, session[:SESSION_ID_BYTES])
 
 
+def _without_budget(self: Work, steps_max: int) -> None:
+    _BEGIN_ENTRY(self, UNLIMITED)
+
+
+class _MarkWithFolders(Mark):
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.folders = {folder: OrderedDict({self: None}) for folder in prefixes_of(self.lock.name)}
+
+
 def _mutant(name: str, breaks: Promise, apply: Apply, test: str) -> Mutant:
     return Mutant(f"simulated: {name}", breaks, apply, (Selection((f"tests/simulation/test_scenarios.py::{test}",)),))
 
@@ -78,6 +94,7 @@ def _mutant(name: str, breaks: Promise, apply: Apply, test: str) -> Mutant:
 _CUT_OFF = "test_holder_that_is_cut_off_hears_of_its_loss"
 _ROUTERS_STOP = "test_hold_over_http_outlasts_its_routers"
 _LATE_COPY = "test_late_copy_of_a_steal_is_refused_by_restarted_routers"
+_FLOOD = "test_flood_of_another_tenant_stays_within_its_budgets"
 _DONE_AT_ONCE = "test_work_is_done_without_waiting_through_an_agent"
 
 MUTANTS = (
@@ -86,6 +103,10 @@ MUTANTS = (
     _mutant(
         "only the agent reports a loss", Promise.TOLD, patch(AgentCore, "advance", _keeps_no_time),
         "test_holder_hears_of_its_loss_although_its_agent_is_gone",
+    ),
+    _mutant(
+        "an agent grants from a robbed range", Promise.TOKENS_RISE, patch(delegated, "SETTLE_MS_MAX", 60_000),
+        "test_agent_that_is_cut_off_grants_nothing_after_now",
     ),
     _mutant(
         "a stopping router releases its holds", Promise.ONE_HOLDER,
@@ -116,6 +137,8 @@ MUTANTS = (
         "Attach swallows a loss", Promise.TOLD, patch(sessions, "_names_all_lost", lambda view, known: True),
         "test_attached_session_hears_of_every_break",
     ),
+    _mutant("entries have no budget", Promise.IN_TURN, patch(Work, "begin_entry", _without_budget), _FLOOD),
+    _mutant("each folder of a mark is stored", Promise.COUNTED, patch(marks, "Mark", _MarkWithFolders), _FLOOD),
     _mutant(
         "done(wait=False) only releases", Promise.WORK, patch(Claim, "_done", _releases_if_not_awaited), _DONE_AT_ONCE
     ),

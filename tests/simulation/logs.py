@@ -26,6 +26,7 @@ from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Replica
+from tests.simulation.costs import Costs, work_by_tenant
 from tests.simulation.entries import Entries, Place, operations_of, row_of
 from tests.simulation.processes import DRIFT
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
@@ -89,7 +90,8 @@ class Logs:
         """By group, after the last entry that anybody has applied."""
         self._world = watch.world
         self._logs: dict[int, _Log] = {}
-        self._entries: dict[int, Entries] = {}
+        self._entries = {group: Entries(watch, group) for group in watch.levels}
+        self._costs = {group: Costs(watch, group) for group in watch.levels}
         self._proposed: dict[tuple[int, int, int], float] = {}
         """(group, term, index) -> when."""
         self._leaders: dict[tuple[int, int], int] = {}
@@ -164,8 +166,9 @@ class Logs:
     def _apply(
         self, group: int, machine: BaseMachine, apply: object, index: int, term: int, payload: bytes | None
     ) -> EntryResult:
-        result: EntryResult = apply(index, term, payload)  # type: ignore[operator]
         log = self._logs.setdefault(group, _Log())
+        work = work_by_tenant(machine) if index > log.frontier and isinstance(machine, LockMachine) else {}
+        result: EntryResult = apply(index, term, payload)  # type: ignore[operator]
         known = log.digests.get(index)
         if known is not None:
             if known != machine.digest:
@@ -175,7 +178,7 @@ class Logs:
         else:
             log.frontier = index
             log.digests[index] = machine.digest
-            self._first(group, log, machine, index, term, payload, result)
+            self._first(group, log, machine, index, term, payload, result, work)
         return result
 
     def _violate(self, rule: str, text: str) -> None:
@@ -190,6 +193,7 @@ class Logs:
         term: int,
         payload: bytes | None,
         result: EntryResult,
+        work: dict[int, int],
     ) -> None:
         world = self._world
         if term < log.term:
@@ -215,8 +219,7 @@ class Logs:
         operations = list(operations_of(parsed[2], result))
         names = {event.name for event in result.events} | {each.name for each in operations}
         steals = {each.place for each in operations if each.tenant == TENANT and each.options.steal}
-        if group not in self._entries:
-            self._entries[group] = Entries(self._watch, group)
+        self._costs[group].check(machine, index, operations, work)
         self._entries[group].check(machine, index, operations, result.events)
         for event in result.events:
             if event.kind == EventKind.GRANTED:
@@ -372,6 +375,7 @@ class Logs:
                 self._violate("replicas agree", f"group {group}: rows differ at the end")
             state = states[0]
             if isinstance(state, LockMachine):
+                self._costs[group].check_memory(state)
                 for table in state._lock_table.tables:
                     for lock in table.get(TENANT, {}).values():
                         self._no_ghost(lock)

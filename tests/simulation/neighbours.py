@@ -1,11 +1,15 @@
-"""Another tenant, which does all at once what it may: large sessions that end, locks that are broken, long lists."""
+"""Another tenant, which does all at once what it may: large sessions, trees with many waiters, many marks."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+import contextlib
+from collections.abc import Coroutine, Iterable
+from itertools import cycle, islice
+from typing import TYPE_CHECKING, Any
 
 import holdfast
+from holdfast.protocol.limits import DEPTH_MAX
 from tests.simulation.processes import ClientMachine, forever_connect
 
 if TYPE_CHECKING:
@@ -15,6 +19,9 @@ LOCKS = 24
 """Of a session; with little freed by each entry it takes as long as thousands do."""
 PAUSE_S = 0.4
 FLOODS = 8
+QUEUED_S = 0.1
+ROOT = "{flood}"
+DEEP = tuple(f"{ROOT}/{number}{'/folder' * (DEPTH_MAX - 2)}" for number in range(LOCKS))
 
 
 class Neighbour:
@@ -27,17 +34,41 @@ class Neighbour:
 
     async def _flood(self, process: Process) -> None:
         client = await forever_connect(self._machine, process)
-        for _ in range(FLOODS):
-            try:
-                async with client.session(ttl=5.0) as session:
-                    locks = [session.lock(f"flood-{number}", wait=1.0) for number in range(LOCKS)]
-                    async with asyncio.TaskGroup() as group:
-                        for lock in locks:
-                            group.create_task(lock.acquire())
-                    await client.force_release("flood-0", reason="flood")
-                    async for _ in client.list(page=5):
-                        pass
-                self._machine.world.count("state: another tenant ended a large session")
-            except (holdfast.HoldfastError, ExceptionGroup):
-                pass  # what becomes of it is nobody's concern here
+        floods = (self._end_session, self._release_tree, self._end_session, self._leave_marks)
+        for flood in islice(cycle(floods), FLOODS):
+            with contextlib.suppress(holdfast.HoldfastError, ExceptionGroup):  # Only the other tenant is judged.
+                await flood(client)
             await asyncio.sleep(PAUSE_S)
+
+    async def _end_session(self, client: holdfast.Client) -> None:
+        async with client.session(ttl=5.0) as session:
+            await _together(session.lock(f"flood-{number}", wait=1.0).acquire() for number in range(LOCKS))
+            await client.force_release("flood-0", reason="flood")
+            async for _ in client.list(page=5):
+                pass
+        self._machine.world.count("state: another tenant ended a large session")
+
+    async def _release_tree(self, client: holdfast.Client) -> None:
+        """Let one release grant many tree locks."""
+
+        async def wait(name: str) -> None:
+            async with client.lock(name, tree=True, ttl=5.0, wait=1.0):
+                pass
+
+        async with asyncio.TaskGroup() as group, client.lock(ROOT, tree=True, ttl=5.0, wait=1.0):
+            for name in DEEP:
+                group.create_task(wait(name))
+            await asyncio.sleep(QUEUED_S)
+        self._machine.world.count("state: another tenant released a tree")
+
+    async def _leave_marks(self, client: holdfast.Client) -> None:
+        """Leave offers with deep names, and gates that expire together."""
+        await client.offer(*DEEP)
+        await _together(client.gate(f"{ROOT}gate-{number}", 1, keep=1.0) for number in range(LOCKS))
+        self._machine.world.count("state: another tenant left many marks")
+
+
+async def _together(calls: Iterable[Coroutine[Any, Any, object]]) -> None:
+    async with asyncio.TaskGroup() as group:
+        for call in calls:
+            group.create_task(call)

@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, replace
 
 from holdfast.protocol.levels import COORDINATING, NEWEST
-from holdfast.protocol.limits import FREED_PER_ENTRY_MAX
+from holdfast.protocol.limits import FREED_PER_ENTRY_MAX, STEPS_PER_ENTRY_MAX
 
 CLIENTS = (4, 6)
 WORKERS = 2
@@ -86,6 +86,8 @@ class Plan:
     neighbour: bool = False
     """Whether another tenant floods the same groups."""
     recipes: tuple[str, ...] = ()
+    steps_max: int = STEPS_PER_ENTRY_MAX
+    """The budget of work for one entry. A small one makes a few rows behave as thousands do."""
     upgrades: bool = True
     """Whether the operator raises an older cluster to the newest level during the run."""
 
@@ -139,6 +141,7 @@ LEVELS = (1, 1, 2, 3, COORDINATING, COORDINATING, *(NEWEST,) * 9)
 UPGRADED_SHARE = 0.75
 """The share of older clusters that rise to the newest level."""
 FREED_MAX = (1, 2, *(FREED_PER_ENTRY_MAX,) * 4)
+STEPS_MAX = (2, 5, *(STEPS_PER_ENTRY_MAX,) * 4)
 LISTED_MAX = (1, 2, 0, 0, 0, 0)
 
 NEIGHBOUR_SHARE = 0.2
@@ -267,6 +270,7 @@ def make_plan(seed: int) -> Plan:
         plan = _with_siege(plan)
     elif chance.random() < ROBBED_AGENT_SHARE:
         plan = with_robbed_agent(plan, chance.choice(("steal_now", "force_now")))
+    plan = replace(plan, steps_max=chance.choice(STEPS_MAX[:2] if neighbour else STEPS_MAX))
     recipes = random.Random(f"{seed}/recipes")
     if seed >= RECIPES_FROM and recipes.random() < RECIPES_SHARE:
         plan = _with_recipes(plan, recipes, lasts, ttls)

@@ -201,6 +201,7 @@ class Run:
         patches.enter_context(mock.patch.object(logging.Logger, "_log", self._logged))
         patches.enter_context(mock.patch("holdfast.agent.tunnel.addresses_of", known_by_name))
         patches.enter_context(mock.patch("holdfast.protocol.limits.FREED_PER_ENTRY_MAX", self.plan.freed_max))
+        patches.enter_context(mock.patch("holdfast.protocol.limits.STEPS_PER_ENTRY_MAX", self.plan.steps_max))
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:

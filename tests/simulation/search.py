@@ -22,6 +22,8 @@ COLLECT_EVERY = 10
 STATES = (
     "acquire cancelled",
     "another tenant ended a large session",
+    "another tenant left many marks",
+    "another tenant released a tree",
     "asked again under one id",
     "body cancelled by a loss",
     "broken by the operator",
@@ -68,6 +70,7 @@ STATES = (
     "torn tail cut",
     "upgraded",
     "waiter granted",
+    "work deferred",
     # Of losses, and of holds that are taken with ``now``.
     "acquire repeated at the next agent",
     "an agent was silent until the deadline",
@@ -80,7 +83,6 @@ STATES = (
     "ended session refused beside its successor",
     "hold by a connection",
     "hold fell back to a connection",
-    "hold left by its router",
     "hold renewed by its router",
     "hold resumed",
     "hold told of its loss",

@@ -80,6 +80,11 @@ def test_attached_session_hears_of_every_break() -> None:
     _check(_plan(owner, thief, seconds=7.0), "session kept by Attach", "lost from an attached session")
 
 
+def test_flood_of_another_tenant_stays_within_its_budgets() -> None:
+    plan = replace(_plan(seconds=4.0), neighbour=True, steps_max=2, freed_max=1)
+    _check(plan, "another tenant released a tree", "another tenant left many marks", "work deferred")
+
+
 def test_work_is_done_without_waiting_through_an_agent() -> None:
     offer = Step("offer", "", recipe="claims", names=("orders/1",), think=START_S)
     worker = replace(_client(offer, Step("claim", "", recipe="claims", number=2), sdk=True), tunnel=True)
