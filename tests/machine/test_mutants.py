@@ -15,14 +15,14 @@ from tests.machine.traces import coordinating_trace, trace
 
 LIKELY = {
     "snapshot_without_what_is_over": 573,
-    "mark_written_after_its_change": 171,
+    "mark_written_after_its_change": 130,
     "deleted_tenant_leaves_its_row": 137,
     "snapshot_without_answers": 84,
     "heavy_waiter_overtaken": 82,
     "awaited_hold_extended": 52,
     "stolen_hold_is_extended": 51,
     "epoch_check_off": 50,
-    "cache_extended": 41,
+    "cache_extended": 162,
     "used_up_share_stays_delegated": 35,
     "lock_time_from_before_the_level": 35,
     "cancel_before_acquire_forgotten": 29,
