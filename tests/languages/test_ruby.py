@@ -50,3 +50,18 @@ end
         assert not state(cluster, "forked")["holders"][0]["leaving"]
         os.kill(running.process.pid, signal.SIGKILL)
         await_free(cluster, "forked")
+
+
+def test_daemonized_program_does_not_keep_the_lock_after_its_block(cluster):
+    program = """
+$stdout.sync = true
+Holdfast.new.hold('daemon', ttl: 3) { Process.daemon(true, true) }
+puts Process.pid
+sleep 60
+"""
+    with Program([*RUBY, program], cluster) as running:
+        daemon = int(running.said())
+        try:
+            await_free(cluster, "daemon")
+        finally:
+            os.kill(daemon, signal.SIGKILL)

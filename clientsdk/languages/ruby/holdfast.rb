@@ -81,7 +81,7 @@ class Holdfast
     limits = { open_timeout:, read_timeout:, write_timeout: UNHEARD }
     Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits) do |http|
       socket = http.instance_variable_get(:@socket)&.io&.to_io
-      Forks::SOCKETS[socket] = true if socket
+      Forks::SOCKETS[socket] = Thread.current if socket
       http.request(request) { |answer| block&.call(answer, http) }
     end
   end
@@ -128,6 +128,9 @@ class Holdfast
     end
 
     def close = @reader.kill
+
+    # Closes the socket in a process that has inherited it, where the reader does not run.
+    def close_inherited = Forks::SOCKETS.each_pair { |socket, reader| socket.close if reader == @reader }
 
     private
 
@@ -205,7 +208,10 @@ class Holdfast
 
     # Returns the loss, if there was one. A forked child leaves the lock to its parent.
     def release # :nodoc:
-      return if Process.pid != @pid
+      if Process.pid != @pid
+        @stream&.close_inherited # Process.daemon does not call _fork.
+        return
+      end
 
       @mutex.synchronize do
         @lost ||= Lost.new(@name, 'silent') if @keeper && Holdfast.now >= @until
