@@ -47,6 +47,6 @@ MUTANTS = (
     ),
     Mutant(
         "a stopping router cuts its streams before it has sent left", Promise.TOLD,
-        patch(Application, "close", lambda self: self._first_answers.close()), _HOLD,
+        patch(Application, "has_holdings", False), _HOLD,
     ),
 )  # fmt: skip

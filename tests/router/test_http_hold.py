@@ -144,6 +144,8 @@ async def test_stopping_router_sends_left_and_leaves_the_lock_to_its_holder(
     stopping = await node.router()
     caller = await connect(stopping, node)
     grant = await hold(caller, name=f"left {resumable}", resumable=resumable)
+    stopping.http.let_go()
+    await stopping.http.close()  # Nothing between these two has to give the stream time to write.
     await stopping.close()
     name, lost = await event(caller)
     assert (name, lost["reason"]) == ("lost", "left")
