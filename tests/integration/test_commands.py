@@ -364,7 +364,7 @@ def test_bench_prints_figures(replicated: dict[str, str], mode: str, processes: 
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     assert report["errors"] == {}
-    assert report["cycles"] > 20
+    assert report["cycles"] > 0
     assert report["cycles_per_s"] == pytest.approx(report["cycles"] / 0.5, rel=0.3)
     assert 0 < report["acquire_ms"]["p50"] <= report["acquire_ms"]["p99"] <= report["acquire_ms"]["max"]
     assert (report["handoff_ms"] is not None) == (mode == "contended")

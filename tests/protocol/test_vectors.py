@@ -68,7 +68,7 @@ def section(head: str) -> str:
     ("head", "numbers", "count"),
     [
         ("Kinds of messages", Msg, 14),
-        ("Operations", Kind, 24),
+        ("Operations", Kind, 26),
         ("Answers", Status, len(Status)),
         ("Refusals", Code, 15),
     ],

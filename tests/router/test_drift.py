@@ -18,6 +18,7 @@ from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.operations import Caller
 from holdfast_router.operations.locks import LockOperations
 from holdfast_router.operations.requests import Acquire, CreateSession, KeepSession
+from holdfast_router.operations.resumable import HoldSecrets
 from holdfast_router.operations.sessions import SessionOperations
 from holdfast_router.operations.signed_text import TextSigner
 from tests.sdk.service import TENANT
@@ -39,7 +40,7 @@ class Router(Peer):
         self.core = ClientCore(self, self.clock, 5000.0, Random(1))
         self.core.vouched = True
         signer = TextSigner("secret")
-        self.locks_of = LockOperations(lambda _: self.core, signer)
+        self.locks_of = LockOperations(lambda _: self.core, lambda _: self.core, signer, HoldSecrets("secret"))
         self.sessions_of = SessionOperations(lambda _: self.core, signer, lambda _: 1 << 40)
         world.peers.append(self)
         self.connect()
