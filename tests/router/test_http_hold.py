@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.errors import InvalidArgument, LockTimeout, Unauthenticated
 from holdfast_router.operations import locks
-from holdfast_router.operations.requests import Acquire, Break, Check, Release
+from holdfast_router.operations.requests import Acquire, Break, Check, Release, Renew
 from holdfast_router.process import Router
 from tests.router.routers import Node
 from tests.router.test_http_limits import Caller, Dial, dial, listening, node, router
@@ -151,6 +151,22 @@ async def test_stopping_router_sends_left_and_leaves_the_lock_to_its_holder(
     assert (name, lost["reason"]) == ("lost", "left")
     caller.writer.close()
     await assert_taken(router, node, grant["name"])
+
+
+async def test_lock_renewed_by_token_after_left_is_freed_by_a_release_at_that_router(
+    router: Router, node: Node
+) -> None:
+    stopping = await node.router()
+    caller = await connect(stopping, node)
+    grant = await hold(caller, name="moved", ttl_ms=3000)
+    stopping.http.let_go()
+    named = {"name": "moved", "token": grant["token"]}
+    await router.operations.renew(node.caller(router), Renew(**named, ttl_ms=60_000))
+    await stopping.close()
+    caller.writer.close()
+    await router.operations.release(node.caller(router), Release(**named))
+    # It is free at the last deadline of the stream, and does not wait for that of the renewal.
+    await router.operations.acquire(node.caller(router), Acquire(name="moved", wait_ms=6000))
 
 
 async def test_what_is_not_had_is_an_answer_like_any_other(dial: Dial) -> None:

@@ -146,15 +146,20 @@ class LockOperations:
         if asked.secret:
             self._secrets.check(asked.secret, caller.tenant, name, token)
         core = self._core_of(caller.tenant)
-        is_connected = not asked.secret and bool(Hold.valid_in(self._holding_core_of(caller.tenant), name, token))
-        answer = await ask(core, Kind.RELEASE, name, token, lease=BY_HOLDER if asked.secret else FOR_OTHER)
+        holding_core = self._holding_core_of(caller.tenant)
+        will_hang_up = not asked.secret and bool(Hold.valid_in(holding_core, name, token))
+        is_streamed = will_hang_up or self._held_names.has(holding_core, name, token)
+        # A plain release also revokes what a stream relies on. But it does not wait for time that only ``/v1/renew`` at
+        # this router has added, which is how a caller goes on after the event ``left``.
+        behalf = BY_HOLDER if asked.secret else FOR_OTHER if is_streamed else 0
+        answer = await ask(core, Kind.RELEASE, name, token, lease=behalf)
         if answer.status != Status.OK:
             raise _why_not(answer, name, token)
 
         async def is_held() -> bool:
             return (await ask(core, Kind.CHECK, name, token)).status == Status.OK
 
-        await until_let_go(is_held, HANG_UP_MS if is_connected else answer.detail)
+        await until_let_go(is_held, HANG_UP_MS if will_hang_up else answer.detail)
         return Done()
 
     async def renew(self, caller: Caller, asked: Renew) -> Renewed:

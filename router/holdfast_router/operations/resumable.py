@@ -169,6 +169,10 @@ class HeldNames:
         if older is not None:
             older.end(hung_up=False)
 
+    def has(self, core: ClientCore, name: str, token: int) -> bool:
+        held = self._names.get((core, name))
+        return held is not None and token in held.holdings
+
     def discard(self, holding: ResumableHolding) -> None:
         key = (holding.core, holding.name)
         name = self._names.get(key)
