@@ -18,7 +18,7 @@ RULE = "a loss is reported"
 
 
 class LossReport:
-    """Listens to one grant as an application does, and never calls anything that makes the SDK notice a loss."""
+    """Listens to one grant as an application does. It only reads the deadline, so the SDK has to notice a loss."""
 
     def __init__(self, watch: Watch, ask: Ask, lock: holdfast.Lock, after_pause_s: float) -> None:
         self._after_pause_s = after_pause_s
