@@ -36,6 +36,7 @@ class Operation(NamedTuple):
     place: Place
     kind: int
     name: str
+    """For a claim that was granted, the name that it got."""
     lease: int
     token: int
     wait: int
@@ -49,8 +50,10 @@ def operations_of(frames: list[bytes], result: EntryResult) -> Iterator[Operatio
         for stamped, answers in zip(decode_attributed(frame), decode_answer_list(encoded), strict=True):
             batch = stamped.batch
             for at, seq in enumerate(batch.seqs):
+                is_claimed = batch.kinds[at] == Kind.CLAIM and answers.statuses[at] == Status.OK
+                name = answers.details[at] if is_claimed else batch.names[at]
                 yield Operation(
-                    stamped.tenant, (batch.client, seq), batch.kinds[at], batch.names[at], batch.leases[at],
+                    stamped.tenant, (batch.client, seq), batch.kinds[at], name, batch.leases[at],
                     batch.tokens[at], batch.waits[at], batch.options.get(at, _PLAIN), answers.statuses[at],
                     answers.tokens[at],
                 )  # fmt: skip
@@ -114,7 +117,8 @@ class Entries:
         before, self._last_token = self._last_token, tenant.last_token if tenant is not None else 0
         for name in sorted({each.name for each in operations if each.options.now and each.status == Status.OK}):
             present = _tokens_of(row_of(machine, name))
-            granted = {each.answered_token for each in operations if each.kind == Kind.ACQUIRE and each.name == name}
+            acquires = (each for each in operations if each.kind in (Kind.ACQUIRE, Kind.CLAIM))
+            granted = {each.answered_token for each in acquires if each.name == name}
             granted |= {event.token for event in events if event.name == name}
             new = [range(token, token + 1) for token in sorted(granted) if token > before]
             for tokens in (*self._holds.get(name, ()), *new):
