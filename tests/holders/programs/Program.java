@@ -27,7 +27,7 @@ class Program {
             }
             Thread.sleep(300);
             report("stopped", now(), "");
-            return "ok";
+            return lock.held() ? "ok" : "lost";
         } catch (Holdfast.LockLost error) {
             return "lost";
         } catch (InterruptedException error) {
