@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import signal
 from pathlib import Path
 
@@ -96,6 +97,32 @@ def test_lock_is_kept_after_a_signal_until_the_last_descendant_has_ended(cluster
         finally:
             os.kill(pid, signal.SIGKILL)
         await_free(cluster, "slow")
+
+
+@needs("curl")
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_job_gets_the_callers_variables_and_none_of_the_clients(cluster, shell):
+    script = f"""
+. {CLIENT}
+export secret='my "own"' token=mine name=
+set -a
+holdfast_lock variables-{shell} -- sh -c 'echo "$secret/$token/$name/${{id-unset}}"; env | grep -c hfh1_'
+"""
+    with Program([shell, "-c", script], cluster) as program:
+        assert [program.said(), program.said()] == ['my "own"/mine//unset', "0"]
+
+
+@needs("curl")
+def test_secrets_are_not_among_the_arguments_of_curl(cluster, tmp_path):
+    (tmp_path / "curl").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/arguments\nexec {shutil.which("curl")} "$@"\n')
+    (tmp_path / "curl").chmod(0o755)
+    script = f"PATH={tmp_path}:$PATH; . {CLIENT}; holdfast_lock arguments --ttl 120 -- true; echo $?"
+    with Program(["sh", "-c", script], cluster) as program:
+        assert program.said() == "0"
+    await_free(cluster, "arguments")
+    arguments = (tmp_path / "arguments").read_text()
+    assert "/v1/release" in arguments
+    assert not [word for word in ("hfh1_", "hf1_", "Idempotency-Key", cluster.api_key) if word in arguments]
 
 
 @needs("curl")

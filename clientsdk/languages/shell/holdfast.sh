@@ -7,8 +7,11 @@
 # 75: others have the lock. 69: the service is unavailable, or refuses. 143: the lock was lost, and COMMAND was stopped.
 
 holdfast_lock() ( # a subshell: options, variables and traps are its own
-  set +eufC
+  set +aeufC
   unset IFS
+  # The variables of this file, such as $token, may be in the caller's environment. The job gets the caller's values.
+  _holdfast_exported=$(awk 'BEGIN { for (name in ENVIRON) if (name ~ /^[a-z][a-z_]*$/) print name }')
+  for _holdfast_name in $_holdfast_exported; do eval "_holdfast_saved_$_holdfast_name=\$$_holdfast_name"; done
   name=$1 wait=0 ttl=30
   [ $# -eq 0 ] || shift
   while [ "$1" = --wait ] || [ "$1" = --ttl ]; do
@@ -63,7 +66,7 @@ _holdfast_acquire() {
     [ "$key" ] || read -r key </proc/sys/kernel/random/uuid
     _holdfast_now
     left=$((free - now < least ? least : free - now > 240000 ? 240000 : free - now))
-    _holdfast_open hold "{\"name\": \"$json\", \"ttl_ms\": $ttl, \"wait_ms\": $left$mode}" -H "Idempotency-Key: $key"
+    _holdfast_open hold "header = Idempotency-Key:$key" -d "{\"name\": \"$json\", \"ttl_ms\": $ttl, \"wait_ms\": $left$mode}"
     _holdfast_next $((now + left + 5000))
     after=$((pause + $(od -An -N2 -tu2 /dev/urandom) % pause))
     if [ "$kind" = granted ]; then
@@ -101,18 +104,27 @@ _holdfast_start() {
   setsid sh -c '{ read -r job && ! read -r _ && kill -s KILL -- "-$job"; rm -rf "$1"; } <&7 &' holdfast "$directory" \
     >/dev/null 2>&1 7<"$directory/lifeline" 8>&- 9<&-
   mark=HOLDFAST_JOB_${key##*-}
-  env "$mark=1" "HOLDFAST_TOKEN=$token" setsid sh -c '
+  _holdfast_exec env "$mark=1" "HOLDFAST_TOKEN=$token" setsid sh -c '
     echo $$ >&8
     exec 8>&-
-    messages=$1
+    _holdfast_messages=$1
     shift
     trap : TERM
     "$@"
     code=$?
-    echo ended 1<>"$messages"
-    exit "$code"' holdfast "$directory/messages" "$@" <&7 7<&- 9<&- &
+    echo ended 1<>"$_holdfast_messages"
+    exit "$code"' holdfast "$directory/messages" "$@" <&7 &
   job=$!
   exec 7<&-
+}
+
+# Becomes a program that has the caller's environment.
+_holdfast_exec() {
+  for _holdfast_name in $_holdfast_exported; do
+    eval "_holdfast_value=\$_holdfast_saved_$_holdfast_name"
+    eval "[ \"\$$_holdfast_name\" = \"\$_holdfast_value\" ] || $_holdfast_name=\$_holdfast_value"
+  done
+  exec "$@" 7<&- 9<&-
 }
 
 # Follows the events until the job has ended or the lock is lost. Resumes the hold when a stream ends or falls behind.
@@ -120,7 +132,7 @@ _holdfast_keep() {
   notice=$((ttl < 5000 ? ttl / 5 : 1000)) # The job is told so long before the lease ends.
   while :; do
     if [ "$secret" ] && [ "$now" -ge "$due" ]; then
-      _holdfast_open hold/resume "{\"lock_id\": \"$id\", \"secret\": \"$secret\", \"ttl_ms\": $ttl}"
+      _holdfast_open hold/resume "data = {\"lock_id\":\"$id\",\"secret\":\"$secret\",\"ttl_ms\":$ttl}"
       due=$((now + (until - now < 1000 ? 500 : until - now > 10000 ? 5000 : (until - now) / 2)))
     fi
     limit=$((until - notice))
@@ -188,7 +200,7 @@ _holdfast_release() {
   _holdfast_now
   end=$((now + 2000))
   while [ "$now" -lt "$end" ]; do
-    _holdfast_open release "{\"lock_id\": \"$id\"${secret:+, \"secret\": \"$secret\"}}"
+    _holdfast_open release "data = {\"lock_id\":\"$id\"${secret:+,\"secret\":\"$secret\"}}"
     while _holdfast_next "$end" && [ "$kind" ] && [ "$kind" != end ]; do :; done
     case ${secret:+resumable}:$status in resumable:000 | resumable:429 | resumable:5??) sleep 0.2 ;; *) return ;; esac
   done
@@ -203,17 +215,19 @@ _holdfast_extend() {
 }
 
 # Sends a request in place of the one before. Its events become messages "STREAM KIND DATA", its end "STREAM end BODY".
+# Takes a path, a line of curl's configuration whose value has no blanks, and arguments for curl.
 _holdfast_open() {
   _holdfast_close
   _holdfast_now
-  sent=$now path=$1 body=$2
+  sent=$now path=$1 setting=$2
   shift 2
   (
     trap '' HUP TERM # Only the supervisor hangs up, when the job has stopped.
-    # The key is not among the arguments, which all users can see.
-    exec curl -sN -K - -w '\nstatus: %{http_code}\n' -H 'Content-Type: application/json' -d "$body" "$@" \
+    # Keys and secrets are not among the arguments, which all users can see.
+    exec curl -sN -K - -w '\nstatus: %{http_code}\n' -H 'Content-Type: application/json' "$@" \
       "$HOLDFAST_HTTP_URL/v1/$path" <<END
 header = "Authorization: Bearer $HOLDFAST_API_KEY"
+$setting
 END
   ) >"$directory/response" 7<&- 8>&- 9<&- &
   curl=$!
