@@ -35,6 +35,37 @@ end
         assert running.said() == "forced"
 
 
+def test_loss_is_a_standard_error_outside_its_block_and_passes_through_an_inner_block(cluster):
+    program = """
+$stdout.sync = true
+begin
+  Holdfast.new.hold('outer') do |lock|
+    Thread.handle_interrupt(Holdfast::Lost => :never) do
+      puts "held #{lock.token}"
+      sleep 0.02 while lock.held?
+      puts 'noticed'
+    end
+  end
+rescue => e
+  puts "#{e.is_a?(Holdfast::Lost)} #{e.reason}"
+end
+begin
+  Holdfast.new.hold('outer') do |lock|
+    Holdfast.new.hold('inner') { puts "held #{lock.token}"; sleep } rescue puts 'swallowed'
+  end
+rescue StandardError => e
+  puts e.message
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        running.token()
+        break_lock(cluster, "outer")
+        assert [running.said(), running.said()] == ["noticed", "true forced"]
+        running.token()
+        break_lock(cluster, "outer")
+        assert running.said() == "outer is lost: forced"
+
+
 def test_forked_child_neither_releases_nor_keeps_the_lock(cluster):
     program = """
 $stdout.sync = true

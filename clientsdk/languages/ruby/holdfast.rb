@@ -38,15 +38,27 @@ class Holdfast
     def temporary? = [429, 502, 503, 504].include?(status) || %w[not-held lock-lost].include?(code)
   end
 
-  # Raised in the block of +hold+. It is no StandardError, so a bare +rescue+ does not swallow it. +reason+: stolen,
+  # The loss of a lock: <tt>rescue Holdfast::Lost</tt> catches it in the block of +hold+ and outside. +reason+: stolen,
   # forced, released, expired, silent (no router answered in time), or the code of a problem. If the service cannot
   # resume holds, also left (the router stops) or disconnected.
-  class Lost < Exception # rubocop:disable Lint/InheritException
+  module Lost
     attr_reader :reason
+
+    def self.new(name, reason) = Error.new(name, reason)
 
     def initialize(name, reason)
       @reason = reason
       super("#{name} is lost: #{reason}")
+    end
+
+    # Raised in the block. It is no StandardError, so a bare +rescue+ there does not swallow it.
+    class Interruption < Exception # rubocop:disable Lint/InheritException
+      include Lost
+    end
+
+    # Raised by +hold+ when the block has ended.
+    class Error < StandardError
+      include Lost
     end
   end
 
@@ -71,7 +83,7 @@ class Holdfast
       raise
     ensure
       lost = lock.release
-      raise lost if lost && !e
+      raise Lost.new(name, lost.reason), cause: lost if lost && (!e || e.equal?(lost))
     end
   end
 
@@ -214,7 +226,7 @@ class Holdfast
       end
 
       @mutex.synchronize do
-        @lost ||= Lost.new(@name, 'silent') if @keeper && Holdfast.now >= @until
+        @lost ||= Lost::Interruption.new(@name, 'silent') if @keeper && Holdfast.now >= @until
         @released = true
       end
       @keeper&.kill&.join
@@ -246,7 +258,7 @@ class Holdfast
 
     # After a loss the stream stays open, because hanging up may pass the lock on.
     def keep
-      lost = Lost.new(@name, follow)
+      lost = Lost::Interruption.new(@name, follow)
       @mutex.synchronize { @owner.raise(@lost = lost) unless @released }
     end
 
