@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import queue
+import shutil
 import signal
 import subprocess
 import threading
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 from urllib.request import Request, urlopen
@@ -16,6 +18,7 @@ from urllib.request import Request, urlopen
 from holdfast.cluster import LocalCluster
 from tests.cli.processes import wait_until
 
+CLIENTS = Path(__file__).parents[2] / "clientsdk" / "languages"
 PATIENCE_S = 30.0
 """The longest wait for something that should happen at once. Locks that must not expire have a longer TTL."""
 
@@ -23,6 +26,16 @@ PATIENCE_S = 30.0
 def php_curl() -> str:
     found = subprocess.run(["php", "-r", "exit((int) !extension_loaded('curl'));"], check=False)
     return "PHP has no curl extension" if found.returncode else ""
+
+
+def build_go(source: str, folder: Path) -> Path:
+    """Compile a program that uses the Go client, and return its executable."""
+    (folder / "holdfast").mkdir()
+    shutil.copy(CLIENTS / "go" / "holdfast.go", folder / "holdfast")
+    (folder / "program.go").write_text(source)
+    (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
+    subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)
+    return folder / "program"
 
 
 def state(cluster: LocalCluster, name: str) -> dict[str, Any]:

@@ -1,14 +1,14 @@
 """What the clients of all six languages have in common.
 
 Each has a small program here. Its arguments are a TTL in seconds and names of locks. It takes them one after the other,
-waiting for up to ten minutes, and prints ``held TOKEN`` when it has one. It keeps it until it is lost and swallows the
-loss, and prints ``lost`` when leaving the block reports it. It releases the last lock at once, and prints ``released``.
+waiting for up to ten minutes, and prints ``held TOKEN`` when it has one. It keeps it until it is lost, and then
+prints ``lost``: except in Java, it swallows the loss and relies on the end of the block to report it. It releases
+the last lock at once, and prints ``released``.
 """
 
 from __future__ import annotations
 
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -25,10 +25,9 @@ from tests.optional import needs
 from tests.released.checkout import check_out, environment_of
 
 from .proxy import Proxy
-from .scenario import PATIENCE_S, Program, await_free, break_lock, php_curl, state
+from .scenario import CLIENTS, PATIENCE_S, Program, await_free, break_lock, build_go, php_curl, state
 
 HERE = Path(__file__).parent
-CLIENTS = HERE.parents[1] / "clientsdk" / "languages"
 RELEASE_0_4 = "b232105"
 
 
@@ -48,11 +47,7 @@ def command(request, tmp_path_factory):
     """The command that runs the program of a language."""
     folder = tmp_path_factory.mktemp("program")
     if request.param == "go":
-        (folder / "holdfast").mkdir()
-        shutil.copy(CLIENTS / "go" / "holdfast.go", folder / "holdfast")
-        shutil.copy(HERE / "program.go", folder)
-        (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
-        subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)
+        build_go((HERE / "program.go").read_text(), folder)
     elif request.param == "java":
         subprocess.run(["javac", "-d", folder, CLIENTS / "java" / "Holdfast.java", HERE / "Program.java"], check=True)
     return {

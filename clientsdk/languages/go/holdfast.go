@@ -332,14 +332,18 @@ type service struct {
 // ownClient returns a client with the program's settings for TLS and proxies, but without its timeouts and limits. Each
 // request has its own connection, so that none is sent over a dead one.
 func ownClient() *http.Client {
-	transport := &http.Transport{Proxy: http.ProxyFromEnvironment}
-	for _, shared := range []http.RoundTripper{http.DefaultTransport, http.DefaultClient.Transport} {
-		if settings, ok := shared.(*http.Transport); ok {
-			transport = settings.Clone()
-		}
+	client := *http.DefaultClient
+	client.Timeout = 0
+	if client.Transport == nil {
+		client.Transport = http.DefaultTransport
 	}
-	transport.DisableKeepAlives, transport.MaxConnsPerHost, transport.ResponseHeaderTimeout = true, 0, 0
-	return &http.Client{Transport: transport}
+	// Any other transport, such as one that adds a proxy's credentials, is used as it is.
+	if shared, ok := client.Transport.(*http.Transport); ok {
+		transport := shared.Clone()
+		transport.DisableKeepAlives, transport.MaxConnsPerHost, transport.ResponseHeaderTimeout = true, 0, 0
+		client.Transport = transport
+	}
+	return &client
 }
 
 func (s service) open(ctx context.Context, path string, body map[string]any, key string) *stream {
@@ -400,6 +404,7 @@ func (s service) post(ctx context.Context, path string, body any, key string) (*
 	if err != nil {
 		return nil, err
 	}
+	request.Close = true
 	request.Header.Set("Authorization", "Bearer "+s.Key)
 	request.Header.Set("Content-Type", "application/json")
 	if key != "" {
