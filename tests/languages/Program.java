@@ -13,9 +13,10 @@ class Program {
         for (int i = 1; i < arguments.length; i++) {
             try (var lock = holdfast.hold(arguments[i], ttl, Duration.ofMinutes(10))) {
                 System.out.println("held " + lock.token());
-                if (i < arguments.length - 1) lock.lost().join();
-            } catch (Holdfast.LockLost lost) {
-                System.out.println("lost");
+                if (i < arguments.length - 1) {
+                    lock.lost().join();
+                    System.out.println("lost");
+                }
             }
         }
         System.out.println("released");
