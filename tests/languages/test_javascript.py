@@ -50,7 +50,7 @@ def test_synchronous_step_longer_than_the_ttl_keeps_the_lock_and_unknown_options
 import {{ Holdfast }} from '{CLIENT}'
 import {{ execSync }} from 'node:child_process'
 
-const holdfast = new Holdfast()
+const holdfast = new Holdfast({{ logLevel: 'debug' }}) // Programs pass their whole configuration.
 console.log(await holdfast.withLock('busy', {{ ttlMs: 2000 }}, () => execSync('sleep 3; printf built').toString()))
 await holdfast.lock('busy', {{ ttl: 5 }}).catch((error) => console.log(error.message))
 """

@@ -40,8 +40,7 @@ export class Holdfast {
   #url
   #headers
 
-  constructor({ url, key, ...unknown } = {}) {
-    refuseUnknown(unknown, 'url or key')
+  constructor({ url, key } = {}) {
     const { HOLDFAST_HTTP_URL, HOLDFAST_API_KEY } = globalThis.process?.env ?? {}
     url ??= HOLDFAST_HTTP_URL
     key ??= HOLDFAST_API_KEY
@@ -68,7 +67,7 @@ export class Holdfast {
   async lock(name, options = {}) {
     if (typeof options !== 'object') throw new TypeError(`options must be an object, got ${typeof options}`)
     const { ttlMs = 30_000, waitMs = 0, patienceMs = 15_000, ...unknown } = options
-    refuseUnknown(unknown, 'ttlMs, waitMs or patienceMs')
+    for (const option of Object.keys(unknown)) throw new TypeError(`an option must be ttlMs, waitMs or patienceMs, got ${option}`)
     for (const [option, value] of Object.entries({ ttlMs, waitMs, patienceMs })) {
       if (!(value >= 0)) throw new TypeError(`${option} must be a number of milliseconds, got ${value}`)
     }
@@ -316,8 +315,4 @@ class Retries {
 async function randomKey() {
   const source = globalThis.crypto ?? (await import(/* webpackIgnore: true */ 'node:crypto')).webcrypto // Node 18
   return source.getRandomValues(new Uint32Array(4)).join('-')
-}
-
-function refuseUnknown(options, known) {
-  for (const option of Object.keys(options)) throw new TypeError(`an option must be ${known}, got ${option}`)
 }
