@@ -1,14 +1,21 @@
-"""Bugs in locks that the router renews for a caller of ``/v1/hold``."""
+"""Bugs in locks that the router renews for a caller of ``/v1/hold``, and in the shell client."""
 
 from __future__ import annotations
+
+import atexit
+import tempfile
+from pathlib import Path
+
+import pytest
 
 from holdfast.protocol.frames import BY_HOLDER
 from holdfast_router.http.application import Application
 from holdfast_router.operations import locks
 from holdfast_router.operations.holdings import ConnectionHolding
 from holdfast_router.operations.resumable import HoldSecrets, ResumableHolding
+from tests.languages import test_shell
 
-from .mutant import Mutant, Promise, Selection, patch
+from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _HOLD = (Selection(("tests/router/test_http_hold.py",)),)
 _END_CONNECTION = ConnectionHolding.end
@@ -22,6 +29,25 @@ def _gives_back_what_is_lost(self: ConnectionHolding, *, hung_up: bool) -> None:
 def _gives_back_on_a_hang_up(self: ResumableHolding, *, hung_up: bool) -> None:
     self._is_told &= not hung_up
     _END_RESUMABLE(self, hung_up=hung_up)
+
+
+def _in_shell_client(right: str, wrong: str) -> Apply:
+    """Make the tests of the shell client run a copy in which one text is replaced."""
+
+    def apply(monkeypatch: pytest.MonkeyPatch) -> None:
+        source = test_shell.CLIENT.read_text()
+        assert source.count(right) == 1, f"the shell client must contain {right!r} once"
+        folder = tempfile.TemporaryDirectory()
+        atexit.register(folder.cleanup)
+        copy = Path(folder.name, "holdfast.sh")
+        copy.write_text(source.replace(right, wrong))
+        monkeypatch.setattr(test_shell, "CLIENT", copy)
+
+    return apply
+
+
+def _shell_test(name: str) -> tuple[Selection]:
+    return (Selection((f"tests/languages/test_shell.py::{name}",)),)
 
 
 MUTANTS = (
@@ -48,5 +74,15 @@ MUTANTS = (
     Mutant(
         "a stopping router cuts its streams before it has sent left", Promise.TOLD,
         patch(Application, "has_holdings", False), _HOLD,
+    ),
+    Mutant(
+        "the shell client releases while descendants of a stopped job run", Promise.ONE_HOLDER,
+        _in_shell_client("|| ! _holdfast_find; }", "|| true; }"),
+        _shell_test("test_lock_is_kept_after_a_signal_until_the_last_descendant_has_ended"),
+    ),
+    Mutant(
+        "the shell client releases without its secret", Promise.NOTHING_LEFT,
+        _in_shell_client("${secret:+,", "${nothing:+,"),
+        _shell_test("test_a_command_keeps_its_input_and_its_exit_code_and_the_next_has_the_lock_at_once"),
     ),
 )  # fmt: skip
