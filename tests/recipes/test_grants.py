@@ -213,3 +213,32 @@ async def test_shielded_release_of_a_shared_semaphore_releases_the_permit_of_its
     await semaphore.acquire()
     await asyncio.shield(semaphore.release())
     assert [holder.token for holder in (await client.get("pool")).holders] == [kept]
+
+
+@pytest.mark.parametrize("helper", [asyncio.shield, asyncio.create_task])
+async def test_block_that_a_helper_task_leaves_records_the_run(client, helper):
+    job, stack = client.once("job", every=3600, retry=True), contextlib.AsyncExitStack()
+    await stack.enter_async_context(job)
+    assert repr(job) == "<Once 'job' held>"
+    await helper(stack.aclose())
+    assert await in_use(client) == []
+    with pytest.raises(holdfast.NotDue):
+        await job.acquire()
+
+
+async def test_helper_task_leaves_the_block_of_its_caller_or_raises(client, claim):
+    entered = asyncio.Future()
+
+    async def work():
+        async with claim as order:
+            entered.set_result(order)
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(work())
+    other = await entered
+    mine = await claim.__aenter__()
+    with pytest.raises(holdfast.NotHeld, match="several grants"):
+        await asyncio.shield(claim.__aexit__(None, None, None))
+    await asyncio.create_task(claim.__aexit__(None, None, None))
+    assert (mine.held, other.held) == (False, True)
+    task.cancel()

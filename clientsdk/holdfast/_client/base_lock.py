@@ -417,7 +417,8 @@ class BaseLock(Shared[Taker]):
         self._stop_block()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._hold.name!r} {self._hold.state.name.lower()}>"
+        hold = next((place for place in self._places if place._is_granted), self)._hold
+        return f"<{type(self).__name__} {hold.name!r} {hold.state.name.lower()}>"
 
 
 def without_steal(options: Options | None) -> Options | None:

@@ -292,10 +292,15 @@ class Lock(BaseLock[_Task]):
         raise lost from exc
 
     def _entered_by(self, task: _Task | None) -> Self:
-        """The block that ``task`` leaves."""
-        places = self._places
-        left = (place for place in places if place._task is not None and place._task.done())
-        return next((place for place in places if place._task is not None and place._body is task), next(left, self))
+        """Return the place whose block ``task`` leaves, which another task may have entered."""
+        entered = [place for place in self._places if place._task is not None]
+        found = (
+            [place for place in entered if place._body is task]
+            or [place for place in entered if place._task is not None and place._task.done()]
+            or [place for place in entered if place._body is _behind(task)]
+            or (entered if len(entered) == 1 else [self])
+        )
+        return found[0]
 
     def _rearm(self) -> None:
         if self._lost is not None and self._lost.is_set():
