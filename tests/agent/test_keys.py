@@ -90,3 +90,13 @@ def test_revoked_key_is_reported_as_unauthenticated(service, agent, key_file, na
     administer(service, lambda admin: admin.revoke_key(id_of(key_file.read_text())))
     with pytest.raises(Unauthenticated):
         client.acquire(name)
+
+
+@pytest.mark.parametrize("text", ["", "{wrong}"])
+def test_process_can_release_on_a_new_connection_while_its_key_file_is_invalid(agent, key_file, other, name, text):
+    token, _ = agent.client("process", key="").acquire(name)
+    key_file.write_text(text.format(wrong=key_file.read_text()[:-4] + "AAAA"))
+    agent.client("process", key="").release(name, token)
+    assert other.try_lock(name) is not None
+    with pytest.raises(holdfast.HoldfastError):
+        agent.client("another process", key="").acquire(name)

@@ -270,7 +270,7 @@ class AgentServer:
         if hello.version != PROTOCOL_VERSION:
             raise VersionMismatch(f"this agent speaks version {PROTOCOL_VERSION}, the caller {hello.version}")
         door.uses_key_file = not hello.key
-        hello.key = hello.key or self._key_of(door.caller.uid)
+        hello.key = hello.key or self._present_key(door.caller, hello.identity) or self._key_of(door.caller.uid)
         link = self._links.get(hello.key)
         is_good = link is not None and link.welcome is not None and link.refusal is None
         wait_s = 0.0 if is_good else self._failed_logins.wait_s(f"uid {door.caller.uid}")
@@ -300,6 +300,18 @@ class AgentServer:
                 f"set HOLDFAST_API_KEY, or start the agent with --key-file {uid}:FILE, a file with the key"
             )
         return key_of_file(file, f"--key-file {uid}")
+
+    def _present_key(self, caller: Caller, identity: str) -> str | None:
+        """Return the key that a known process has from its file, unless the service refuses that key.
+
+        The file may be empty or have a wrong key by now, and the process must still be able to release its locks."""
+        for tenant in {link.tenant for link in self._links.values()}:
+            process = self.agent.processes.get((caller.pid, identity, tenant))
+            if process is not None:
+                known = self._known[process]
+                if known.caller.uid == caller.uid and self._links[known.key].refusal is None:
+                    return known.key
+        return None
 
     def _keys_in_files(self, uids: set[int]) -> dict[int, str]:
         """Read the keys of these users. A file that cannot be read, perhaps while it is being written, is left out."""
