@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import wait
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from holdfast.address import Address
 from holdfast.clock import boottime_ms, wall_ms
@@ -26,7 +26,11 @@ from holdfast.wait_for_release import within
 
 T = TypeVar("T")
 
+UNCLOSED_MAX: Final = 64
+
 _links: weakref.WeakSet[Link] = weakref.WeakSet()
+_unclosed: dict[Link, None] = {}
+"""The latest links that were not closed. After ``asyncio.run`` nothing else keeps them alive for their farewell."""
 
 
 class Link(Connector):
@@ -68,6 +72,8 @@ class Link(Connector):
         self.waiter = self.loop.create_future
         self.flush_soon = partial(turn_end().put_off, self.core.flush)
         self._task = self.loop.create_task(self._run(), name="holdfast connection")
+        if self.says_farewell:
+            _keep_until_exit(self)
 
     async def open(self) -> None:
         """Connect to any of the routers; closed when that fails. Raises as :meth:`ready`."""
@@ -115,6 +121,7 @@ class Link(Connector):
 
     def _end_core(self) -> None:
         self.core.close()
+        _unclosed.pop(self, None)
         if self._timer is not None:
             self._timer.cancel()
 
@@ -237,6 +244,14 @@ class Link(Connector):
         if not self._broken.done():
             self._broken.set_result(None)
         self._keep_connected()
+
+
+def _keep_until_exit(link: Link) -> None:
+    earlier = [*_unclosed]
+    for at, each in enumerate(earlier):
+        if at <= len(earlier) - UNCLOSED_MAX or (each.loop.is_closed() and not each.core.keeps_alive):
+            _unclosed.pop(each, None)
+    _unclosed[link] = None
 
 
 def _after_fork() -> None:

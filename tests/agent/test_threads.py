@@ -647,3 +647,44 @@ def work():
 """
     operator.release(output_of(shared, program))
     assert not operator.get("handed").held
+
+
+LISTENS_BEFORE_FORK = """
+import os, threading, holdfast.sync
+client = holdfast.sync.connect()
+lock, called = client.lock(f"forked/{os.getpid()}", ttl=300), threading.Event()
+lock.on_lost(lambda reason: called.set())
+lost = lock.lost
+if not os.fork():
+    lock.acquire()
+    client.force_release(lock.name)
+    print(called.wait(10), lost.is_set(), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+@pytest.mark.parametrize("has_agent", [False, True])
+def test_loss_in_a_child_is_reported_to_listeners_from_before_the_fork(shared, service, has_agent):
+    environment = {**shared.environment, "HOLDFAST_URL": url_of(shared) if has_agent else service.url}
+    done = subprocess.run(
+        [sys.executable, "-c", LISTENS_BEFORE_FORK], env=environment, capture_output=True, text=True, check=True
+    )
+    assert done.stdout == "True True\n"
+
+
+RELEASED_BEFORE_THE_EXIT = """
+import asyncio, gc, holdfast, holdfast.sync
+async def acquire():
+    client = await holdfast.connect()
+    return (await client.lock("handed on", ttl=300, renew=False).acquire()).id
+lock_id = asyncio.run(acquire())  # The client hears nothing more until the program exits.
+gc.collect()
+holdfast.sync.connect().release(lock_id)
+"""
+
+
+def test_unrenewed_lock_that_was_released_by_id_unnoticed_is_free_after_the_exit(shared, operator):
+    subprocess.run([sys.executable, "-c", RELEASED_BEFORE_THE_EXIT], env=shared.environment, check=True)
+    with operator.lock("handed on", wait=LOST_S):
+        pass

@@ -65,9 +65,10 @@ class Lock(BaseLock[threading.Thread]):
             self._pid, self._sharing = os.getpid(), threading.RLock()
         with self._sharing:
             if is_forked or not any(place._is_used for place in self._places):
+                lost = self._of(threading.current_thread())._lost  # the program may have kept this event
                 self._relink()
                 self._reset()
-                self._asks = False
+                self._asks, self._lost = False, lost
 
     def _relink(self) -> None:
         """Replace the hold with an unused one on the current link."""
@@ -75,7 +76,9 @@ class Lock(BaseLock[threading.Thread]):
         if old.state is not IDLE and not old.core.closed:
             # Another object takes over the old hold, so that its end is not mistaken for the end of the new one.
             heir = self._another()
-            heir._hold, heir._lost, heir._is_named = old, self._lost, True
+            heir._hold, heir._is_named = old, True
+            if self._lost is not None and self._is_granted:
+                self._lost.set()  # here, because the heir could set it after the next acquire has cleared it
             old.listen(heir)
             self._link.surely(heir._discard)
         session = self._session() if self._session is not None else None
@@ -196,7 +199,6 @@ class Lock(BaseLock[threading.Thread]):
         """Acquire through this object itself. If the agent ends meanwhile and the URL names a router, go on there."""
         if self._link is not self._process.link and not self._remaining():
             self._relink()
-            self._lost = None
         began_ms, definite = boottime_ms(), True
         while True:
             try:
@@ -213,6 +215,8 @@ class Lock(BaseLock[threading.Thread]):
                     raise
                 began_ms = now_ms
                 self._relink()
+        if self._lost is not None or self._callbacks:
+            self._link.watch()  # the program may have asked for losses on an earlier link
         if self._lost is not None and self._lost.is_set():
             with self._sharing:
                 if not self._hold.reason:  # else it has been lost again

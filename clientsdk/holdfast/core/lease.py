@@ -644,6 +644,10 @@ class _Errand:
     ) -> None:
         if kind == CANCEL and self._group.writes.client == self._client:
             self._group.writes.unpin(self._token)
+        elif kind == SETTLE and status == Status.CHANGED:
+            # The lock is being revoked already, and the next holder waits for its release.
+            self._kind = RELEASE
+            self._issue()
 
     def failed(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, Rejected):
