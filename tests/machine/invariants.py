@@ -6,8 +6,9 @@ from itertools import combinations, compress
 
 from holdfast.protocol.frames import BELIEVED, Mode
 from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.deadlines import NEVER
 from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.rows import OFFER, POOLS, DelegatedHold, Hold, Lock, Session, Tenant, Waiter
+from holdfast_shard.machine.rows import OFFER, POOLS, DelegatedHold, Hold, Lease, Lock, Mark, Session, Tenant, Waiter
 from holdfast_shard.machine.work import SERVE
 from tests.machine.reference_book import are_nested
 
@@ -18,6 +19,15 @@ def check(machine: LockMachine) -> None:
     for tenant in machine._lock_table.tenants.values():
         assert tenant.held <= tenant.held_max
         assert tenant.waiters <= tenant.waiters_max
+
+
+def deadlines(machine: LockMachine) -> dict[Lease | Mark, int]:
+    """Return when each lease and each mark ends."""
+    lock_table = machine._lock_table
+    clients = [client for bucket in filter(None, lock_table.clients) for client in bucket.values()]
+    locks = [lock for table in filter(None, lock_table.tables) for names in table.values() for lock in names.values()]
+    leases = {lease: lease.deadline for client in clients for lease in client.leases.values()}
+    return leases | {mark: mark.until or NEVER for lock in locks for mark in (lock.marks or {}).values()}
 
 
 def is_behind(lock_table: LockTable, tenant: Tenant) -> bool:

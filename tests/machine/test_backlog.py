@@ -23,8 +23,12 @@ from tests.machine.traces import coordinating_trace, trace
 
 class CheckedWorld(World):
     def _apply(self, *given, **named):
+        before = invariants.deadlines(self.machine)
         answers = super()._apply(*given, **named)
         invariants.check_rows(self.machine)
+        for row, deadline in invariants.deadlines(self.machine).items():
+            old = before.get(row, deadline)
+            assert old == deadline or self.machine.clock_ms < old < deadline, "only what still lives is extended"
         return answers
 
 
@@ -100,6 +104,21 @@ class TestBeforeItsDeadlineIsMarked:
         assert one.look(Kind.SESSIONS).detail[0] == []
         assert one.acquire("a", lease=lease).status == Status.LEASE_ENDED
         assert one.acquire("a", session=b"t" * 16).status == Status.LEASE_ENDED
+
+    def test_an_expired_session_is_not_revived_by_its_seal(self, cluster: Cluster, one: Client) -> None:
+        lease = one.open(b"s" * 16, ttl=200)
+        overdue(cluster)
+        other = cluster.client()
+        sealed = other.op(Kind.SEAL, token=one.number, lease=lease, options=Options(session=b"s" * 24))
+        assert sealed.status == Status.LEASE_ENDED
+
+    def test_a_withdrawal_does_not_overtake_an_offer_that_is_put_off(self, cluster: Cluster, one: Client) -> None:
+        cluster.allow(held=10)
+        overdue(cluster)
+        offer, withdrawal = Op(Kind.MARK, 0, "q/a", MarkKind.OFFER, ttl=0), Op(Kind.WITHDRAW, 0, "q/a")
+        answers = one.batch([offer, withdrawal, Op(Kind.WITHDRAW, 0, "q/b")])
+        assert [answer.status for answer in answers] == [Status.MOVED, Status.MOVED, Status.NOT_HELD]
+        assert one.batch([withdrawal])[0].status == Status.NOT_HELD
 
     def test_an_expired_waiter_is_passed_over(self, cluster: Cluster, one: Client) -> None:
         token = one.acquire("a").token

@@ -6,6 +6,8 @@ from bisect import bisect_right
 from collections import deque
 from typing import Final
 
+from holdfast.protocol.limits import SESSION_ID_BYTES
+
 from .deadlines import NEVER, Timed
 from .lock_table import EXPIRED, TIMED_OUT, LockTable
 from .rows import Client, Hold, Lease, Lock, Mark, Session, Tenant, Waiter
@@ -60,7 +62,8 @@ class Expiry:
     def mark_what_is_met(self, client: Client, slot: int, name: str, number: int, session: bytes) -> None:
         """Handle the passed deadlines of what an operation names, ahead of the tenant's other deadlines."""
         lock_table = self._lock_table
-        for lease in (client.leases.get(number), lock_table.session(client.tenant, session)):
+        # Whatever its incarnation: a SEAL names one that the session does not have yet.
+        for lease in (client.leases.get(number), lock_table.session(client.tenant, session[:SESSION_ID_BYTES])):
             if lease is not None:
                 lock_table.end_if_due(lease)
         self.mark_name(client.tenant, slot, name)

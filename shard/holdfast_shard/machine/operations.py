@@ -579,11 +579,13 @@ NAMED: Final = frozenset(
 _CLAIM: Final = int(Kind.CLAIM)
 _MEETS_CROWDS: Final = frozenset(int(kind) for kind in (Kind.ACQUIRE, Kind.FORCE, Kind.SETTLE, Kind.MARK))
 """Kinds that may go through all holders or waiters of their name."""
+_OVERWRITING: Final = frozenset(int(kind) for kind in (Kind.MARK, Kind.WITHDRAW, Kind.UNMARK, Kind.FORCE))
+"""Kinds that a client may send for one name in one batch, and that must take effect in that order."""
 _FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
 
 
 class Operations:
-    __slots__ = ("_acquire", "_expiry", "_lock_table", "_owned", "handlers")
+    __slots__ = ("_acquire", "_expiry", "_lock_table", "_owned", "_put_off", "handlers")
 
     def __init__(self, lock_table: LockTable, owned: bytes) -> None:
         """``owned``: by slot, whether this group has it."""
@@ -591,6 +593,8 @@ class Operations:
         self._owned = owned
         self._acquire = Acquire(lock_table)
         self._expiry = Expiry(lock_table)
+        self._put_off: set[str] = set()
+        """Names of which an operation of an ``_OVERWRITING`` kind in this batch has to be sent again."""
         self.handlers: dict[int, Handler] = {
             int(Kind.OPEN): self._open,
             int(Kind.ACQUIRE): self._acquire,
@@ -666,6 +670,8 @@ class Operations:
             if answer[3] is not None:
                 details[at] = answer[3]
         client.tenant.account.writes += applied
+        if self._put_off:
+            self._put_off.clear()
         return Answers(bytes(statuses), tokens, deadlines, details)
 
     def _apply_strained(
@@ -673,6 +679,17 @@ class Operations:
         options: Options,
     ) -> Answer:  # fmt: skip
         """Apply an operation of a tenant that has unmarked deadlines, or has worked on crowded names in this entry."""
+        if kind in _OVERWRITING and name in self._put_off:
+            return ASK_AGAIN
+        answer = self._apply_or_put_off(kind, client, seq, slot, name, number, token, ttl, wait, options)
+        if kind in _OVERWRITING and answer[0] == ASK_AGAIN[0]:
+            self._put_off.add(name)
+        return answer
+
+    def _apply_or_put_off(
+        self, kind: int, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
         lock_table, tenant = self._lock_table, client.tenant
         self._expiry.mark_what_is_met(client, slot, name, number, options.session)
         if tenant.crowd_steps >= lock_table.work.steps_max:
