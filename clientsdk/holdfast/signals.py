@@ -33,7 +33,7 @@ class Signal(Generic[T]):
         self._value = value
         waiters, self._waiters = self._waiters, {}
         for waiter in waiters:
-            if not waiter.done():
+            if not waiter.done() and not waiter.get_loop().is_closed():
                 waiter.set_result(value)
 
     async def wait(self) -> T:

@@ -688,3 +688,22 @@ def test_unrenewed_lock_that_was_released_by_id_unnoticed_is_free_after_the_exit
     subprocess.run([sys.executable, "-c", RELEASED_BEFORE_THE_EXIT], env=shared.environment, check=True)
     with operator.lock("handed on", wait=LOST_S):
         pass
+
+
+EXITS_WITH_LISTENERS = """
+import asyncio, atexit, os
+atexit.register(lambda: print([(signal.value.name, lock.held) for lock, signal in locks]))  # runs after the SDK's
+import holdfast
+async def acquire(renew):
+    lock = await (await holdfast.connect()).lock(f"exits/{renew}", renew=renew).acquire()
+    lock.on_lost(lambda reason: os._exit(1))
+    return lock, lock.lost
+locks = [asyncio.run(acquire(renew)) for renew in (True, False)]
+"""
+
+
+def test_exit_counts_as_the_owners_release_and_not_as_a_loss(shared):
+    done = subprocess.run(
+        [sys.executable, "-c", EXITS_WITH_LISTENERS], env=shared.environment, capture_output=True, text=True, check=True
+    )
+    assert done.stdout == "[('RELEASED', False), ('RELEASED', False)]\n", done.stderr

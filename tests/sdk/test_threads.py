@@ -153,14 +153,16 @@ with client:
 
 async def test_a_close_that_is_interrupted_closes_all_the_same(service: Service) -> None:
     program = """
-import signal, threading, time
+import signal, threading, time, traceback
 import holdfast.sync
 
 class Limit(Exception):
     pass
 
 def limit(number, frame):
-    raise Limit
+    if any(caller.f_code.co_name == "run" for caller, _ in traceback.walk_stack(frame)):
+        raise Limit
+    signal.setitimer(signal.ITIMER_REAL, 0.0002)  # Under load the signal can arrive before close() has begun.
 
 signal.signal(signal.SIGALRM, limit)
 for turn in range(40):

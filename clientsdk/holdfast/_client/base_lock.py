@@ -416,6 +416,11 @@ class BaseLock(Shared[Taker]):
             self.let_go()
         self._stop_block()
 
+    def hold_released(self) -> None:
+        """The exiting program has released the lock, or handed it over."""
+        if self._lost is not None:
+            self._notify_release()
+
     def __repr__(self) -> str:
         hold = next((place for place in self._places if place._is_granted), self)._hold
         return f"<{type(self).__name__} {hold.name!r} {hold.state.name.lower()}>"

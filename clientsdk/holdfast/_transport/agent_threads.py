@@ -185,9 +185,6 @@ class AgentLink:
     def shielded(self, waiter: Answered) -> Answered:
         return waiter
 
-    def current_task(self) -> None:
-        """Return None: threads have no tasks."""
-
     def advance(self) -> None:
         self.core.check_clocks()
 

@@ -595,6 +595,18 @@ class Hold(AbstractHold):
             self.group.hand_over(self.name, self.token)
         self.leave_to_its_caller()
 
+    def end_at_exit(self, *, is_wanted: bool) -> None:
+        """Release the lock, or hand it over if it is not renewed.
+
+        Either counts as the owner's release, not as a loss. A listener that has ``hold_released`` is told."""
+        notify = getattr(self._listener, "hold_released", None) if self.state is HELD else None
+        if is_wanted:
+            self.give_up()
+        elif self.state is HELD:
+            self.hand_over()
+        if notify is not None:
+            notify()
+
     # Going on in another run of the program.
 
     def save(self) -> SavedHold:
@@ -748,10 +760,7 @@ class PlainLease(LockLease):
         self.close()
 
     def give_up(self) -> None:
-        if self.wanted:
-            self._hold.give_up()
-        elif self._hold.state is HELD:
-            self._hold.hand_over()
+        self._hold.end_at_exit(is_wanted=self.wanted)
 
     def unwanted(self) -> None:
         """It runs out by itself."""
