@@ -126,6 +126,25 @@ def test_secrets_are_not_among_the_arguments_of_curl(cluster, tmp_path):
 
 
 @needs("curl")
+@pytest.mark.long
+def test_lost_lock_is_not_released_while_a_process_survives_the_signals(cluster):
+    script = f"""
+. {CLIENT}
+_holdfast_signal() {{ _holdfast_find; }} # Signals have no effect, as on a process of another user.
+holdfast_lock survivor --ttl 120 -- sh -c 'echo $$; exec sleep 600'
+echo $?
+"""
+    with Program(["sh", "-c", script], cluster) as program:
+        pid = int(program.said())
+        try:
+            break_lock(cluster, "survivor")
+            assert program.said() == "143"
+            assert state(cluster, "survivor")["holders"]
+        finally:
+            os.kill(pid, signal.SIGKILL)
+
+
+@needs("curl")
 def test_job_is_killed_with_its_supervisor(cluster):
     with Program(job_of("killed", "echo $$; exec sleep 600"), cluster) as program:
         pid = program.said()

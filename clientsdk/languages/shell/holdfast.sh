@@ -47,8 +47,7 @@ _holdfast_supervise() {
   if _holdfast_acquire; then
     _holdfast_start "$@"
     _holdfast_keep
-    [ -z "$lost" ] || _holdfast_stop
-    _holdfast_release
+    if [ -z "$lost" ] || _holdfast_stop; then _holdfast_release; fi
     _holdfast_close
     echo >&8
   fi
@@ -161,13 +160,15 @@ _holdfast_keep() {
   done
 }
 
-# Stops the job after a loss: with TERM, and with KILL a second later or when the lease ends.
+# Stops the job after a loss: with TERM, and with KILL a second later or when the lease ends. Fails if a process
+# survives, such as one of another user: then the lock must not pass on before its deadline.
 _holdfast_stop() {
   echo "holdfast: $name is lost: $lost" >&2
   code=143 limit=$((now + 1000 < until - 100 ? now + 1000 : until - 100))
   _holdfast_signal TERM CONT
   while _holdfast_now && [ "$now" -lt "$limit" ] && _holdfast_find; do sleep 0.02; done
   while _holdfast_signal KILL && _holdfast_now && [ "$now" -lt $((limit + 5000)) ]; do sleep 0.02; done
+  ! _holdfast_find
 }
 
 # Sends signals to all processes of the job. Fails if there are none.
