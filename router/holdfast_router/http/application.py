@@ -222,7 +222,7 @@ class Application:
         if self._is_closed:
             holding.end(hung_up=False)
             with after_a_change():
-                raise Unavailable("this router is stopping and has given the lock back: try another one")
+                raise Unavailable("this router is stopping and has ended the request: try another one")
         self._holdings[holding] = None
         request.exchange.expect_heard(holding.ttl_ms)
 
