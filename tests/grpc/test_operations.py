@@ -287,6 +287,7 @@ async def test_refusal_of_a_steal_is_definite_only_without_a_request_id(channel,
         stranger.acquire(name, steal=True, request_id=request_id),
         api.acquire(name, steal=True, request_id=request_id, session="not a session"),
         stranger.locks("ForceRelease", pb.ForceReleaseRequest(name=name, request_id=request_id)),
+        stranger.admin("BreakTenantLock", apb.BreakTenantLockRequest(name=name, request_id=request_id)),
     ):
         assert (await refused(call)).details["ErrorInfo"].metadata["definite"] == definite
 

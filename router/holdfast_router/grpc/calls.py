@@ -19,6 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Overloaded, Unauthenticated
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.servers.connections import AddressLimit
+from holdfast.v1.admin_pb2 import BreakTenantLockRequest
 from holdfast.v1.locks_pb2 import AcquireRequest, BatchRequest, ForceReleaseRequest
 
 from ..meta.directory import Directory, Gone
@@ -33,7 +34,7 @@ LOOKS: Final = ("Get", "List", "Check", "Watch")
 """How the names of rpcs begin that change nothing."""
 PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End")
 """Rpcs that holders need to keep or to let go of what they have."""
-TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch")
+TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
 """Rpcs that may take a lock from its holder."""
 BEARER: Final = "bearer "
 REQUEST_ID_CHARS_MAX: Final = 255
@@ -317,7 +318,7 @@ def _may_have_robbed(method: MethodDescriptor, message: Any) -> bool:
         return any(_may_have_robbed(method, part) for part in parts)
     if isinstance(message, AcquireRequest):
         return message.steal and bool(message.request_id)
-    if isinstance(message, ForceReleaseRequest):
+    if isinstance(message, ForceReleaseRequest | BreakTenantLockRequest):
         return bool(message.request_id)
     return message is None and method.name in TAKING_RPCS
 
