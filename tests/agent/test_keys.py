@@ -33,6 +33,16 @@ def id_of(key):
     return key.split("_")[1]
 
 
+def wait_until_acquires_use(key, client, other, name):
+    def acquires_with_the_key():
+        token, _ = client.acquire(name)
+        [holder] = other.get(name).holders
+        client.release(name, token)
+        return holder.key == id_of(key)
+
+    wait_until(acquires_with_the_key, "the agent uses the new key")
+
+
 @pytest.fixture
 def name():
     return secrets.token_hex(8)
@@ -63,6 +73,7 @@ def test_process_keeps_its_locks_when_its_key_file_is_replaced(service, agent, k
     released, broken = [(f"{name}/{number}", before.acquire(f"{name}/{number}")[0]) for number in (1, 2)]
     key_file.write_text(new_key(service))
     after = agent.client("process", key="")
+    wait_until_acquires_use(key_file.read_text(), after, other, name)
     after.ask(AgentMsg.LISTEN)
     agent.reload()
     after.release(*released)
@@ -75,14 +86,7 @@ def test_process_keeps_its_locks_when_its_key_file_is_replaced(service, agent, k
 def test_open_connection_moves_to_the_new_key_in_its_file(service, agent, key_file, other, name):
     client, key = agent.client(key=""), new_key(service)
     key_file.write_text(key)
-
-    def acquires_with_the_new_key():
-        token, _ = client.acquire(name)
-        [holder] = other.get(name).holders
-        client.release(name, token)
-        return holder.key == id_of(key)
-
-    wait_until(acquires_with_the_new_key, "the agent uses the new key")
+    wait_until_acquires_use(key, client, other, name)
 
 
 def test_revoked_key_is_reported_as_unauthenticated(service, agent, key_file, name):
