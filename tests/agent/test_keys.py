@@ -104,3 +104,25 @@ def test_process_can_release_on_a_new_connection_while_its_key_file_is_invalid(a
     assert other.try_lock(name) is not None
     with pytest.raises(holdfast.HoldfastError):
         agent.client("another process", key="").acquire(name)
+
+
+def test_lock_of_an_older_key_can_be_released_after_the_newer_key_was_revoked(service, agent, key_file, other, name):
+    first, key = agent.client("process", key=""), new_key(service)
+    token, _ = first.acquire(name)
+    key_file.write_text(key)
+
+    def acquires_with_the_new_key():
+        probe, _ = first.acquire(f"{name}/probe")
+        [holder] = other.get(f"{name}/probe").holders
+        first.release(f"{name}/probe", probe)
+        return holder.key == id_of(key)
+
+    wait_until(acquires_with_the_new_key, "the agent uses the new key")
+    administer(service, lambda admin: admin.revoke_key(id_of(key)))
+    with pytest.raises(Unauthenticated):
+        first.acquire(f"{name}/refused")
+    second = agent.client("process", key="")
+    with pytest.raises(Unauthenticated):
+        second.acquire(f"{name}/refused")
+    second.release(name, token)
+    assert other.try_lock(name) is not None

@@ -302,15 +302,16 @@ class AgentServer:
         return key_of_file(file, f"--key-file {uid}")
 
     def _present_key(self, caller: Caller, identity: str) -> str | None:
-        """Return the key that a known process has from its file, unless the service refuses that key.
+        """Return a valid key that a known process has from its file: its present one, or one that it has locks under.
 
         The file may be empty or have a wrong key by now, and the process must still be able to release its locks."""
         for tenant in {link.tenant for link in self._links.values()}:
             process = self.agent.processes.get((caller.pid, identity, tenant))
-            if process is not None:
-                known = self._known[process]
-                if known.caller.uid == caller.uid and self._links[known.key].refusal is None:
-                    return known.key
+            if process is None or self._known[process].caller.uid != caller.uid:
+                continue
+            for key in (self._known[process].key, *self._links):
+                if self._links[key].refusal is None and process.uses(self._links[key].upstream):
+                    return key
         return None
 
     def _keys_in_files(self, uids: set[int]) -> dict[int, str]:
@@ -422,7 +423,8 @@ class AgentServer:
             process = self.agent.processes.get((caller.pid, hello.identity, scope))
             if process is not None and (door.uses_key_file or process.upstream is link.upstream):
                 self._known[process] = replace(self._known[process], caller=caller)  # its user may have changed
-                self._change_key(process, hello.key)
+                if not process.uses(link.upstream):
+                    self._change_key(process, hello.key)
                 return process
         pidfd = pidfd_of(door.socket, caller, door.accepted_ms)
         return self._new_process(hello.identity, link, Known(caller, hello.key, pidfd, door.uses_key_file))
