@@ -673,6 +673,7 @@ class Reference(Book):
         for hold in self.holders(name):
             if hold.request == request and hold.revocation is None:
                 hold.told = self.level >= 2
+                hold.kept = None if self.level >= 5 else hold.kept
                 return (Status.OK, hold.token, hold.lease.deadline - self.clock, None)
         for waiter in self.queue(name):
             if waiter.request == request and not self.is_void(waiter):

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import HoldsView, Kind, Options, Status
+from holdfast.protocol.frames import BELIEVED, HoldsView, Kind, Options, Status
 
 REQUEST, SESSION = b"r" * 16, b"s" * 16
 FIRST, SECOND = SESSION + b"1" * 8, SESSION + b"2" * 8
@@ -33,6 +33,16 @@ def test_copy_of_a_cancelled_request_is_a_new_try(one):
     first = one.acquire("a", request=REQUEST).token
     one.op(Kind.CANCEL, "a", token=one.seq)
     assert one.acquire("a", request=REQUEST).token > first
+
+
+def test_release_by_a_third_party_waits_for_the_deadline_that_a_copy_was_told(cluster, one, two, three):
+    options = Options(request=REQUEST)
+    token = one.op(Kind.ACQUIRE, "a", token=BELIEVED, ttl=1000, options=options).token
+    two.op(Kind.RENEW, "a", token=token, ttl=5000)
+    assert three.op(Kind.ACQUIRE, "a", token=BELIEVED, options=options).deadline == 5000
+    two.release("a", token)
+    cluster.pass_time(4999)
+    assert one.check("a", token)
 
 
 def test_request_id_is_remembered_for_its_name_and_for_ten_minutes(cluster, one):

@@ -355,6 +355,8 @@ class Acquire:
             if lock_table.level >= 2:
                 lock_table.touch(lock)
                 item.flags |= TOLD
+            if lock_table.level >= HARDENED:
+                item.kept = None  # the copy's caller relies on the present deadline
             return (OK, item.token, item.lease.deadline - lock_table.clock, None)
         if item is not None and not lock_table.is_void(item):
             lock_table.end_ticket(item, Reason.CANCELLED)
