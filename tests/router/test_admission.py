@@ -88,7 +88,7 @@ async def test_a_used_up_rate_is_refused_with_which_how_much_and_when(service: S
         rounds += 1
         refusal = sdk.refusal
     assert (refusal.quota, refusal.limit) == ("rate", RATE)
-    assert 0 < refusal.retry_after_ms <= 1000 * (BURST + 1) / RATE
+    assert 0 < refusal.retry_after_ms <= 1000 * rounds * (BURST + 1) / RATE, "each round waits behind the last"
     assert sdk.refusal.retry_after_ms > refusal.retry_after_ms, "after those who were told before"
     after = await status(service)
     assert after["throttled"]["rate"] == before["throttled"]["rate"] + rounds * BURST + 1
