@@ -78,9 +78,9 @@ class Lock(BaseLock[_Task]):
     ) -> None:
         BaseLock.__init__(self, link, name, ttl_ms, wait_ms, options, session, renew)
         self._task: asyncio.Task[object] | None = None
-        """Whose body to cancel on loss; set while inside ``async with``."""
+        """The task to cancel on a loss. It is set inside ``async with``."""
         self._behind: _Task | None = None
-        """Who goes on with the lock when the task has ended that acquired or entered it."""
+        """The task that continues with the lock after the task that acquired or entered it has ended."""
         self._cancelled = False
         self._cancelling = self._cancelling_behind = 0
         """How often the two were being cancelled before the block."""
@@ -128,7 +128,7 @@ class Lock(BaseLock[_Task]):
 
     @property
     def lost(self) -> Signal[Reason]:
-        """``await lock.lost`` ends, with the reason, when the lock is not held any more (``RELEASED`` when let go)."""
+        """``await lock.lost`` returns the reason once the lock is no longer held (``RELEASED`` after a release)."""
         mine = self._mine()
         mine._check_unambiguous()
         if mine._lost is None:
@@ -343,7 +343,7 @@ class Lock(BaseLock[_Task]):
 class Semaphore(Lock):
     """``permits`` of the ``capacity`` permits that go by one name; held, renewed and lost like a lock.
 
-    The capacity is that of whoever holds or awaits permits already; asking with another raises
+    Clients that hold or await permits have fixed the capacity. A request with another capacity raises
     :class:`CapacityMismatch`.
     """
 
@@ -363,13 +363,13 @@ class Semaphore(Lock):
 
 
 def _is_a_call_of_ours(task: _Task) -> bool:
-    """Whether all its work was to acquire, as with Python 3.11's ``wait_for``: it did so for whoever awaited it."""
+    """Tell whether the task only acquired for a task that awaits it, as in Python 3.11's ``wait_for``."""
     code = getattr(task.get_coro(), "cr_code", None)
     return code is not None and code.co_filename.startswith(_OURS)
 
 
 def _behind(task: _Task | None) -> _Task | None:
-    """Who awaits the end of ``task``, itself or by ``wait_for``, and goes on then with what it has acquired."""
+    """Find the task that awaits ``task``, directly or by ``wait_for``, and then continues with its lock."""
     for callback, _ in getattr(task, "_callbacks", None) or ():
         if type(callback) is FunctionType:  # of gather and others, which go on with nothing
             continue

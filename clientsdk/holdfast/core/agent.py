@@ -57,7 +57,7 @@ _CLOSED: Final = "the client was closed, or belongs to the parent process"
 
 
 class AgentTransport(Dialer, Protocol):
-    """What the core needs from the code that does its I/O."""
+    """The interface between the core and the code that does its I/O."""
 
     def start(self, step: Step, /) -> None:
         """Run a step for a caller. It may have ended when this returns."""

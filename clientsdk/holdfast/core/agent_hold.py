@@ -46,7 +46,7 @@ _RELEASE: Final = int(AgentMsg.RELEASE)
 
 
 class HoldOwner(Backend, Protocol):
-    """What a hold uses of :class:`holdfast.core.agent.AgentCore`, which documents these members."""
+    """The members of :class:`holdfast.core.agent.AgentCore` that a hold uses. That class documents them."""
 
     pool: AgentPool
     asked: set[AgentHold]

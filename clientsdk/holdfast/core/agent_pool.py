@@ -64,7 +64,7 @@ class Connection(Protocol):
 
 
 class Dialer(Protocol):
-    """What the pool needs from a transport."""
+    """The interface between the pool and a transport."""
 
     @property
     def path(self) -> str:

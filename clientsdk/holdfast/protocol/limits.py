@@ -16,7 +16,7 @@ LOCK_ID_CHARACTERS_MAX: Final = 1024
 """Longer text is no LockID; those that are made have at most some 750."""
 
 INCARNATION_BYTES: Final = 8
-"""What follows the id of a sealed session, to tell it from other sessions that had or will have the same id."""
+"""The size of the value that follows the id of a sealed session and tells it from other sessions with that id."""
 SESSION_ID_BYTES: Final = 16
 REQUEST_ID_MS: Final = 600_000
 """How long a group remembers a request id after its hold has ended or its steal has taken effect."""
