@@ -123,6 +123,7 @@ class Router:
             formation.secret,
             self.limiter,
             budgets=self._budgets,
+            read_refusal=self._requests.read_refusal,
             note=self._auditor.note,
             administration=self.administration,
             authenticate=self.directory.authenticate,

@@ -115,6 +115,17 @@ async def test_large_reads_throttle_reads_but_not_writes(flooder: holdfast.Clien
         pass
 
 
+async def test_large_reads_over_http_are_refused_with_429(service: LocalCluster, flooder: holdfast.Client) -> None:
+    await asyncio.gather(*(flooder.lock("doc", shared=True, metadata="m" * 250).acquire() for _ in range(100)))
+    headers = {"Authorization": f"Bearer {os.environ['HOLDFAST_API_KEY']}"}
+    batch = {"operations": [{"op": "get", "name": "doc"}] * 40}
+    async with httpx.AsyncClient(base_url=service.http_url, headers=headers, timeout=30, trust_env=False) as http:
+        assert (await http.post("/v1/batch", json=batch)).status_code == 200
+        refused = await http.post("/v1/batch", json=batch)
+    assert (refused.status_code, "retry-after" in refused.headers) == (429, True)
+    assert "bytes read per second" in refused.json()["detail"]
+
+
 @pytest.mark.long
 async def test_holder_keeps_its_locks_through_a_flood_and_a_restart_of_the_router() -> None:
     with LocalCluster(shape=Shape(1, 2, 1)) as cluster, fresh_tenant(cluster, plan="free"):

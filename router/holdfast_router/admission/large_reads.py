@@ -14,6 +14,8 @@ SMALL_BYTES: Final = 4096
 """Responses up to this size are not counted."""
 BYTES_PER_OPERATION: Final = 2048
 """Bytes that a tenant may read at each router for each operation of its rate and its burst."""
+TRANSLATED_WEIGHT: Final = 4
+"""A byte that is read over HTTP or gRPC counts as this many: the router decodes it and encodes it again."""
 RATE_MIN: Final = 100
 BURST_MIN: Final = 512
 """A lower rate or burst counts as this one."""

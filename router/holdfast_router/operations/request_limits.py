@@ -128,6 +128,13 @@ def has_priority(asked: Any) -> bool:
     return _KINDS.get(asked, Kind.GET) in frames.PRIORITY
 
 
+def is_read(asked: Struct) -> bool:
+    """Tell whether a request only reads."""
+    if isinstance(asked, Batch):
+        return all(map(is_read, asked.operations))
+    return kind_of(type(asked)) >= frames.FIRST_READ
+
+
 def charge_of(asked: Struct) -> tuple[int, bool]:
     """How many operations a request is charged as, and whether all are priority operations."""
     if not isinstance(asked, Batch):

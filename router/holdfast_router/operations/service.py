@@ -20,7 +20,7 @@ from holdfast.errors import HoldfastError, NotHeld, after_a_change
 from holdfast.protocol.administration import LOOKS, AdminRequest, AdminResult, BreakLock
 from holdfast.protocol.changes import CHANGE_ID_BYTES
 from holdfast.protocol.errors import NotFound
-from holdfast.protocol.frames import FIRST_READ, encode
+from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import GroupRole, Refusal, SlotTable, refusal_of
 from holdfast.protocol.permissions import check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
@@ -36,7 +36,7 @@ from .holdings import Holding
 from .local_link import Links
 from .locks import LockOperations
 from .priority import within_budget
-from .request_limits import AdmissionGuard, kind_of
+from .request_limits import AdmissionGuard, is_read
 from .requests import (
     Acquire,
     Batch,
@@ -90,6 +90,7 @@ class Operations:
         limiter: RateLimiter,
         *,
         budgets: PriorityBudgets,
+        read_refusal: Callable[[int], HoldfastError | None],
         note: Note,
         administration: Administration,
         authenticate: Callable[[str, str], Principal],
@@ -107,6 +108,7 @@ class Operations:
         level 5, too, such a release revokes a hold and does not free it."""
         self._admission = AdmissionGuard(limiter)
         self._budgets = budgets
+        self._read_refusal = read_refusal
         signer = TextSigner(secret)
         self._locks = LockOperations(self._core_of, self._holding_core_of, signer, HoldSecrets(secret))
         self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms)
@@ -133,6 +135,8 @@ class Operations:
     async def _admitted(self, caller: Caller, asked: A, carry_out: Callable[[Caller, A], Awaitable[R]]) -> R:
         outcome: object = None
         try:
+            if is_read(asked) and (throttled := self._read_refusal(caller.tenant)) is not None:
+                raise throttled
             admitted = partial(self._admission.admitted, caller.tenant, asked, partial(carry_out, caller, asked))
             outcome = result = await within_budget(self._budgets, caller, asked, admitted)
             return result
@@ -150,7 +154,7 @@ class Operations:
         if isinstance(asked, Batch):
             for one, result in zip_longest(asked.operations, outcome if isinstance(outcome, list) else ()):
                 self._count(caller, one, refusal_of(result) if isinstance(result, HoldfastError) else result)
-        elif kind_of(type(asked)) >= FIRST_READ:
+        elif is_read(asked):
             meter.reads += 1
         else:
             meter.writes += 1

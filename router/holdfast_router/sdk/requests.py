@@ -12,7 +12,7 @@ from zlib import crc32
 
 import msgspec
 
-from holdfast.protocol.errors import BadMessage, Code, HoldfastError, Moved, Overloaded, TooLarge
+from holdfast.protocol.errors import BadMessage, Code, HoldfastError, Moved, Overloaded, Throttled, TooLarge
 from holdfast.protocol.frames import (
     FIRST_READ,
     PRIORITY,
@@ -35,7 +35,7 @@ from holdfast.protocol.tracing import decode_traced_request
 
 from ..admin.audit import Auditor, acts_of
 from ..admission.decision import LATER, RATE, Decision, Denied
-from ..admission.large_reads import SMALL_BYTES, LargeReads
+from ..admission.large_reads import SMALL_BYTES, TRANSLATED_WEIGHT, LargeReads
 from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets, PriorityRequest
 from ..dispatch.group import GroupDispatch
@@ -143,7 +143,7 @@ class Requests:
                 tracer.end_batch(batch, caller.connection, refusal)
             return
         if kind == _READ and not priority and self._large_reads.buckets:
-            throttled = self._large_reads.refusal(tenant.number, tenant.quotas, now)
+            throttled = self.read_refusal(tenant.number)
             if throttled is not None:
                 self._refuse(caller, group, batch, refusal_of(throttled))
                 return
@@ -355,9 +355,15 @@ class Requests:
             self._groups.drop_caller(caller)
         self._routes.gone(caller)
 
-    def _charge_read(self, number: int, size: int) -> None:
+    def read_refusal(self, number: int) -> Throttled | None:
+        """Return the error for a read of a tenant that has read too many bytes, or None if it may read."""
+        tenant = self._directory.tenants.get(number)
+        return None if tenant is None else self._large_reads.refusal(number, tenant.quotas, self._loop.time())
+
+    def _charge_read(self, caller: ClientConnection, number: int, size: int) -> None:
         if size > SMALL_BYTES and (tenant := self._directory.tenants.get(number)) is not None:
-            self._large_reads.charge(number, tenant.quotas, size, self._loop.time())
+            weight = TRANSLATED_WEIGHT if caller.is_router else 1
+            self._large_reads.charge(number, tenant.quotas, weight * size, self._loop.time())
 
     def deliver(self, group: int, outcome: Outcome) -> None:
         batch = outcome.batch
@@ -367,7 +373,7 @@ class Requests:
             caller.settle(outcome)
             return
         if batch.kind == _READ and not batch.priority and outcome.answers is not None:
-            self._charge_read(batch.tenant, len(outcome.answers))
+            self._charge_read(caller, batch.tenant, len(outcome.answers))
         if caller.connection.closed:
             return  # Its operations in flight ended with it.
         caller.answered(batch.operations)
