@@ -274,6 +274,8 @@ def _grants(beliefs: list[Belief], calls: list[Call], forced: list[Call]) -> lis
     grants: dict[int, Grant] = {}
     for belief in beliefs:
         acquire, ended_min = belief.acquire, belief.until_s
+        if acquire.looks and all(deadline <= at for at, deadline in acquire.looks):
+            ended_min = acquire.began  # the caller read its grant after the deadline, and never relied on it
         for taker in forced:
             if taker is not acquire and taker.ended >= acquire.began:
                 ended_min = min(ended_min, max(taker.began, acquire.began))
