@@ -6,6 +6,7 @@ Each load prepares what it needs, calls ``begin`` and then repeats its operation
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import os
 import time
@@ -80,6 +81,19 @@ async def short_leases(tenant: Tenant) -> None:
     """holds 900 locks with a TTL of 3 s"""
     await tenant.client.lock_all(FULL_BATCH[:900], ttl=3).acquire()
     await tenant.repeat(asyncio.Event().wait)
+
+
+async def shortest_leases(tenant: Tenant) -> None:
+    """holds as many locks as it can with a TTL of 0.15 s"""
+    names = itertools.cycle(FULL_BATCH[: FREE.held])
+    await tenant.repeat(lambda: asyncio.gather(*(hold(tenant.client, next(names), 0.15) for _ in range(FREE.burst))))
+
+
+async def hold(client: holdfast.Client, name: str, ttl: float) -> None:
+    """Keep a lock until it is lost."""
+    with contextlib.suppress(holdfast.HoldfastError):
+        async with client.lock(name, ttl=ttl):
+            await asyncio.Event().wait()
 
 
 async def release_batches(tenant: Tenant) -> None:
@@ -165,7 +179,7 @@ async def deleted(tenant: Tenant) -> None:
 LOADS = {
     load.__name__: load
     for load in (
-        withdraw, renew, short_leases, release_batches, release_singly, other_priority, renew_over_http, kept_answers,
-        deep_offers, tree_release, marks_expire, deleted,
+        withdraw, renew, short_leases, shortest_leases, release_batches, release_singly, other_priority,
+        renew_over_http, kept_answers, deep_offers, tree_release, marks_expire, deleted,
     )
 }  # fmt: skip
