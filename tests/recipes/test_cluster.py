@@ -55,7 +55,8 @@ holdfast.exit_handlers.SIGTERM_GRACE_S = 1
 client = holdfast.sync.connect()
 with contextlib.suppress(SystemExit), client.election("e", ttl=600).campaign():
     print(flush=True)
-    time.sleep(600)
+    while True:  # in short sleeps, as above
+        time.sleep(0.05)
 while True:
     with contextlib.suppress(SystemExit), client.election("another").campaign():
         time.sleep(600)
