@@ -575,7 +575,7 @@ def test_who_lets_a_lock_run_out_has_it_for_all_of_its_ttl(machine: Machine) -> 
     wire.acquire(A, ttl_ms=30_000, renews=False)
     lock = wire.answer()
     release(wire, A, lock.token)
-    machine.pass_time(9_000)
+    machine.pass_time(1_800)
     again = held(wire, ttl_ms=30_000, renews=False)
     assert again.remaining_ms > 29_000
 

@@ -96,9 +96,9 @@ def _tells_a_deadline_of_its_own(self: Reply, token: int, until_ms: float) -> fl
     return _TOLD(self, token, max(until_ms, self.arrived_ms + 30_000.0))
 
 
-def _believes_who_has_let_go(self: AdoptedLock, process: Holder, claimed: ClaimedHold) -> None:
+def _believes_who_has_let_go(self: AdoptedLock, process: Holder, upstream: Upstream, claimed: ClaimedHold) -> None:
     claimed.is_released = False
-    _ADOPTED(self, process, claimed)
+    _ADOPTED(self, process, upstream, claimed)
 
 
 def _passes_those_who_wait(self: IdleLocks, name: str) -> int:
