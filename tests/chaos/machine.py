@@ -1,4 +1,4 @@
-"""What tests of faults need of the machine."""
+"""The programs and privileges that fault tests need on this machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``str.isprintable`` and ``str.isdecimal`` accept in each version of Python, as ranges of code points in hex.
+"""The characters that ``str.isprintable`` and ``str.isdecimal`` accept in each Python, as ranges of hex code points.
 
 Python 3.11 to 3.15 follow Unicode 14.0, 15.0, 15.1, 16.0 and 17.0. Each version lists what it adds to those before it.
 ``tests/protocol/test_characters.py`` compares the tables with the interpreter that runs it.

@@ -33,7 +33,7 @@ class Lost(Told, frozen=True, kw_only=True):
     reason: Annotated[
         str, Meta(description="`stolen`, `forced`, `released`, `expired`, or `left` by a router that stops.")
     ]
-    text: Annotated[str, Meta(description="The reason given by whoever took it.")] = ""
+    text: Annotated[str, Meta(description="The reason given by the client that took the lock.")] = ""
 
 
 class Holding(ABC):

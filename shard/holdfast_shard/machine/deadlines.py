@@ -68,7 +68,7 @@ class Timers(Timed):
         """Nothing is due before."""
         self._buckets = [Bucket(_before(-1))]
         self._bounds = [self._buckets[0].bound]
-        """Of the buckets. The first bucket also takes the keys below its bound."""
+        """The lower bound of each bucket. The first bucket also takes the keys below its bound."""
         self._soonest: Timed | None = None
         """The first item, as long as it is timed and due at ``quiet_until``."""
 

@@ -1,4 +1,4 @@
-"""What time does: mark what has run out, then free it, to the living only and a bounded part of both per entry."""
+"""Expiry: flag the rows whose deadline has passed, then free them. Each entry does a bounded part of both steps."""
 
 from __future__ import annotations
 

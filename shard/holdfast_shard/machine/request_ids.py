@@ -1,4 +1,4 @@
-"""What a group remembers of request ids after their holds and waiters are gone (``docs/protocol.md``, Request ids)."""
+"""Records of request ids that outlast their holds and waiters (``docs/protocol.md``, Request ids)."""
 
 from __future__ import annotations
 

@@ -68,11 +68,11 @@ class Tenant(Timed):
     def __init__(self, number: int, stamp: int = 0, group_timers: Timers | None = None) -> None:
         self.number = number
         self.timers = Timers(group_timers, number)
-        """Of all its rows, and of itself once it is gone."""
+        """The deadlines of the tenant's rows, and of the tenant itself once it is deleted."""
         self.is_strained = False
         """Whether in this entry it has deadlines that are not marked yet, or has been charged ``crowd_steps``."""
         self.crowd_steps = 0
-        """What its operations on crowded names have cost in this entry."""
+        """The cost, in this entry, of the tenant's operations on crowded names."""
         self.work = 0
         """Rows that were marked, freed, dequeued, revoked or examined for it so far. No part of the state."""
         self.last_token = stamp << TOKENS_PER_SECOND_BITS
@@ -277,8 +277,8 @@ class Session(Lease):
         self.origins: dict[int, tuple[int, int]] = {}
         """Token of a hold that was handed over to it -> (client, seq) of the acquire that got it. From level 2 on."""
         self.over: list[int] | None = None
-        """Of :meth:`next_over`: the seqs or tokens that are left, last first. No part of the state, for it follows from
-        the rest; what others have freed meanwhile may still stand here."""
+        """The seqs or tokens that :meth:`next_over` has still to return, last first. The list is derived from the state
+        and is not part of it. It may name items that have been freed since."""
 
     def holds(self) -> list[Hold]:
         return [self.held[token] for token in sorted(self.held)]

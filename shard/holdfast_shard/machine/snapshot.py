@@ -272,7 +272,7 @@ class Export:
         self._slots: list[dict[int, dict[str, Lock]] | None] = [None if table else {} for table in lock_table.tables]
         """As ``_buckets``: the rows that are not written yet, or None before they are copied."""
         self._leases: dict[Client, dict[int, Lease]] = {}
-        """Of the clients that are written: the leases among which sessions are not written yet."""
+        """For each client that has been written, the leases that may include sessions still to be written."""
         self._unfreed: list[Lease | Hold | Waiter] = []
         self._were_there: set[Lease | Hold | Waiter] = set()
         """Rows that changed while ``_unfreed`` was written, and so may have been freed since the snapshot began."""

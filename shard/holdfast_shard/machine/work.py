@@ -15,7 +15,7 @@ UNLIMITED: Final = 1 << 60
 CROWD_MAX = 32  # no Final: compiled code would have the number in it, and tests could not lower it
 """So many holders, waiters or pools of one name may be read without a charge."""
 TREE_STEPS: Final = 4
-"""What it costs to find out whether a tree lock can be granted: each of its folders has to be looked up."""
+"""The cost of checking whether a tree lock can be granted, which looks up each of its folders."""
 
 PASS_ON: Final = 0
 """Grant a name to the waiters that fit."""
