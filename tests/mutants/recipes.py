@@ -44,7 +44,7 @@ async def _records_failures(self: Once, *, lost_for_certain: bool = False) -> ob
 
 
 def _stays_in_one_window(self: Once) -> None:
-    self._window_ms = self._every_ms
+    self._called_ms = self._window_ms = self._windows.every_ms
 
 
 def _withdraws_without_a_token(self: Finish) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import tzinfo
 from typing import Any, TypeVar
 
 from holdfast.arguments import (
     Seconds,
-    every_ms_of,
     metadata_of,
     options_of,
     reason_of,
@@ -21,6 +21,7 @@ from holdfast.core.session import SessionCore
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import Options
 from holdfast.protocol.names import check_name
+from holdfast.recipes._windows import windows_of
 from holdfast.recipes.claims import ClaimSteps, History, choice_of
 from holdfast.recipes.lock_set import Contended, LockSetSteps, sorted_names
 from holdfast.recipes.once import OnceSteps
@@ -72,11 +73,12 @@ def new_steal(
 
 def new_once(
     kind: type[AnyOnce], link: Connector, name: str, every: Seconds, retry: bool, ttl: Seconds, wait: Seconds | None,
-    metadata: bytes | str,
+    metadata: bytes | str, timezone: str | tzinfo | None = None, offset: Seconds = 0, tolerance: Seconds = 0,
 ) -> AnyOnce:  # fmt: skip
     check_name(name)
     options = options_of(metadata=metadata)
-    return kind(link, name, ttl_ms_of(ttl), wait_ms_of(wait), options, every_ms_of(every), bool(retry))
+    windows = windows_of(every, timezone, offset, tolerance)
+    return kind(link, name, ttl_ms_of(ttl), wait_ms_of(wait), options, windows, bool(retry))
 
 
 def new_claim(

@@ -1,0 +1,115 @@
+"""The windows of ``once``: where they begin, and what a window mark says about them.
+
+A mark is a Unix time in milliseconds, and it only rises. Jobs with plain windows, which are multiples of ``every`` in
+Unix time, record the start of the window. Jobs with a time zone or an offset record the time of the run, and avoid
+multiples of ``every``. So hosts with either kind of window can share a job while its arguments are being changed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from holdfast.arguments import Seconds, every_ms_of
+from holdfast.errors import InvalidArgument
+
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+DAY_MS: Final = 86_400_000
+CLOCK_CHANGE_MS_MAX: Final = 3 * 3_600_000
+"""The most by which a time zone that sets its clocks back makes a window longer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Windows:
+    """A window begins whenever the zone's clock shows a multiple of ``every_ms`` plus ``offset_ms``."""
+
+    every_ms: int
+    zone: tzinfo | None
+    offset_ms: int
+    tolerance_ms: int
+
+    @property
+    def are_plain(self) -> bool:
+        return self.zone is None and not self.offset_ms
+
+    @property
+    def longest_ms(self) -> int:
+        """The longest time from the first call that counts for a window to the end of that window."""
+        return self.tolerance_ms + self.every_ms + (0 if self.zone is None else CLOCK_CHANGE_MS_MAX)
+
+    def start_for_call(self, now_ms: int) -> int:
+        """Return the start of the window for which a call at ``now_ms`` counts."""
+        return self.start_at(now_ms + self.tolerance_ms)
+
+    def start_at(self, time_ms: int) -> int:
+        """Return the start of the window that contains ``time_ms``. It never falls as ``time_ms`` rises."""
+        # After the clocks were set back, the latest start may be one that the clock showed before the change.
+        readings = {time_ms + self._utc_offset_ms(at_ms) for at_ms in (time_ms, time_ms - DAY_MS)}
+        edges = {reading - (reading - self.offset_ms) % self.every_ms for reading in readings}
+        edges |= {edge - self.every_ms for edge in edges}
+        return max(start for edge in edges for start in self._starts_of(edge) if start <= time_ms)
+
+    def mark_for_call(self, now_ms: int) -> int:
+        """Return the mark that records a run which begins at ``now_ms``."""
+        start_ms = self.start_for_call(now_ms)
+        if self.are_plain:
+            return start_ms
+        mark_ms = max(start_ms, now_ms)
+        looks_plain = mark_ms % self.every_ms == 0
+        return mark_ms + 1 if looks_plain and self.start_at(mark_ms + 1) == start_ms else mark_ms
+
+    def is_due(self, now_ms: int, mark_ms: int) -> bool:
+        """Return whether a call at ``now_ms`` is to run, if the last run has left ``mark_ms``."""
+        if mark_ms % self.every_ms == 0 and now_ms + self.tolerance_ms < mark_ms + self.every_ms:
+            return False  # the mark of a plain window does not say when the job ran, so that window has to end first
+        return mark_ms < self.start_for_call(now_ms)
+
+    def _starts_of(self, edge_ms: int) -> list[int]:
+        """Return the Unix times at which a window begins because the zone's clock reaches the reading ``edge_ms``."""
+        before, after = self._utc_offset_ms(edge_ms - DAY_MS), self._utc_offset_ms(edge_ms + DAY_MS)
+        starts = [edge_ms - shift for shift in (before, after) if self._utc_offset_ms(edge_ms - shift) == shift]
+        if not starts:
+            # The clock skips this reading. The window begins with the jump, which is when cron makes up for the job.
+            times = range(edge_ms - after, edge_ms - before + 1)
+            return [times[bisect_left(times, True, key=lambda time_ms: self._utc_offset_ms(time_ms) != before)]]
+        # If the clock shows this reading twice, an hourly job runs both times and a daily job only the first time.
+        return starts if self.every_ms <= before - after else starts[:1]
+
+    def _utc_offset_ms(self, time_ms: int) -> int:
+        if self.zone is None:
+            return 0
+        offset = (EPOCH + timedelta(milliseconds=time_ms)).astimezone(self.zone).utcoffset()
+        return (offset or timedelta()) // timedelta(milliseconds=1)
+
+
+def windows_of(every: Seconds, timezone: str | tzinfo | None, offset: Seconds, tolerance: Seconds) -> Windows:
+    """Check the arguments of ``once`` that describe its windows."""
+    every_ms = every_ms_of(every)
+    offset_ms = _ms_of(offset, "offset", every_ms - 1, f"at least 0 and less than every ({every_ms / 1000:.12g} s)")
+    tolerance_ms = _ms_of(tolerance, "tolerance", every_ms // 2, f"from 0 to half of every ({every_ms / 2000:.12g} s)")
+    return Windows(every_ms, _zone_of(timezone), offset_ms, tolerance_ms)
+
+
+def _ms_of(value: Seconds, name: str, most_ms: int, allowed: str) -> int:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    try:
+        if 0 <= seconds <= most_ms / 1000:
+            return round(seconds * 1000)
+    except (TypeError, ValueError, ArithmeticError):
+        allowed = "a number of seconds or a datetime.timedelta"
+    raise InvalidArgument(f"{name} must be {allowed}, got {value!r:.60}")
+
+
+def _zone_of(timezone: str | tzinfo | None) -> tzinfo | None:
+    if timezone is None or isinstance(timezone, tzinfo):
+        return timezone
+    expected = f"timezone must be a name such as 'Europe/Berlin' or a datetime.tzinfo, got {timezone!r:.60}"
+    if not isinstance(timezone, str):
+        raise InvalidArgument(expected)
+    try:
+        return ZoneInfo(timezone)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise InvalidArgument(f"{expected}. If the name is right, install the package tzdata") from None
