@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import sys
 import time
+from typing import Final
 
-if sys.platform == "linux":
+_HAS_CLOCKS: Final = hasattr(time, "clock_gettime")
+
+if _HAS_CLOCKS and hasattr(time, "CLOCK_BOOTTIME"):
 
     def boottime_ms() -> float:
         """Milliseconds; CLOCK_BOOTTIME counts suspended time, which ``time.monotonic`` does not."""
         return time.clock_gettime(time.CLOCK_BOOTTIME) * 1000.0
 
-elif sys.platform == "darwin":
+elif _HAS_CLOCKS and sys.platform == "darwin":
 
     def boottime_ms() -> float:
         """Milliseconds; this clock counts suspended time on macOS, which ``time.monotonic`` does not."""
@@ -26,6 +29,6 @@ else:
 
 def wall_ms() -> float:
     """Milliseconds of Unix time, also where a test has frozen ``time.time``."""
-    if sys.platform == "win32":
+    if not _HAS_CLOCKS:
         return time.time() * 1000.0
     return time.clock_gettime(time.CLOCK_REALTIME) * 1000.0

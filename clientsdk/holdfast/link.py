@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import ssl
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
@@ -13,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, TypeVar
 
+from holdfast._util.fork import after_fork_in_child
 from holdfast.address import Address
 from holdfast.clock import boottime_ms, wall_ms
 from holdfast.connector import FAREWELL_LOOK_S, FAREWELL_S, RETRY_S, Connector
@@ -277,4 +277,4 @@ def _farewell() -> None:
     wait(said, FAREWELL_S)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork_in_child(_after_fork)

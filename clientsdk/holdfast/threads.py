@@ -40,6 +40,7 @@ _SIGNALS: Final = [
 _BLOCK, _UNBLOCK, _SET = (getattr(signal, name, 0) for name in ("SIG_BLOCK", "SIG_UNBLOCK", "SIG_SETMASK"))
 # ``signal.pthread_sigmask`` makes an enum of each signal that it returns, which takes a tenth of a call's time.
 _mask: Final = getattr(_signal, "pthread_sigmask", None) or (lambda how, signals: ())
+_CAN_BLOCK: Final = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
 
 _TASKS: Final = "/proc/self/task"
 
@@ -63,7 +64,7 @@ class _Main:
 def signals_can_be_blocked(now_ms: float) -> bool:
     """Whether no thread but the main one, which asks, and ours could get them."""
     is_recent = now_ms <= _Main.counted_ms + COUNTED_MS and _Main.counted == _thread._count()
-    if not is_recent and sys.platform == "linux":
+    if not is_recent and _CAN_BLOCK:
         _Main.counted_ms, _Main.counted = now_ms, _thread._count()
         blocks = set(_mask(_BLOCK, ()))
         if not blocks.issuperset(_SIGNALS):  # or this is a handler that runs within block_signals

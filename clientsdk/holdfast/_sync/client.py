@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from datetime import tzinfo
 from types import TracebackType
 from typing import Any, Self
 
@@ -171,12 +172,16 @@ class Client:
         name: str,
         *,
         every: Seconds,
+        timezone: str | tzinfo | None = None,
+        offset: Seconds = 0,
+        tolerance: Seconds = 0,
         retry: bool = False,
         ttl: Seconds = 30.0,
         wait: Seconds | None = 0,
         metadata: bytes | str = b"",
     ) -> Once:
-        return new_once(Once, self._client._link, name, every, retry, ttl, wait, metadata)._bind(self._process)
+        once = new_once(Once, self._client._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
+        return once._bind(self._process)
 
     def claim_any(
         self,

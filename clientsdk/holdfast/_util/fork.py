@@ -1,0 +1,12 @@
+"""Hooks for forked children, on the systems that can fork."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+
+def after_fork_in_child(callback: Callable[[], object]) -> None:
+    """Call ``callback`` in each forked child. Do nothing on a system without ``fork``, such as Windows."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=callback)
