@@ -226,4 +226,7 @@ def test_the_days_to_come_cannot_be_cleaned(connect: Callable[[], Session]) -> N
 
 def test_the_command_says_what_it_prints(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([]) == 2
-    assert capsys.readouterr() == ("", "usage: python -m holdfast.fencing postgresql | psql --single-transaction\n")
+    assert capsys.readouterr() == (
+        "",
+        "usage: python -m holdfast.fencing postgresql [--schema NAME] | psql -v ON_ERROR_STOP=1\n",
+    )

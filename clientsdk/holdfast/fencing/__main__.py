@@ -3,14 +3,27 @@
 from __future__ import annotations
 
 import sys
-from importlib import resources
+
+from holdfast.errors import InvalidArgument
+from holdfast.fencing._postgresql_script import install_script
+
+_USAGE = "usage: python -m holdfast.fencing postgresql [--schema NAME] | psql -v ON_ERROR_STOP=1"
 
 
 def main(arguments: list[str]) -> int:
-    if arguments != ["postgresql"]:
-        print("usage: python -m holdfast.fencing postgresql | psql --single-transaction", file=sys.stderr)
+    match arguments:
+        case ["postgresql"]:
+            schema = None
+        case ["postgresql", "--schema", name]:
+            schema = name
+        case _:
+            print(_USAGE, file=sys.stderr)
+            return 2
+    try:
+        print(install_script(schema), end="")
+    except InvalidArgument as error:
+        print(error, file=sys.stderr)
         return 2
-    print(resources.files("holdfast.fencing").joinpath("postgresql.sql").read_text(), end="")
     return 0
 
 

@@ -1,47 +1,49 @@
-"""Transactions of PostgreSQL that refuse to run too late, with psycopg 3, asyncpg, SQLAlchemy or Django.
+"""Transactions of PostgreSQL that refuse to run too late, with psycopg, psycopg2, asyncpg, SQLAlchemy or Django.
 
     from holdfast.fencing import postgresql
 
-    with client.lock("accounts/7") as lock, connection.transaction():
-        postgresql.fence(connection, "accounts/7", lock.token)
-        connection.execute("UPDATE accounts SET balance = balance + 10 WHERE id = 7")
+    with client.lock("accounts/7") as lock:
+        postgresql.claim(connection, "accounts/7", lock.token)
+        (balance,) = connection.execute("SELECT balance FROM accounts WHERE id = 7").fetchone()
+        with connection.transaction():
+            postgresql.fence(connection, "accounts/7", lock.token)
+            connection.execute("UPDATE accounts SET balance = %s WHERE id = 7", [balance + 10])
 
-With a connection or session of asyncio, write ``await postgresql.fence(…)``. :func:`create` installs what it needs.
+With a connection or session of asyncio, await each function. :func:`create` installs what the others need.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
-from importlib import resources
-from inspect import isawaitable
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final, Protocol, overload
 
 from holdfast.errors import InvalidArgument
 from holdfast.fencing import TokenTooOld, check_token
+from holdfast.fencing._postgresql_drivers import Driver, Steps, run
+from holdfast.fencing._postgresql_script import install_script
 
-__all__ = ["create", "fence"]
+__all__ = ["claim", "create", "fence"]
 
 _UNDEFINED_FUNCTION: Final = "42883"
+_UNDEFINED_TABLE: Final = "42P01"
 
-_FENCE: Final = "SELECT holdfast_fence(%s, %s)"
-
-# One statement, for some drivers send no more at once. It looks first, because a role that may not create anything is
-# refused even if all is there. After a serialization failure all is there, too: another program has just installed it.
+# A role that may not upgrade the functions of release 0.4.0 goes on using them. They need the row of the resource ''.
 _CREATE: Final = """\
 DO $create$
-DECLARE
-    script text := $script$SCRIPT$script$;
 BEGIN
-    IF to_regclass('holdfast_fences') IS NULL OR 3 > (
-        SELECT count(*) FROM pg_proc
-        WHERE proname LIKE 'holdfast_fence%' AND pg_function_is_visible(oid) AND strpos(script, prosrc) > 0
-    ) THEN
-        EXECUTE script;
+    EXECUTE $script$SCRIPT$script$;
+EXCEPTION WHEN insufficient_privilege OR read_only_sql_transaction THEN
+    IF to_regclass('holdfast_fences') IS NULL OR to_regprocedure('holdfast_fence(text, bigint)') IS NULL THEN
+        RAISE;
     END IF;
-EXCEPTION WHEN serialization_failure THEN
-    NULL;
+    RAISE WARNING 'could not upgrade holdfast_fence: %', SQLERRM USING HINT = 'Install it again as its owner.';
+    BEGIN
+        INSERT INTO holdfast_fences VALUES ('', 0) ON CONFLICT DO NOTHING;
+    EXCEPTION WHEN insufficient_privilege OR read_only_sql_transaction OR serialization_failure THEN
+        NULL;
+    END;
 END $create$"""
 
 
@@ -50,6 +52,40 @@ class AsyncConnection(Protocol):
 
     @property
     def execute(self) -> Callable[..., Awaitable[Any]]: ...
+
+
+@overload
+def claim(connection: AsyncConnection, resource: str, token: int) -> Coroutine[Any, Any, None]: ...
+@overload
+def claim(connection: Any, resource: str, token: int) -> None: ...
+def claim(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, None] | None:
+    """Commit ``token``, so that no earlier holder can change what you read afterwards::
+
+        postgresql.claim(session, "accounts/7", lock.token)
+        balance = session.scalar(select(Account.balance).where(Account.id == 7))
+
+    Call it after acquiring the lock, outside a transaction. Later reads need no :func:`fence`, and their transactions
+    may be read-only or rolled back. Writes still need it.
+
+    Waits until other transactions with this ``resource`` have ended. Raises :class:`~holdfast.fencing.TokenTooOld` if
+    it has seen a newer token.
+    """
+    check_token(token)
+
+    def steps(driver: Driver) -> Steps:
+        if driver.in_transaction():
+            raise InvalidArgument(
+                "claim must be called outside a transaction, because it commits the token: commit or roll back first"
+            )
+        try:
+            yield from _check(driver, resource, token)
+        except BaseException:
+            with suppress(Exception):  # the connection may be lost, and the first error says more
+                yield driver.rollback()
+            raise
+        yield driver.commit()
+
+    return run(connection, steps)
 
 
 @overload
@@ -66,76 +102,58 @@ def fence(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
     Waits until other transactions with this ``resource`` have ended. Raises :class:`~holdfast.fencing.TokenTooOld` if
     it has seen a newer token; PostgreSQL then refuses all else that the transaction tries. In a pipeline of psycopg,
     that is an error of psycopg's own when the pipeline ends.
+
+    If the library has not sent BEGIN yet, as in a new session of SQLAlchemy, the token is committed first, and stays
+    even if the transaction is rolled back. Otherwise it is committed with the transaction: call :func:`claim` before a
+    transaction whose reads you use after a rollback.
     """
     check_token(token)
-    return _execute(connection, _FENCE, (resource, token))
+
+    def steps(driver: Driver) -> Steps:
+        if driver.autocommits():
+            raise InvalidArgument(
+                "begin a transaction first: a fence lasts until the one that it is in has ended. To read, call claim"
+            )
+        if driver.is_idle():
+            yield from _check(driver, resource, token)
+            # The library keeps its transaction, with the same isolation level. The commit unlocks the resource.
+            yield driver.execute("COMMIT AND CHAIN")
+        yield from _check(driver, resource, token)
+
+    return run(connection, steps)
 
 
 @overload
-def create(connection: AsyncConnection) -> Coroutine[Any, Any, None]: ...
+def create(connection: AsyncConnection, *, schema: str | None = None) -> Coroutine[Any, Any, None]: ...
 @overload
-def create(connection: Any) -> None: ...
-def create(connection: Any) -> Coroutine[Any, Any, None] | None:
-    """Install what :func:`fence` needs, unless it is there::
+def create(connection: Any, *, schema: str | None = None) -> None: ...
+def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any, None] | None:
+    """Install or upgrade what :func:`claim` and :func:`fence` need, unless it is up to date::
 
         with psycopg.connect(url) as connection:
             postgresql.create(connection)
 
-    ``python -m holdfast.fencing postgresql`` prints it, for ``psql`` and migrations.
+    All roles must use the same token table, so the database raises the error HF002 if the table is in a schema that
+    this role does not search. Pass ``schema`` to install in that schema even then, if its data is separate.
+
+    ``python -m holdfast.fencing postgresql`` prints the SQL, for ``psql`` and migrations.
     """
-    script = resources.files("holdfast.fencing").joinpath("postgresql.sql").read_text()
-    return _execute(connection, _CREATE.replace("SCRIPT", script))
+    script = install_script(schema)
+
+    def steps(driver: Driver) -> Steps:
+        yield driver.execute(_CREATE.replace("SCRIPT", script) if schema is None else script)
+
+    return run(connection, steps)
 
 
-def _execute(
-    connection: Any, statement: str, values: tuple[str, int] | None = None
-) -> Coroutine[Any, Any, None] | None:
-    """Run a statement as the library of ``connection`` does it; one with values only in a transaction."""
-    if hasattr(connection, "registry"):  # a scoped session of SQLAlchemy
-        connection = connection()
-    if hasattr(connection, "run_sync"):  # SQLAlchemy with asyncio
-        return connection.run_sync(_execute, statement, values)  # type: ignore[no-any-return]
-    if hasattr(connection, "get_bind"):  # a session of SQLAlchemy
-        connection = connection.connection()
-
-    numbered = statement % ("$1", "$2") if values else statement
-    arguments: tuple[Any, ...] = (statement, values)
-    if hasattr(connection, "exec_driver_sql"):  # SQLAlchemy
-        in_transaction = not connection.connection.autocommit
-        execute = connection.exec_driver_sql
-        text = numbered if connection.dialect.paramstyle == "numeric_dollar" else statement
-        arguments = (text, values, {"no_parameters": True})  # without this, % has a meaning even if there are none
-    elif hasattr(connection, "is_in_transaction"):  # asyncpg
-        in_transaction = connection.is_in_transaction()
-        execute, arguments = connection.execute, (numbered, *(values or ()))
-    elif hasattr(connection, "get_autocommit"):  # Django
-        in_transaction = not connection.get_autocommit()
-        execute = connection.cursor().execute
-    elif hasattr(connection, "info"):  # psycopg
-        in_transaction = not connection.autocommit or connection.info.transaction_status != 0
-        execute = connection.cursor().execute
-    else:
-        raise InvalidArgument(f"needs a connection of psycopg, asyncpg, SQLAlchemy or Django, not {connection!r}")
-    if values and not in_transaction:
-        raise InvalidArgument("begin a transaction first: a fence lasts until the one that it is in has ended")
-    with _errors():
-        answer = execute(*arguments)
-    return _awaited(answer) if isawaitable(answer) else None
-
-
-async def _awaited(answer: Awaitable[object]) -> None:
-    with _errors():
-        await answer
-
-
-@contextmanager
-def _errors() -> Iterator[None]:
+def _check(driver: Driver, resource: str, token: int) -> Steps:
+    """Call ``holdfast_fence`` and translate its errors."""
     try:
-        yield
+        yield driver.execute("SELECT holdfast_fence(%s, %s)", (resource, token))
     except Exception as error:
         cause = error.__cause__ or error  # SQLAlchemy and Django wrap what the driver raises
         if late := re.search(r'token (\d+) is too old for "(.*)", which has seen (\d+)', str(cause), re.DOTALL):
             raise TokenTooOld(late[2], int(late[1]), int(late[3])) from None
-        if getattr(cause, "sqlstate", None) == _UNDEFINED_FUNCTION:
+        if getattr(cause, "sqlstate", getattr(cause, "pgcode", None)) in (_UNDEFINED_FUNCTION, _UNDEFINED_TABLE):
             error.add_note("Install it with holdfast.fencing.postgresql.create(connection)")
         raise

@@ -1,12 +1,99 @@
--- Transactions of PostgreSQL that refuse to run too late. Install as often as you like, each time in one transaction:
---   python -m holdfast.fencing postgresql | psql --single-transaction
+-- Transactions of PostgreSQL that refuse to run too late. This statement installs or upgrades a table and its functions,
+-- and changes nothing if they are up to date:
+--   python -m holdfast.fencing postgresql | psql -v ON_ERROR_STOP=1
 --
--- Begin each transaction that reads or writes what a lock guards with the lock's name and token:
+-- Begin each transaction that reads or writes what a lock guards with the lock's name and token, and commit it even if
+-- it only reads:
 --   SELECT holdfast_fence('orders/7', 42);
 
-SELECT pg_advisory_xact_lock(hashtext('holdfast_fences'));  -- two programs may install at the same time
+DO $install$
+DECLARE
+    requested name := NULL;  -- a schema that is to have its own tokens, even if other schemas have some
+    caller_path text := current_setting('search_path');
+    copies name[];  -- the schemas that have the table
+    target name;
+    function_path text;
+    locked boolean := false;
+    waited boolean := false;
+BEGIN
+
+-- Check without the lock first, so that programs do not wait for each other when there is nothing to do.
+LOOP
+    -- At REPEATABLE READ, pg_class may be out of date. to_regclass is not, but needs the right to use the schema.
+    copies := ARRAY(
+        SELECT nspname FROM pg_namespace n WHERE nspname !~ '^pg_' AND CASE
+            WHEN EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'holdfast_fences') THEN true
+            WHEN has_schema_privilege(n.oid, 'USAGE') THEN to_regclass(format('%I.holdfast_fences', nspname)) IS NOT NULL
+        END ORDER BY nspname
+    );
+    target := coalesce(requested, (
+        SELECT entry FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (entry, place)
+        WHERE entry = ANY (copies) ORDER BY place LIMIT 1
+    ));
+
+    IF target IS NULL AND copies <> '{}' THEN
+        RAISE 'holdfast_fences is already in the schema %, which the role % does not search',
+            quote_ident(copies[1]), quote_ident(current_user)
+            USING ERRCODE = 'HF002', HINT = format(
+                'A second table would let late writes in. Add %1$I to the search_path of this role, and run: '
+                'GRANT USAGE ON SCHEMA %1$I TO %2$I; GRANT SELECT, INSERT, UPDATE ON %1$I.holdfast_fences TO %2$I. '
+                'If the schemas share no data, name the schema to install in: create(connection, schema=...).',
+                copies[1], current_user
+            );
+    ELSIF requested IS NULL AND cardinality(copies) > 1 THEN
+        -- Release 0.4.0 made a table for each role that has a schema of its own name. Other copies may be intended.
+        IF target = current_user THEN
+            RAISE 'holdfast_fences must be in one schema, got %', array_to_string(copies, ', ')
+                USING ERRCODE = 'HF002', HINT =
+                    'Roles that use different tables do not fence each other. Merge the tables as docs/fencing.md '
+                    'shows. If the schemas share no data, name the schema to use: create(connection, schema=...).';
+        ELSIF NOT locked THEN
+            RAISE WARNING 'holdfast_fences is in the schemas %, whose users do not fence each other',
+                array_to_string(copies, ', ');
+        END IF;
+    ELSIF target IS NULL AND waited AND current_setting('transaction_isolation') <> 'read committed' THEN
+        RAISE 'another transaction may have installed holdfast_fences in another schema'
+            USING ERRCODE = 'serialization_failure', HINT = 'Repeat the transaction.';
+    END IF;
+
+    target := coalesce(target, current_schema());
+    IF target IS NULL OR target ~ '^pg_' OR to_regnamespace(quote_ident(target)) IS NULL THEN
+        RAISE 'holdfast_fences needs a permanent schema that exists, got %', coalesce(requested::text, caller_path)
+            USING ERRCODE = 'invalid_schema_name';
+    END IF;
+
+    -- The functions use the table of their own schema, whatever the caller's role, search path and temporary tables.
+    function_path := format('%I, pg_temp', target);
+    IF target = ANY (copies) AND (
+        SELECT count(*) = 3 AND max(substring(prosrc FROM '-- version ([0-9]+)')::int) >= 2 FROM pg_proc
+        WHERE pronamespace = to_regnamespace(quote_ident(target))
+            AND proname IN ('holdfast_fence', 'holdfast_fence_all', 'holdfast_fence_clean')
+            AND 'search_path=' || function_path = ANY (proconfig)
+    ) THEN
+        RETURN;
+    END IF;
+
+    EXIT WHEN locked;
+    waited := NOT pg_try_advisory_xact_lock(hashtext('holdfast_fences'));
+    PERFORM pg_advisory_xact_lock(hashtext('holdfast_fences'));
+    locked := true;
+    PERFORM FROM pg_am LIMIT 0;  -- opening another table refreshes the cache that to_regclass reads
+END LOOP;
+
+-- Another transaction has installed it since this one took its snapshot.
+IF target = ANY (copies) AND NOT EXISTS (
+    SELECT FROM pg_class WHERE relnamespace = to_regnamespace(quote_ident(target)) AND relname = 'holdfast_fences'
+) THEN
+    RETURN;
+END IF;
+
+IF NOT has_schema_privilege(target, 'USAGE') THEN
+    RAISE 'permission denied for schema %', target USING ERRCODE = 'insufficient_privilege';
+END IF;
+PERFORM set_config('search_path', function_path, true);
 
 -- The newest token of each resource. The resource '' stands for all that are not here: see holdfast_fence_clean.
+-- That row is missing after TRUNCATE and in a schema-only dump, which means the same as the token 0.
 CREATE TABLE IF NOT EXISTS holdfast_fences (
     resource text COLLATE "C" PRIMARY KEY,
     token bigint NOT NULL
@@ -18,6 +105,7 @@ INSERT INTO holdfast_fences VALUES ('', 0) ON CONFLICT DO NOTHING;
 CREATE OR REPLACE FUNCTION holdfast_fence(resource text, token bigint) RETURNS void LANGUAGE plpgsql
 SET search_path FROM CURRENT AS $$
 #variable_conflict use_column
+-- version 2
 DECLARE
     is_new boolean;
     newest bigint;
@@ -42,8 +130,18 @@ BEGIN
     ELSE
         -- This snapshot may be older than the last cleaning. A lock of the row tells.
         SELECT token INTO newest FROM holdfast_fences WHERE resource = '' FOR SHARE;
+        IF NOT FOUND THEN
+            -- The insert fails with 40001 if the row is newer than the snapshot. It is undone at once, because
+            -- transactions with other resources would wait for it.
+            BEGIN
+                INSERT INTO holdfast_fences VALUES ('', 0) ON CONFLICT DO NOTHING;
+                RAISE SQLSTATE 'HF000';
+            EXCEPTION WHEN SQLSTATE 'HF000' THEN
+                NULL;
+            END;
+        END IF;
     END IF;
-    IF newest IS NULL OR newest > holdfast_fence.token THEN
+    IF is_new IS NULL OR newest > holdfast_fence.token THEN
         RAISE 'token % is too old for "%", which has seen %', holdfast_fence.token, holdfast_fence.resource, newest
             USING ERRCODE = 'HF001',
             HINT = 'Another holder has had the lock since. Acquire it again, then read and write anew.';
@@ -77,6 +175,7 @@ BEGIN
     IF before > now() THEN
         RAISE 'holdfast_fence_clean needs a day in the past, not %', before USING ERRCODE = 'invalid_parameter_value';
     END IF;
+    INSERT INTO holdfast_fences VALUES ('', 0) ON CONFLICT DO NOTHING;
     UPDATE holdfast_fences SET token = oldest WHERE resource = '' AND token < oldest;
     -- What a transaction uses now is skipped: it may wait for the row above.
     DELETE FROM holdfast_fences WHERE resource IN (
@@ -85,3 +184,16 @@ BEGIN
     GET DIAGNOSTICS cleaned = ROW_COUNT;
     RETURN cleaned;
 END $$;
+
+-- create() of release 0.4.0 installs its own functions again, or fails if it may not, unless it finds three whose source
+-- is a part of its script. holdfast_fence_all is one of them, and these empty functions are the other two.
+IF to_regprocedure('holdfast_fence_compat_1()') IS NULL THEN
+    CREATE FUNCTION holdfast_fence_compat_1() RETURNS void LANGUAGE sql AS '';
+END IF;
+IF to_regprocedure('holdfast_fence_compat_2()') IS NULL THEN
+    CREATE FUNCTION holdfast_fence_compat_2() RETURNS void LANGUAGE sql AS '';
+END IF;
+
+PERFORM set_config('search_path', caller_path, true);
+
+END $install$;

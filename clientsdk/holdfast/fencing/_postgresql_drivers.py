@@ -1,0 +1,183 @@
+"""One interface to the connections of psycopg, psycopg2, asyncpg, SQLAlchemy and Django."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from inspect import isawaitable, iscoroutinefunction
+from typing import Any, TypeAlias
+
+from holdfast.errors import InvalidArgument
+
+Values: TypeAlias = tuple[str, int] | None
+Steps: TypeAlias = Generator[Any, None, None]
+"""An operation for both threads and asyncio. It yields the result of each driver call, which may be awaitable."""
+
+
+class Driver:
+    """A connection of psycopg or psycopg2, and the base class for the other libraries."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+
+    def is_async(self) -> bool:
+        return iscoroutinefunction(self.connection.close)
+
+    def autocommits(self) -> bool:
+        """Return whether the next statement would be a transaction of its own."""
+        return bool(self.connection.autocommit) and self.connection.info.transaction_status == 0
+
+    def is_idle(self) -> bool:
+        """Return whether a commit would be harmless, because the server has not yet begun a transaction."""
+        return _is_idle(self.connection)
+
+    def in_transaction(self) -> bool:
+        """Return whether the caller has begun a transaction, even if the library has not sent BEGIN yet."""
+        return not self.is_idle()
+
+    def execute(self, statement: str, values: Values = None) -> Any:
+        return self.connection.cursor().execute(statement, values)
+
+    def commit(self) -> Any:
+        return self.connection.commit()
+
+    def rollback(self) -> Any:
+        return self.connection.rollback()
+
+
+class _Asyncpg(Driver):
+    def is_async(self) -> bool:
+        return True
+
+    def autocommits(self) -> bool:
+        return self.is_idle()
+
+    def execute(self, statement: str, values: Values = None) -> Any:
+        return self.connection.execute(_numbered(statement, values), *(values or ()))
+
+    def commit(self) -> None:
+        """Do nothing: outside a transaction, asyncpg commits each statement."""
+
+    def rollback(self) -> None:
+        """Do nothing, as for :meth:`commit`."""
+
+
+class _Django(Driver):
+    def is_async(self) -> bool:
+        return False
+
+    def autocommits(self) -> bool:
+        return bool(self.connection.get_autocommit())
+
+    def is_idle(self) -> bool:
+        self.connection.ensure_connection()
+        return _is_idle(self.connection.connection)
+
+    def in_transaction(self) -> bool:
+        if blocks := self.connection.atomic_blocks:
+            # The blocks that TestCase puts around a test do not count, as for atomic(durable=True).
+            return not getattr(blocks[-1], "_from_testcase", False)
+        return not self.is_idle()
+
+    def commit(self) -> None:
+        if not self.connection.in_atomic_block:
+            self.connection.commit()
+
+    def rollback(self) -> None:
+        if not self.connection.in_atomic_block:
+            self.connection.rollback()
+
+
+class _SQLAlchemy(Driver):
+    def is_async(self) -> bool:
+        return False
+
+    def core(self) -> Any:
+        """Return the ``sqlalchemy.Connection`` that runs the statements."""
+        return self.connection
+
+    def autocommits(self) -> bool:
+        return bool(self.core().connection.autocommit)
+
+    def is_idle(self) -> bool:
+        return _is_idle(self.core().connection.driver_connection)
+
+    def in_transaction(self) -> bool:
+        return bool(self.connection.in_transaction())
+
+    def execute(self, statement: str, values: Values = None) -> Any:
+        core = self.core()
+        if core.dialect.paramstyle == "numeric_dollar":
+            statement = _numbered(statement, values)
+        # Without no_parameters, % has a meaning even if there are no values.
+        return core.exec_driver_sql(statement, values, {"no_parameters": True})
+
+
+class _SQLAlchemySession(_SQLAlchemy):
+    def __init__(self, session: Any) -> None:
+        super().__init__(session)
+        # Test suites bind a session to a connection whose transaction they roll back. The session may not commit it.
+        self._joined = hasattr(session.bind, "in_transaction") and session.bind.in_transaction()
+
+    def core(self) -> Any:
+        return self.connection.connection()
+
+    def is_idle(self) -> bool:
+        return not self._joined and super().is_idle()
+
+    def in_transaction(self) -> bool:
+        return self._joined or super().in_transaction()
+
+
+def run(connection: Any, operation: Callable[[Driver], Steps]) -> Coroutine[Any, Any, None] | None:
+    """Run ``operation`` on ``connection``, or return a coroutine that does if the connection belongs to asyncio."""
+    if hasattr(connection, "registry"):  # a scoped session of SQLAlchemy
+        connection = connection()
+    if hasattr(connection, "run_sync"):  # SQLAlchemy with asyncio
+        return connection.run_sync(run, operation)  # type: ignore[no-any-return]
+    driver = _driver_for(connection)
+    if driver.is_async():
+        return _await_steps(operation(driver))
+    for _ in operation(driver):
+        pass
+    return None
+
+
+async def _await_steps(steps: Steps) -> None:
+    try:
+        step = next(steps)
+        while True:
+            try:
+                if isawaitable(step):
+                    await step
+            except BaseException as error:  # noqa: BLE001 - the operation handles it or raises it again
+                step = steps.throw(error)
+            else:
+                step = next(steps)
+    except StopIteration:
+        return
+
+
+def _driver_for(connection: Any) -> Driver:
+    if hasattr(connection, "get_bind"):
+        return _SQLAlchemySession(connection)
+    if hasattr(connection, "exec_driver_sql"):
+        return _SQLAlchemy(connection)
+    if hasattr(connection, "is_in_transaction"):
+        return _Asyncpg(connection)
+    if hasattr(connection, "get_autocommit"):
+        return _Django(connection)
+    if hasattr(connection, "info"):
+        return Driver(connection)
+    raise InvalidArgument(f"needs a connection of psycopg, asyncpg, SQLAlchemy or Django, not {connection!r}")
+
+
+def _is_idle(connection: Any) -> bool:
+    """Return whether a driver's own connection is known to be outside a transaction, with no statement queued."""
+    if hasattr(connection, "is_in_transaction"):  # asyncpg
+        return not connection.is_in_transaction()
+    info = getattr(connection, "info", None)
+    return getattr(info, "transaction_status", None) == 0 and not getattr(info, "pipeline_status", 0)
+
+
+def _numbered(statement: str, values: Values) -> str:
+    return statement % ("$1", "$2") if values else statement

@@ -1,0 +1,20 @@
+"""The SQL that installs the token table and its functions in PostgreSQL."""
+
+from __future__ import annotations
+
+import re
+from importlib import resources
+
+from holdfast.errors import InvalidArgument
+
+
+def install_script(schema: str | None = None) -> str:
+    """Return one statement that installs in ``schema``, or by default where the search path leads."""
+    script = resources.files("holdfast.fencing").joinpath("postgresql.sql").read_text()
+    if schema is None:
+        return script
+    # The name becomes a string literal inside a dollar-quoted block.
+    if not isinstance(schema, str) or not re.fullmatch(r"[^$\\\0]+", schema):
+        raise InvalidArgument(f"schema must be a name without dollar signs and backslashes, got {schema!r}")
+    literal = schema.replace("'", "''")
+    return script.replace("requested name := NULL;", f"requested name := '{literal}';")
