@@ -66,7 +66,7 @@ def check_rows(machine: LockMachine) -> None:
                 modes = {hold.mode for hold in lock.holders}
                 assert len(modes) <= 1
                 assert Mode.EXCLUSIVE not in modes or len(lock.holders) == 1, "never two holders"
-                assert lock.used == sum(hold.permits for hold in lock.holders)
+                assert lock.used == sum(hold.permits for hold in lock.holders if hold.mode == Mode.PERMITS)
                 assert Mode.PERMITS not in modes or lock.used <= lock.capacity
                 for hold in lock.holders:
                     if isinstance(hold.lease, Session) and hold.token in hold.lease.origins:

@@ -42,7 +42,7 @@ def _forgets_permits_taken(self: LockMachine, chunks: Iterable[bytes]) -> None:
     for table in self._lock_table.tables:
         for names in table.values():
             for lock in names.values():
-                lock.used = 0
+                lock.as_semaphore().used = 0
 
 
 def _counts_from_nothing(self: LockMachine, chunks: Iterable[bytes]) -> None:

@@ -10,7 +10,7 @@ from holdfast.protocol.limits import SESSION_ID_BYTES
 
 from .deadlines import NEVER, Timed
 from .lock_table import EXPIRED, TIMED_OUT, LockTable
-from .rows import Client, Hold, Lease, Lock, Mark, Session, Tenant, Waiter
+from .rows import Client, Hold, Lease, Lock, LockDelay, Mark, Session, Tenant, Waiter
 
 FREED_PER_TURN: Final = 50
 """Holds and waiters of one tenant that are freed before it is the next one's turn."""
@@ -84,7 +84,7 @@ class Expiry:
     def _open(self, lock: Lock) -> None:
         lock_table = self._lock_table
         lock_table.touch(lock)
-        lock.is_closed = False
+        lock.delay = LockDelay(lock.closed_until, is_pending=False)
         lock.tenant.work += 1
         lock_table.show(lock)
         lock_table.pass_on(lock)

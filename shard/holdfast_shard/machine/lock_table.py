@@ -33,6 +33,7 @@ from .rows import (
     Hold,
     Lease,
     Lock,
+    LockDelay,
     Mark,
     Revocation,
     Session,
@@ -701,13 +702,12 @@ class LockTable(ClientTable):
 
     def _close(self, lock: Lock, delay: int) -> None:
         """Nobody gets the name for ``delay`` milliseconds (lock delay: Chubby, OSDI'06, 2.4)."""
-        lock.closed_until = max(lock.closed_until, self.clock + delay)
-        lock.is_closed = True
+        lock.delay = LockDelay(max(lock.closed_until, self.clock + delay), is_pending=True)
         lock.tenant.timers.postpone(lock, lock.closed_until)
 
     def reopen(self, lock: Lock) -> None:
         """End a lock delay before its time."""
-        lock.closed_until, lock.is_closed = 0, False
+        lock.delay = None
         lock.tenant.timers.discard(lock)
 
     def lose(self, hold: Hold, reason: int, text: str = "") -> None:
@@ -866,7 +866,7 @@ class LockTable(ClientTable):
         if lock.queue is not None and lock.closed_until <= self.clock:
             self._serve_queue(lock)
         if lock.queue is None and lock.held is None:
-            lock.capacity = 0
+            lock.semaphore = None
             if lock.slot != POOLS and self.is_claimable(lock):
                 self.wake(lock)
         self.drop_if_free(lock)

@@ -428,7 +428,7 @@ class Acquire:
             lock.note_request(hold)
             self._note_steal(lock, options, has_robbed=False)
             if mode == PERMITS:
-                lock.capacity = options.capacity
+                lock.as_semaphore().capacity = options.capacity
         if believed:
             hold.flags = BELIEVED
         return (OK, hold.token, lease.deadline - lock_table.clock, None)
@@ -477,7 +477,7 @@ class Acquire:
         waiter.mode = options.mode
         if options.mode == PERMITS:
             waiter.permits, waiter.capacity = options.permits, options.capacity
-            lock.capacity = options.capacity
+            lock.as_semaphore().capacity = options.capacity
         waiter.metadata, waiter.lock_delay = options.metadata, options.lock_delay_ms
         waiter.steals, waiter.patient, waiter.request = options.steal, wait > 0, options.request
         waiter.believed = believed

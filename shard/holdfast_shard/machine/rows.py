@@ -327,12 +327,33 @@ class Session(Lease):
         return self.waiting.get(seq) or self.held_by_seq.get(seq)
 
 
+class Semaphore:
+    """The permits of a lock. Few locks are semaphores, so these fields are not in every row."""
+
+    __slots__ = ("capacity", "used")
+
+    def __init__(self) -> None:
+        self.capacity = 0
+        """The number of permits. It keeps its last value when the lock stops being a semaphore."""
+        self.used = 0
+        """The permits of all holders together."""
+
+
+class LockDelay:
+    """The time during which a name is granted to no client."""
+
+    __slots__ = ("is_pending", "until")
+
+    def __init__(self, until: int, is_pending: bool) -> None:
+        self.until = until
+        self.is_pending = is_pending
+        """Whether the end of the delay has not been handled yet."""
+
+
 class Lock(Timed):
     """A name that is held, awaited, closed or marked; other names have no row."""
 
-    __slots__ = (
-        "capacity", "closed_until", "held", "is_closed", "marks", "name", "queue", "requests", "slot", "tenant", "used",
-    )  # fmt: skip
+    __slots__ = ("delay", "held", "marks", "name", "queue", "requests", "semaphore", "slot", "tenant")
 
     def __init__(self, tenant: Tenant, slot: int, name: str) -> None:
         self.tenant = tenant
@@ -340,20 +361,36 @@ class Lock(Timed):
         self.name = name
         self.held: Hold | list[Hold] | None = None
         """None when it is free. Mostly one: a list would be an eighth of what a held lock costs."""
-        self.used = 0
-        """Permits of all holders."""
         self.queue: OrderedDict[tuple[int, int], Waiter] | None = None
         """By (client, seq), head first; None when nobody waits."""
-        self.capacity = 0
-        """Of the semaphore, while the lock is one; what it was last when it is none any more."""
-        self.closed_until = 0
-        self.is_closed = False
-        """Whether it has a lock delay whose end has not been handled yet."""
+        self.semaphore: Semaphore | None = None
+        self.delay: LockDelay | None = None
         self.requests: dict[bytes, Hold | Waiter] | None = None
         """Holds and waiters that can be asked for again, by their request ids; None when there was none."""
         self.marks: dict[int, Mark] | None = None
         """By kind; None when it has none."""
         self.bucket = None
+
+    def as_semaphore(self) -> Semaphore:
+        if self.semaphore is None:
+            self.semaphore = Semaphore()
+        return self.semaphore
+
+    @property
+    def capacity(self) -> int:
+        return 0 if self.semaphore is None else self.semaphore.capacity
+
+    @property
+    def used(self) -> int:
+        return 0 if self.semaphore is None else self.semaphore.used
+
+    @property
+    def closed_until(self) -> int:
+        return 0 if self.delay is None else self.delay.until
+
+    @property
+    def is_closed(self) -> bool:
+        return self.delay is not None and self.delay.is_pending
 
     def mark(self, kind: int) -> Mark | None:
         return None if self.marks is None else self.marks.get(kind)
@@ -391,7 +428,8 @@ class Lock(Timed):
             held.append(hold)
         else:
             self.held = [held, hold]
-        self.used += hold.permits
+        if hold.mode == PERMITS:
+            self.as_semaphore().used += hold.permits
 
     def remove(self, hold: Hold) -> None:
         held = self.held
@@ -401,7 +439,8 @@ class Lock(Timed):
                 self.held = None
         else:
             self.held = None
-        self.used -= hold.permits
+        if hold.mode == PERMITS:
+            self.as_semaphore().used -= hold.permits
 
     def note_request(self, item: Hold | Waiter) -> None:
         if item.request:

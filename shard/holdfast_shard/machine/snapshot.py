@@ -35,6 +35,7 @@ from .rows import (
     Hold,
     Lease,
     Lock,
+    LockDelay,
     Mark,
     Revocation,
     Session,
@@ -699,8 +700,10 @@ class _Import:
             lock_table.add_mark(mark)
             if mark.order:
                 self._ordered.append(mark)
-        lock.capacity, lock.closed_until = row.capacity, row.closed_until
-        lock.is_closed = row.is_closed or lock.closed_until > lock_table.clock
+        if row.capacity:
+            lock.as_semaphore().capacity = row.capacity
+        if row.closed_until:
+            lock.delay = LockDelay(row.closed_until, row.is_closed or row.closed_until > lock_table.clock)
         if lock.is_closed:
             tenant.timers.add(lock, lock.closed_until)
         for hold in row.holders:
