@@ -11,206 +11,268 @@ The newest token of ``report.json`` is in ``.report.json.fence`` beside it, whic
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
+import random
 import secrets
-import stat
-import threading
-from collections.abc import Callable
-from contextvars import ContextVar
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from contextvars import ContextVar, copy_context
 from hashlib import sha256
 from pathlib import Path
 from types import TracebackType
-from typing import Final
+from typing import Final, TypeVar
 
-from holdfast.errors import InvalidArgument
-from holdfast.fencing import TokenTooOld, check_token
+from holdfast.arguments import Seconds
+from holdfast.errors import InvalidArgument, Rejected
+from holdfast.fencing import check_token
+from holdfast.fencing._blocking import executor, fsync, in_thread, seconds_of, sleep
+from holdfast.fencing._guard_file import Admission, Busy, names, sync_directory
+from holdfast.fencing._permissions import copy_permissions, make_directory
 
-__all__ = ["guard", "guards_in", "remove", "write"]
+__all__ = ["GuardTimeout", "guard", "guards_in", "remove", "write"]
 
-_LOOK_EVERY_S: Final = 0.01
-"""How often a task looks whether another guard has ended."""
+_WAIT_S: Final = 30.0
+_REQUEST_WAIT_S: Final = 10.0
+"""The default for web requests, which is below the usual timeouts of servers and proxies."""
+_PAUSE_S_MIN: Final = 0.001
+_PAUSE_S_MAX: Final = 0.04
 
+T = TypeVar("T")
+_random: Final = random.SystemRandom()
 
-class _FileLock:
-    """An exclusive lock of one guard file, shared by the blocks inside the one that took it."""
-
-    def __init__(self, file: Path, how: int) -> None:
-        self.file = file
-        self.users = 1
-        self.descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
-        try:
-            fcntl.flock(self.descriptor, how)
-        except BaseException:
-            os.close(self.descriptor)
-            raise
-
-    def enter(self) -> bool:
-        """False if all blocks have ended."""
-        with _counting:
-            self.users += self.users > 0
-            return self.users > 0
-
-    def leave(self) -> None:
-        with _counting:
-            self.users -= 1
-            if self.users == 0:
-                fcntl.flock(self.descriptor, fcntl.LOCK_UN)  # closing is not enough if the process has forked meanwhile
-                os.close(self.descriptor)
+_enclosing: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.files", default=())
+"""The admissions of the blocks around the caller. A nested block joins them, because it cannot wait for their end."""
 
 
-_counting: Final = threading.Lock()
-_around: ContextVar[tuple[_FileLock, ...]] = ContextVar("holdfast.fencing.files", default=())
-"""Of the blocks around the caller. To wait for one of them, as ``write`` would, were to wait forever."""
+class GuardTimeout(Rejected, TimeoutError):
+    """Another caller kept the guard of ``resource`` for all of ``wait``, so nothing was written."""
+
+    def __init__(self, resource: str, wait_s: float) -> None:
+        super().__init__(
+            f"the guard of {resource!r} was still in use after {wait_s:g} s, so nothing was written. Try again, pass a "
+            "longer wait, or end the process that is stuck inside the guard"
+        )
+        self.resource = resource
+        self.wait_s = wait_s
 
 
 class Guard:
     """One resource, kept for one token: ``with`` for threads, ``async with`` for tasks."""
 
-    def __init__(self, file: Path, resource: str, token: int) -> None:
+    def __init__(
+        self, file: Path, resource: str, token: int, *, wait: Seconds = _WAIT_S, target: Path | None = None
+    ) -> None:
         check_token(token)
         self._file = file
         self._resource = resource
         self._token = token
+        self._wait_s = seconds_of(wait, "wait")
+        self._target = target
+        self._is_synced = False
+        self._entered: list[Admission] = []
 
     def __enter__(self) -> None:
-        self._entered(self._acquire(fcntl.LOCK_EX))
+        self._enter(self._retry(self._admit_durably))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        _around.set(self._before)
-        self._lock.leave()
+        self._exit().leave()
 
     async def __aenter__(self) -> None:
+        pauses = self._pauses()
         while True:
-            # In a thread, for it waits for the disk. It does not wait for the lock there: enough waiters would take all
-            # threads of the program, also those that the holder needs to end.
-            attempt = asyncio.ensure_future(asyncio.to_thread(self._acquire, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            attempt = executor().submit(copy_context().run, self._admit_durably)
             try:
-                return self._entered(await asyncio.shield(attempt))
-            except BlockingIOError:
-                await asyncio.sleep(_LOOK_EVERY_S)
+                self._enter(await asyncio.wrap_future(attempt))
+                break
+            except Busy:
+                await asyncio.sleep(next(pauses))
             except asyncio.CancelledError:
-                attempt.add_done_callback(_give_up)
+                attempt.add_done_callback(_abandon)
                 raise
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        self.__exit__(kind, error, at)
+        await in_thread(self._exit().leave)
 
-    def _acquire(self, how: int) -> _FileLock:
-        for lock in _around.get():
-            if lock.file == self._file and lock.enter():
-                break
-        else:
-            lock = _FileLock(self._file, how)
+    def share(self) -> None:
+        """Admit other blocks with the same token from now on. Newer tokens still wait for the end of this block."""
+        for admission in self._entered[-1:]:
+            admission.share(self._token)
+
+    def check(self) -> None:
+        """Raise :class:`~holdfast.fencing.TokenTooOld` if a newer token waits for the end of this shared block."""
+        for admission in self._entered[-1:]:
+            admission.check_while_held(self._token)
+
+    def _pauses(self) -> Iterator[float]:
+        """Yield the pause that follows each failed attempt. Raise :class:`GuardTimeout` once ``wait`` has passed."""
+        deadline, pause_s = time.monotonic() + self._wait_s, _PAUSE_S_MIN
+        while (left_s := deadline - time.monotonic()) > 0:
+            yield min(left_s, pause_s * _random.uniform(0.5, 1))
+            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+        raise GuardTimeout(self._resource, self._wait_s)
+
+    def _retry(self, attempt: Callable[[], T]) -> T:
+        pauses = self._pauses()
+        while True:
+            with suppress(Busy):
+                return attempt()
+            sleep(next(pauses))
+
+    def _join(self) -> Admission | None:
+        return next((each for each in _enclosing.get() if each.file == self._file and each.join(self._token)), None)
+
+    def _acquire(self) -> Admission:
+        admission = Admission(self._file, self._target, self._resource)
+        admission.acquire(self._token)
+        return admission
+
+    def _admit_durably(self) -> Admission:
+        admission = self._join() or self._acquire()
         try:
-            self._admit(lock.descriptor)
+            if not self._is_synced:
+                admission.sync()
+                self._is_synced = True
         except BaseException:
-            lock.leave()
+            admission.leave()
             raise
-        return lock
+        return admission
 
-    def _entered(self, lock: _FileLock) -> None:
-        self._lock = lock
-        self._before = _around.get()
-        _around.set((*self._before, lock))
+    def _enter(self, admission: Admission) -> None:
+        self._entered.append(admission)
+        _enclosing.set((*(each for each in _enclosing.get() if each.is_held), admission))
 
-    def _admit(self, descriptor: int) -> None:
-        stored = os.pread(descriptor, 64, 0).strip(b"\0\n")  # zeros: created just before the power failed
-        if stored and not stored.isdigit():
-            raise ValueError(f"{self._file} holds no fencing token: write the newest one of {self._resource!r} into it")
-        newest = int(stored or b"0")
-        if self._token < newest:
-            raise TokenTooOld(self._resource, self._token, newest)
-        if self._token > newest:
-            # In place, for the lock belongs to this very file. So few bytes at its start are written whole or not.
-            os.pwrite(descriptor, b"%020d\n" % self._token, 0)
-            os.fsync(descriptor)
-            if not stored:
-                _sync_directory(self._file.parent)
+    def _exit(self) -> Admission:
+        admission, enclosing = self._entered.pop(), list(_enclosing.get())
+        with suppress(ValueError):  # the block may end in another context than it began in
+            enclosing.remove(admission)
+        _enclosing.set(tuple(enclosing))
+        return admission
+
+    def _replace(self, target: Path, content: memoryview) -> None:
+        """Make one attempt to write ``target``. Raise :class:`Busy` if the guard is in use or was taken over."""
+        with ExitStack() as stack:
+            joined = self._join()
+            admission = joined or self._acquire()
+            stack.callback(admission.leave)
+            draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.new") if joined else admission.draft
+            descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if target.exists() else 0o666)
+            stack.callback(os.close, descriptor)
+            stack.callback(_discard, draft, descriptor)
+            if not joined:
+                admission.allow_takeover()
+                admission.check(self._token)  # flock does not promise to convert a lock in one step
+            admission.sync()
+            while content:
+                content = content[os.write(descriptor, content) :]
+            copy_permissions(target, descriptor)
+            fsync(descriptor)
+            try:
+                if not names(draft, descriptor):
+                    raise FileNotFoundError
+                os.replace(draft, target)
+            except FileNotFoundError:
+                admission.check(self._token)
+                raise Busy from None
+            sync_directory(target.parent)
+
+    def _unlink(self, target: Path) -> None:
+        """Make one attempt to delete ``target``. That cannot be revoked, so the wait for the disk comes before it."""
+        with ExitStack() as stack:
+            joined = self._join()
+            admission = joined or self._acquire()
+            stack.callback(admission.leave)
+            if not joined:
+                admission.allow_takeover()
+            admission.sync()
+            if not joined:
+                stack.close()
+                stack.callback(self._acquire().leave)
+            target.unlink(missing_ok=True)
 
 
-def _give_up(attempt: asyncio.Future[_FileLock]) -> None:
+def _abandon(attempt: Future[Admission]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().leave()
 
 
-def guard(path: str | os.PathLike[str], token: int) -> Guard:
+def _discard(draft: Path, descriptor: int) -> None:
+    with suppress(OSError):
+        if names(draft, descriptor):
+            draft.unlink()
+
+
+def guard(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) -> Guard:
     """Keep a file or a directory for yourself while you read and change it::
 
         with files.guard("/srv/total", lock.token):
             total = int(open("/srv/total").read())
             files.write("/srv/total", str(total + 1), lock.token)
 
-    Waits while another guard of ``path`` is in use, except inside its block. Raises
-    :class:`~holdfast.fencing.TokenTooOld` if ``path`` has seen a newer token. From then on it refuses all older
-    ones, also after the block.
+    Waits up to ``wait`` seconds for another block that guards ``path``, and then raises :class:`GuardTimeout`. A block
+    nested in that one does not wait. Raises :class:`~holdfast.fencing.TokenTooOld` if ``path`` has seen a newer token.
+    From then on it refuses all older ones, also after the block. A forked child does not inherit the guard.
     """
-    target = _resolved(path)
-    return Guard(target.with_name(f".{target.name}.fence"), str(target), token)
+    return _guard_of(_resolved(path), token, wait)
 
 
-def guards_in(directory: str | os.PathLike[str]) -> Callable[[str, int], Guard]:
-    """Guards of resources that are no files, for :mod:`holdfast.fencing.web`::
+def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAIT_S) -> Callable[[str, int], Guard]:
+    """Return guards for resources that are not files, for :mod:`holdfast.fencing.web`::
 
-    app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"))
+        app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"))
+
+    A request waits up to ``wait`` seconds for an earlier request for the same resource.
     """
-    folder = _resolved(directory)
-    folder.mkdir(parents=True, exist_ok=True)
-    return lambda resource, token: Guard(folder / sha256(resource.encode()).hexdigest(), resource, token)
+    folder, wait_s = _resolved(directory), seconds_of(wait, "wait")
+    make_directory(folder)
+
+    def guard_of(resource: str, token: int) -> Guard:
+        return Guard(folder / sha256(resource.encode()).hexdigest(), resource, token, wait=wait_s)
+
+    return guard_of
 
 
-def write(path: str | os.PathLike[str], data: bytes | str, token: int) -> None:
+def write(path: str | os.PathLike[str], data: bytes | str, token: int, *, wait: Seconds = _WAIT_S) -> None:
     """Replace the content of a file: readers and a power failure find all of the old or all of the new one::
 
         files.write("/srv/report.json", json.dumps(report), lock.token)
 
-    Text is written as UTF-8. Raises :class:`~holdfast.fencing.TokenTooOld` if the file has seen a newer token.
+    A string is written as UTF-8. The file keeps its mode, group and extended attributes, and its owner if the caller
+    may set that. Raises :class:`~holdfast.fencing.TokenTooOld` if the file has seen a newer token, even one that came
+    during the write, and :class:`GuardTimeout` as :func:`guard` does.
     """
     target = _resolved(path)
-    with guard(target, token):
-        new = target.with_name(f".{target.name}.{secrets.token_hex(4)}.new")
-        try:
-            with open(new, "wb") as file:
-                if target.exists():
-                    os.fchmod(file.fileno(), stat.S_IMODE(target.stat().st_mode))
-                file.write(data.encode() if isinstance(data, str) else data)
-                file.flush()
-                os.fsync(file.fileno())
-            os.replace(new, target)
-        except BaseException:
-            new.unlink(missing_ok=True)
-            raise
-        _sync_directory(target.parent)
+    file_guard = _guard_of(target, token, wait)
+    content = memoryview(data.encode() if isinstance(data, str) else data)
+    content = content.cast("B") if content.nbytes else memoryview(b"")
+    file_guard._retry(lambda: file_guard._replace(target, content))
 
 
-def remove(path: str | os.PathLike[str], token: int) -> None:
+def remove(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) -> None:
     """Delete a file, if it is there. Its newest token stays known::
 
         files.remove("/srv/report.json", lock.token)
 
-    Raises :class:`~holdfast.fencing.TokenTooOld` if the file has seen a newer token.
+    Raises :class:`~holdfast.fencing.TokenTooOld` and :class:`GuardTimeout` as :func:`guard` does.
     """
     target = _resolved(path)
-    with guard(target, token):
-        target.unlink(missing_ok=True)
-        _sync_directory(target.parent)
+    file_guard = _guard_of(target, token, wait)
+    file_guard._retry(lambda: file_guard._unlink(target))
+    sync_directory(target.parent)
+
+
+def _guard_of(target: Path, token: int, wait: Seconds) -> Guard:
+    return Guard(target.with_name(f".{target.name}.fence"), str(target), token, wait=wait, target=target)
 
 
 def _resolved(path: str | os.PathLike[str]) -> Path:
-    """One name for each file, whichever link leads to it."""
+    """Return one name for each file, whichever link leads to it."""
     target = Path(os.path.realpath(path))
     if not target.name:
         raise InvalidArgument(
             f"{os.fspath(path)!r} has no place beside it for a guard: name a file or directory below it"
         )
     return target
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -6,37 +6,40 @@
     app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"))
 
 Holders of a lock send its token with each request, in the header ``Holdfast-Token``. A late request is refused with
-409, a change without a token with 428. Serve only callers that you trust: a token above all others keeps everybody else
-out.
+409, a change without a token with 428, and a request whose guard stays in use for too long with 503. Serve only callers
+that you trust: a token above all others keeps everybody else out.
 
 ``guards`` is :func:`holdfast.fencing.files.guards_in`, :func:`holdfast.fencing.redis.guards`, or a function of your own
-that takes a resource and a token and returns a context manager. The application runs in its block; its answer is sent
-when that has ended. ``resource`` names what a request is about, by default its path. If it returns None, the request is
-passed on.
+that takes a resource and a token and returns a context manager. The application runs in its block. A guard of your own
+may be a transaction: it ends before the response is completed. ``resource`` names what a request is about, by default
+its path. If it returns None, the request is passed on.
+
+The request body is received before the guard is entered, so a client that is paused in its upload holds nothing. A body
+above 1 MiB goes to a temporary file, and one above ``max_body_bytes`` is refused with 413.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
+from holdfast.arguments import Seconds
 from holdfast.errors import InvalidArgument
-from holdfast.fencing import TokenTooOld, check_token
+from holdfast.fencing import TokenTooOld
+from holdfast.fencing._asgi import ASGIApplication, ASGIExchange, Message, Receive, Send, header_of
+from holdfast.fencing._blocking import seconds_of
+from holdfast.fencing._http import Refusal, refusal_for, token_of
+from holdfast.fencing._wsgi import WSGIExchange
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 __all__ = ["FencedASGI", "FencedWSGI"]
 
-Message: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
-ASGIApplication: TypeAlias = Callable[[Message, Receive, Send], Awaitable[None]]
-
-_READS: Final = {"GET", "HEAD", "OPTIONS"}
+_BODY_BYTES_MAX: Final = 1 << 30
+_CLIENT_TIMEOUT_S: Final = 60.0
 
 
 class FencedWSGI:
@@ -47,116 +50,73 @@ class FencedWSGI:
         app: WSGIApplication,
         guards: Callable[[str, int], AbstractContextManager[object]],
         resource: Callable[[WSGIEnvironment], str | None] | None = None,
+        *,
+        max_body_bytes: int = _BODY_BYTES_MAX,
     ) -> None:
         self._app = app
         self._guards = guards
         self._resource_of = resource or _path_of
+        self._body_bytes_max = _checked_size(max_body_bytes)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        resource = self._resource_of(environ)
-        started: list[tuple[str, list[tuple[str, str]]]] = []
-        chunks: list[bytes] = []
-
-        def keep(status: str, headers: list[tuple[str, str]], error: object = None, /) -> Callable[[bytes], object]:
-            started[:] = [(status, headers)]
-            return chunks.append
-
+        resource, exchange = self._resource_of(environ), None
         try:
             header = environ.get("HTTP_HOLDFAST_TOKEN")
-            token = None if resource is None else _token_of(environ["REQUEST_METHOD"], header)
-            if resource is not None and token is not None:
-                with self._guards(resource, token):
-                    answer = self._app(environ, keep)
-                    try:
-                        chunks.extend(answer)
-                    finally:
-                        if hasattr(answer, "close"):
-                            answer.close()
-        except (_NoToken, TokenTooOld) as error:
-            refusal = _Refusal(error)
-            started = [(f"{refusal.status.value} {refusal.status.phrase}", refusal.headers)]
-            chunks = [refusal.body]
-        else:
-            if token is None:
-                return self._app(environ, start_response)
-        for status, headers in started:
-            start_response(status, headers)
-        return chunks
+            if resource is not None and (token := token_of(environ["REQUEST_METHOD"], header)) is not None:
+                exchange = WSGIExchange(partial(self._guards, resource, token), start_response)
+                return exchange.start(self._app, environ, self._body_bytes_max)
+        except (Refusal, TokenTooOld) as error:
+            if exchange is not None and exchange.has_responded:
+                raise
+            refusal = refusal_for(error)
+            start_response(f"{refusal.status.value} {refusal.status.phrase}", refusal.headers)
+            return [refusal.body]
+        return self._app(environ, start_response)
 
 
 class FencedASGI:
-    """Refuses requests with an older token than their resource has seen, and changes without a token."""
+    """Refuses requests with an older token than their resource has seen, and changes without a token.
+
+    A client that sends no part of its request body for ``client_timeout`` seconds gets 408. WebSocket and lifespan
+    scopes are passed on.
+    """
 
     def __init__(
         self,
         app: ASGIApplication,
         guards: Callable[[str, int], AbstractAsyncContextManager[object]],
         resource: Callable[[Message], str | None] | None = None,
+        *,
+        max_body_bytes: int = _BODY_BYTES_MAX,
+        client_timeout: Seconds = _CLIENT_TIMEOUT_S,
     ) -> None:
         self._app = app
         self._guards = guards
         self._resource_of = resource or _path_in
+        self._body_bytes_max = _checked_size(max_body_bytes)
+        self._timeout_s = seconds_of(client_timeout, "client_timeout")
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        resource = self._resource_of(scope) if scope["type"] == "http" else None
-        answer: list[Message] = []
-
-        async def keep(message: Message) -> None:
-            answer.append(message)
-
+        resource, exchange = self._resource_of(scope) if scope["type"] == "http" else None, None
         try:
-            sent = [value.decode("latin-1") for name, value in scope.get("headers", ()) if name == b"holdfast-token"]
-            token = None if resource is None else _token_of(scope["method"], ", ".join(sent) if sent else None)
-            if resource is not None and token is not None:
-                async with self._guards(resource, token):
-                    await self._app(scope, receive, keep)
-        except (_NoToken, TokenTooOld) as error:
-            refusal = _Refusal(error)
+            header = header_of(scope, b"holdfast-token")
+            if resource is not None and (token := token_of(scope["method"], header)) is not None:
+                exchange = ASGIExchange(partial(self._guards, resource, token), receive, send, self._timeout_s)
+                return await exchange.run(self._app, scope, self._body_bytes_max)
+        except (Refusal, TokenTooOld) as error:
+            if exchange is not None and exchange.has_responded:
+                raise
+            refusal = refusal_for(error)
             headers = [(name.lower().encode(), value.encode()) for name, value in refusal.headers]
-            answer = [
-                {"type": "http.response.start", "status": refusal.status.value, "headers": headers},
-                {"type": "http.response.body", "body": refusal.body},
-            ]
-        else:
-            if token is None:
-                return await self._app(scope, receive, send)
-        for message in answer:
-            await send(message)
-        return None
+            await send({"type": "http.response.start", "status": refusal.status.value, "headers": headers})
+            return await send({"type": "http.response.body", "body": refusal.body})
+        return await self._app(scope, receive, send)
 
 
-class _NoToken(Exception):
-    """The header is missing, or says something else."""
-
-
-class _Refusal:
-    """An error like those of Holdfast's own HTTP API."""
-
-    def __init__(self, error: _NoToken | TokenTooOld) -> None:
-        late = isinstance(error, TokenTooOld)
-        self.status = HTTPStatus.CONFLICT if late else HTTPStatus.PRECONDITION_REQUIRED
-        problem = {
-            "code": "token-too-old" if late else "token-missing",
-            "title": self.status.phrase,
-            "status": self.status.value,
-            "detail": str(error),
-            "definite": True,
-        }
-        self.body = json.dumps(problem).encode()
-        self.headers = [("Content-Type", "application/problem+json"), ("Content-Length", str(len(self.body)))]
-
-
-def _token_of(method: str, header: str | None) -> int | None:
-    """None for a request that reads and has none."""
-    if header is None and method in _READS:
-        return None
-    try:
-        token = int(header) if header and header.isascii() and header.isdigit() and len(header) < 20 else 0
-        check_token(token)
-    except InvalidArgument:
-        sent = "" if header is None else f", not {header[:40]!r}"
-        raise _NoToken(f"send the token of the lock that you hold in the header Holdfast-Token{sent}") from None
-    return token
+def _checked_size(size: int) -> int:
+    if type(size) is not int or size < 0:
+        raise InvalidArgument(f"max_body_bytes must be an integer from 0, got {size!r}")
+    return size
 
 
 def _path_of(environ: WSGIEnvironment) -> str:

@@ -1,0 +1,269 @@
+"""One fenced ASGI request."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from functools import partial
+from http import HTTPStatus
+from tempfile import SpooledTemporaryFile
+from typing import Any, Final, TypeAlias, TypeVar
+
+from holdfast.fencing import TokenTooOld
+from holdfast.fencing._blocking import current_task, in_thread
+from holdfast.fencing._http import (
+    MEMORY_BYTES_MAX,
+    READS,
+    Refusal,
+    SharableGuard,
+    check_body_size,
+    number_in,
+    refusing_if_busy,
+)
+
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+ASGIApplication: TypeAlias = Callable[[Message, Receive, Send], Awaitable[None]]
+T = TypeVar("T")
+
+_CHECK_EVERY_S: Final = 0.25
+_GRACE_S: Final = 1.0
+"""How long an unfinished response may continue once a newer token waits for it."""
+
+
+def header_of(message: Message, name: bytes) -> str | None:
+    values = [value.decode("latin-1") for key, value in message.get("headers", ()) if key.lower() == name]
+    return ", ".join(values) if values else None
+
+
+def _deadline(seconds: float) -> AbstractAsyncContextManager[object]:
+    return nullcontext() if current_task() is None else asyncio.timeout(seconds)
+
+
+class _Body:
+    """A request body that is received before the guard is entered, and replayed to the application."""
+
+    def __init__(self) -> None:
+        self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
+        self.is_replayed = False
+        self._size = 0
+        self._replayed = 0
+        self._reading = threading.Lock()
+
+    async def receive_all(self, receive: Receive, size_max: int, timeout_s: float) -> bool:
+        """Return False if the client disconnected first."""
+        while True:
+            try:
+                async with _deadline(timeout_s):
+                    message = await receive()
+            except TimeoutError:
+                detail = f"no part of the request body arrived for {timeout_s:g} s"
+                raise Refusal(HTTPStatus.REQUEST_TIMEOUT, "body-incomplete", detail) from None
+            if message["type"] == "http.disconnect":
+                return False
+            chunk = message.get("body", b"")
+            self._size += len(chunk)
+            check_body_size(self._size, size_max)
+            await self._call(partial(self._file.write, chunk))
+            if not message.get("more_body"):
+                return True
+
+    async def replay(self) -> Message:
+        chunk = await self._call(partial(self._read_at, self._replayed))
+        self._replayed += len(chunk)  # only now, so that a cancelled call loses nothing
+        self.is_replayed = self._replayed == self._size
+        return {"type": "http.request", "body": chunk, "more_body": not self.is_replayed}
+
+    async def close(self) -> None:
+        await self._call(self._file.close)
+
+    def _read_at(self, start: int) -> bytes:
+        with self._reading:
+            self._file.seek(start)
+            return self._file.read(MEMORY_BYTES_MAX)
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        return await in_thread(function) if self._size > MEMORY_BYTES_MAX else function()
+
+
+class ASGIExchange:
+    """Runs the application inside its guard, and passes its response on.
+
+    A sharable guard lasts until the application returns, so it covers background tasks. From the start of the response
+    it admits requests with the same token, and a newer token ends every wait for the client. Any other guard may be a
+    transaction, so it ends before the response to a change is sent.
+    """
+
+    def __init__(
+        self, guard: Callable[[], AbstractAsyncContextManager[object]], receive: Receive, send: Send, timeout_s: float
+    ) -> None:
+        self.has_responded = False
+        self._new_guard = guard
+        self._server_receive = receive
+        self._server_send = send
+        self._timeout_s = timeout_s
+        self._task = current_task()
+        self._body = _Body()
+        self._guarded = AsyncExitStack()
+        self._sharable: SharableGuard | None = None
+        self._is_released = False
+        self._failure: Exception | None = None
+        """The error that has ended the response early. Each further ``send`` raises it."""
+        self._watcher: asyncio.Task[None] | None = None
+        self._client_waits: set[asyncio.Timeout] = set()
+        self._last_send: asyncio.Task[None] | None = None
+        self._unsent: deque[Message] = deque()
+        self._hold_bytes = 0
+        self._is_error_page = False
+        self._bytes_left: int | None = None
+        self._is_complete = False
+
+    async def run(self, app: ASGIApplication, scope: Message, body_bytes_max: int) -> None:
+        self._hold_bytes = 0 if scope["method"] in READS else MEMORY_BYTES_MAX
+        try:
+            check_body_size(number_in(header_of(scope, b"content-length")) or 0, body_bytes_max)
+            if (header_of(scope, b"expect") or "").lower() == "100-continue":
+                with refusing_if_busy():
+                    async with self._new_guard():  # refuse a late request before its upload
+                        pass
+            if not await self._body.receive_all(self._server_receive, body_bytes_max, self._timeout_s):
+                return
+            error = await self._run_guarded(app, scope)
+            if self._last_send is not None:
+                await self._last_send
+            if self._failure is None and (self._is_complete or error is None):
+                await self._flush()
+            if error := error or self._failure:
+                raise error
+        finally:
+            for task in (self._watcher, self._last_send):
+                if task is not None:
+                    task.cancel()
+            await self._body.close()
+
+    async def _run_guarded(self, app: ASGIApplication, scope: Message) -> Exception | None:
+        """Return an error of the application that must not cost the client its response. Raise any other."""
+        guard, app_error = self._new_guard(), None
+        if isinstance(guard, SharableGuard):
+            self._sharable = guard
+        try:
+            async with self._guarded:
+                with refusing_if_busy():
+                    await self._guarded.enter_async_context(guard)
+                try:
+                    await app(scope, self._receive, self._send)
+                except Exception as error:
+                    app_error = error
+                    if self._is_error_page or not self._is_complete:
+                        raise  # a transaction must roll back
+        except Exception as error:
+            if error is not app_error or isinstance(error, TokenTooOld):
+                raise
+        return app_error
+
+    async def _receive(self) -> Message:
+        if not self._body.is_replayed:
+            return await self._body.replay()
+        if self._failure is None:
+            async with self._until_superseded():
+                return await self._server_receive()
+        return {"type": "http.disconnect"}
+
+    async def _send(self, message: Message) -> None:
+        if self._failure is not None:
+            raise self._failure
+        self._track(message)
+        self._unsent.append(message)
+        is_start = message["type"] == "http.response.start"
+        if self._is_released:
+            await self._flush()
+        elif self._is_error_page and (is_start or self._is_complete):
+            pass  # Starlette raises the error after its page: a transaction must see it, and TokenTooOld becomes 409
+        elif self._sharable is not None:
+            if is_start:
+                await in_thread(self._sharable.share)
+                self._watcher = asyncio.create_task(self._watch(self._sharable))
+            await self._flush_until_superseded()
+        elif not self._is_complete:
+            if self._hold_bytes <= 0 and not is_start:
+                async with _deadline(self._timeout_s):
+                    await self._flush()
+        elif self._task is not None and current_task() is self._task:  # a guard may depend on the task that entered it
+            try:
+                await self._guarded.aclose()
+            except Exception as error:
+                self._failure = error
+                raise
+            self._is_released = True
+            await self._flush()
+
+    def _track(self, message: Message) -> None:
+        kind, size = message["type"], len(message.get("body", b""))
+        self._hold_bytes -= size + 1
+        if kind == "http.response.start":
+            may_be_replaced = self._sharable is None or isinstance(sys.exception(), TokenTooOld)
+            self._is_error_page = may_be_replaced and message["status"] == HTTPStatus.INTERNAL_SERVER_ERROR
+            self._bytes_left = number_in(header_of(message, b"content-length"))
+        elif kind in ("http.response.body", "http.response.pathsend", "http.response.zerocopysend"):
+            if self._bytes_left is not None:
+                self._bytes_left -= size
+            self._is_complete = self._is_complete or not message.get("more_body") or self._bytes_left == 0
+
+    async def _flush(self, after: Awaitable[None] | None = None) -> None:
+        if after is not None:
+            await after
+        while self._unsent:
+            message = self._unsent.popleft()
+            self.has_responded = self.has_responded or message["type"] == "http.response.start"
+            await self._server_send(message)
+
+    async def _flush_until_superseded(self) -> None:
+        """Send, but do not keep a newer token waiting for a client that does not read."""
+        if self._is_complete and self._watcher is not None:
+            # The end of a response is never cut off. If the client is slow, it is sent after the guard has ended.
+            self._last_send = sending = asyncio.create_task(self._flush(after=self._last_send))
+            await asyncio.wait([sending, self._watcher], return_when=asyncio.FIRST_COMPLETED)
+            if sending.done():
+                self._last_send = None
+                sending.result()
+            return
+        async with self._until_superseded():
+            await self._flush()
+        if self._failure is not None:
+            raise self._failure
+
+    @asynccontextmanager
+    async def _until_superseded(self) -> AsyncIterator[None]:
+        """Leave the block early if :meth:`_watch` ends the response."""
+        if self._sharable is None:
+            yield
+            return
+        wait = asyncio.timeout(None)
+        try:
+            async with wait:
+                self._client_waits.add(wait)
+                yield
+        except TimeoutError:
+            if not wait.expired():
+                raise
+        finally:
+            self._client_waits.discard(wait)
+
+    async def _watch(self, guard: SharableGuard) -> None:
+        """Return when a newer token has waited for long enough, and end the response if it is still unfinished."""
+        try:
+            while True:
+                await asyncio.sleep(_CHECK_EVERY_S)
+                await in_thread(guard.share)  # in case a nested block has prevented it so far
+                await in_thread(guard.check)
+        except (TokenTooOld, OSError, ValueError) as error:
+            await asyncio.sleep(_GRACE_S)
+            if not self._is_complete:
+                self._failure = error
+                for wait in self._client_waits:
+                    wait.reschedule(0)

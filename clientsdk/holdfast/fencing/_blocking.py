@@ -1,0 +1,71 @@
+"""Deadlines, and blocking calls that leave an event loop, or gevent's hub, free to run other work."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import cache
+from typing import Any, TypeVar
+
+from holdfast._util.fork import after_fork_in_child
+from holdfast.errors import InvalidArgument
+
+T = TypeVar("T")
+
+
+def seconds_of(duration: float | timedelta, name: str) -> float:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
+        raise InvalidArgument(f"{name} must be a finite number of seconds from 0, or a timedelta, got {duration!r}")
+    return seconds
+
+
+@cache
+def executor() -> ThreadPoolExecutor:
+    """Return the threads that wait for the disk. They never wait for a guard.
+
+    The loop's default executor will not do: the program may fill it with calls that wait for a guard, whose holder
+    could then not release it.
+    """
+    return ThreadPoolExecutor(16, "holdfast-fencing")
+
+
+after_fork_in_child(executor.cache_clear)
+
+
+def current_task() -> asyncio.Task[Any] | None:
+    """Return the running task, or None under another library than asyncio, such as trio."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
+
+
+async def in_thread(function: Callable[[], T]) -> T:
+    """Call ``function`` in a thread. It runs to its end even if the caller is cancelled."""
+    if current_task() is None:
+        return function()
+    return await asyncio.shield(asyncio.wrap_future(executor().submit(function)))
+
+
+def sleep(seconds: float) -> None:
+    (_gevent() or time).sleep(seconds)
+
+
+def fsync(descriptor: int) -> None:
+    if (gevent := _gevent()) is None:
+        os.fsync(descriptor)
+    else:
+        gevent.get_hub().threadpool.apply(os.fsync, (descriptor,))
+
+
+def _gevent() -> Any:
+    """Return the module ``gevent`` if the caller runs in one of its greenlets, with or without monkey patching."""
+    gevent = sys.modules.get("gevent")
+    return gevent if gevent is not None and isinstance(gevent.getcurrent().parent, gevent.hub.Hub) else None

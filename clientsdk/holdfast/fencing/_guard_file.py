@@ -1,0 +1,316 @@
+"""The guard file of a resource: its newest token, and the ``flock`` that orders its users. No call waits for a lock.
+
+A process is admitted under an exclusive lock, and a ``with guard`` block keeps that lock, as in version 0.4.0. Two
+kinds of holders then change to a shared lock, which still excludes 0.4.0 but lets a process of this version pass:
+
+- A writer has created its *draft*, the file that it will rename to the target. A newer token deletes the draft, so the
+  rename fails however late it comes. The same token waits for the rename.
+- A *sharer* is a web request that has begun its response. It holds a shared lock on ``<guard file>.use``, which
+  contains its token. The same token passes. A newer token is recorded, which tells the sharers to stop, and waits.
+
+A process that finds only shared locks takes one, too, and tries the next *level*: ``<guard file>.1``, then ``.2``. Two
+processes cannot both have an exclusive lock, because the one at the deeper level shares the other's level. A draft is
+named after its writer's level, so no other process can create that name while the writer lives. The last user of each
+of these extra files deletes it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import threading
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+from holdfast.fencing import TokenTooOld
+from holdfast.fencing._blocking import fsync
+from holdfast.fencing._permissions import grant_to_writers
+
+try:
+    import fcntl
+except ImportError as error:
+    raise ImportError("holdfast.fencing.files needs flock, which this system does not have") from error
+
+
+class Busy(Exception):
+    """The guard is in use. The caller may try again."""
+
+
+class _LockFile:
+    """An open file for ``flock``. A forked child closes its copy without unlocking it."""
+
+    def __init__(self, path: Path, target: Path | None, temporary: bool) -> None:
+        self.path = path
+        self._temporary = temporary
+        self._target = target
+        try:
+            self._open()
+        except FileNotFoundError:
+            _create(path, target)
+            try:
+                self._open()
+            except FileNotFoundError:
+                raise Busy from None  # another process has used and deleted it
+
+    def _open(self) -> None:
+        try:
+            with _no_fork:
+                self.descriptor = os.open(self.path, os.O_RDWR)
+                _open_files.add(self)
+        except PermissionError as error:
+            fix = f"user {os.geteuid()} must be able to write the guard file; change its group or mode, but keep it"
+            raise PermissionError(error.errno, f"{error.strerror}: {fix}", str(self.path)) from None
+
+    def repair_permissions(self) -> None:
+        """Open up a file that version 0.4.0 created, or whose target has been shared since."""
+        with suppress(OSError):
+            grant_to_writers(self.descriptor, self.path, self._target, created=False)
+
+    def lock(self, how: int) -> bool:
+        """Take or convert the lock, and return whether that succeeded."""
+        try:
+            fcntl.flock(self.descriptor, how | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # another NFS client has deleted the file
+                raise Busy from None
+            raise
+        if self._temporary and not names(self.path, self.descriptor):
+            raise Busy  # its last user has deleted it
+        return True
+
+    def close(self) -> None:
+        if self not in _open_files:
+            return
+        try:
+            with suppress(OSError, Busy):
+                if self._temporary and self.lock(fcntl.LOCK_EX):
+                    self.path.unlink()
+            with suppress(OSError):  # closing is not enough while a child that is about to exec has the descriptor
+                fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+        finally:
+            _open_files.discard(self)
+            os.close(self.descriptor)
+
+
+_open_files: Final[set[_LockFile]] = set()
+_no_fork: Final = threading.RLock()
+"""Held from the opening of a file until it is in ``_open_files``."""
+
+
+def _close_in_child() -> None:
+    _no_fork.release()
+    while _open_files:
+        with suppress(OSError):
+            os.close(_open_files.pop().descriptor)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_in_child)
+
+
+class Admission:
+    """The locks of a caller whose token was accepted. Blocks nested in the caller's block join it."""
+
+    def __init__(self, file: Path, target: Path | None, resource: str) -> None:
+        self.file = file
+        self._target = target
+        self._resource = resource
+        self._process = os.getpid()
+        self._mutex = threading.Lock()
+        self._users = 1
+        self._exclusive = True
+        self._is_first = False
+        self._locks: list[_LockFile] = []
+
+    @property
+    def draft(self) -> Path:
+        return self._draft_at(len(self._locks) - 1)
+
+    @property
+    def is_inherited(self) -> bool:
+        return self._process != os.getpid()
+
+    @property
+    def is_held(self) -> bool:
+        return self._users > 0 and not self.is_inherited
+
+    def acquire(self, token: int) -> None:
+        """Take the exclusive lock and record ``token``. Raise :class:`Busy` or ``TokenTooOld`` with nothing held."""
+        try:
+            self._lock_a_level()
+            newest = self.check(token)
+            if len(self._locks) > 1:
+                os.close(os.open(self.file.parent, os.O_RDONLY))  # makes an NFS client check its cached names
+            self._clear_drafts(revoke=token > newest)
+            self._record(token, newest)
+            if len(self._locks) > 1 and Path(f"{self.file}.use").exists():
+                self._check_sharers(token)
+        except BaseException:
+            self.leave()
+            raise
+
+    def join(self, token: int) -> bool:
+        """Admit a nested block. Return False if the lock is no longer held exclusively by this process."""
+        if self.is_inherited:
+            return False
+        with self._mutex:
+            if not self.is_held or not self._exclusive:
+                return False
+            self._record(token, self.check(token))
+            self._users += 1
+            return True
+
+    def leave(self) -> None:
+        if self.is_inherited:
+            return
+        with self._mutex:
+            self._users -= 1
+            while not self._users and self._locks:
+                self._locks.pop().close()
+
+    def check(self, token: int) -> int:
+        """Return the newest token, or raise ``TokenTooOld`` if it is newer than ``token``."""
+        stored = _read(self._locks[0].descriptor)
+        if stored and not stored.isdigit():
+            raise ValueError(f"{self.file} holds no fencing token: write the newest one of {self._resource!r} into it")
+        newest = int(stored or b"0")
+        if token < newest:
+            raise TokenTooOld(self._resource, token, newest)
+        return newest
+
+    def check_while_held(self, token: int) -> None:
+        """Check ``token`` from a thread that may run after the block has ended."""
+        if self.is_inherited:
+            return
+        with self._mutex:
+            if self.is_held:
+                self.check(token)
+
+    def sync(self) -> None:
+        """Wait until the token is on disk. The process that recorded it may have died before it got this far."""
+        self._locks[0].repair_permissions()
+        fsync(self._locks[0].descriptor)
+        if self._is_first:
+            sync_directory(self.file.parent)
+
+    def allow_takeover(self) -> None:
+        """Let a newer token proceed without waiting. A writer must have created its draft by now."""
+        self._exclusive = False
+        if not self._locks[-1].lock(fcntl.LOCK_SH):
+            raise Busy
+
+    def share(self, token: int) -> None:
+        """Admit other callers with the same token. Keep the exclusive lock if that is not possible."""
+        if self.is_inherited:
+            return
+        with self._mutex:
+            if self._users != 1 or not self._exclusive:
+                return
+            with suppress(Busy, OSError), ExitStack() as on_failure:
+                sharers = self._open(".use")
+                on_failure.callback(sharers.close)
+                if not sharers.lock(fcntl.LOCK_SH):
+                    return
+                _write(sharers.descriptor, token)
+                on_failure.pop_all()
+                self._locks.insert(1, sharers)
+                self._exclusive = False
+                self._locks[0].lock(fcntl.LOCK_SH)
+                while len(self._locks) > 2:
+                    self._locks.pop().close()
+
+    def _open(self, suffix: str) -> _LockFile:
+        try:
+            return _LockFile(Path(f"{self.file}{suffix}"), self._target, temporary=bool(suffix))
+        except PermissionError:
+            if suffix:
+                raise Busy from None  # a user who cannot write to the directory waits until the guard file is free
+            raise
+
+    def _lock_a_level(self) -> None:
+        while True:
+            level = self._open(f".{len(self._locks)}" if self._locks else "")
+            self._locks.append(level)
+            if level.lock(fcntl.LOCK_EX):
+                return
+            if not level.lock(fcntl.LOCK_SH):
+                raise Busy
+
+    def _draft_at(self, level: int) -> Path:
+        return Path(f"{self.file}.{level}.new")
+
+    def _clear_drafts(self, revoke: bool) -> None:
+        """Make sure that no admitted writer can still rename its draft. Drafts that exist have the newest token."""
+        if self._target is None:
+            return
+        with suppress(OSError):
+            self.draft.unlink()  # if it exists, its writer was killed
+        for level in range(len(self._locks) - 1):
+            if not revoke and self._draft_at(level).exists():
+                raise Busy
+            try:
+                self._draft_at(level).unlink(missing_ok=True)
+            except PermissionError:
+                raise Busy from None
+
+    def _record(self, token: int, newest: int) -> None:
+        if token > newest:
+            _write(self._locks[0].descriptor, token)
+            self._is_first = self._is_first or not newest
+
+    def _check_sharers(self, token: int) -> None:
+        sharers = self._open(".use")
+        try:
+            if not sharers.lock(fcntl.LOCK_EX) and int(_read(sharers.descriptor) or b"0") != token:
+                raise Busy
+        finally:
+            sharers.close()
+
+
+def names(path: Path, descriptor: int) -> bool:
+    """Return whether ``path`` still leads to the open file."""
+    try:
+        return os.path.samestat(path.stat(), os.fstat(descriptor))
+    except FileNotFoundError:
+        return False
+
+
+def sync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _create(path: Path, target: Path | None) -> None:
+    """Create an empty guard file unless it exists. It gets its permissions first, so it never shuts a user out."""
+    if not path.is_symlink():
+        blank = path.with_name(f".{secrets.token_hex(8)}.fence.new")
+        try:
+            descriptor = os.open(blank, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, str(path)) from None
+        try:
+            grant_to_writers(descriptor, path, target, created=True)
+            with suppress(OSError):
+                with suppress(FileExistsError):
+                    os.link(blank, path)
+                return
+        finally:
+            os.close(descriptor)
+            blank.unlink()
+    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o666))  # a dangling link, or a file system without hard links
+
+
+def _read(descriptor: int) -> bytes:
+    return os.pread(descriptor, 64, 0).strip(b"\0\n")  # zeros: created just before the power failed
+
+
+def _write(descriptor: int, token: int) -> None:
+    # In place, because the lock belongs to this very file. So few bytes at its start are written whole or not at all.
+    os.pwrite(descriptor, b"%020d\n" % token, 0)

@@ -1,0 +1,80 @@
+"""What the middlewares for WSGI and ASGI share: the token header, refusals, and the two kinds of guards."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Final, Protocol, runtime_checkable
+
+from holdfast.errors import InvalidArgument
+from holdfast.fencing import TokenTooOld, check_token
+
+CHUNK_BYTES: Final = 1 << 16
+MEMORY_BYTES_MAX: Final = 1 << 20
+"""How much of a request body, or of a response that waits for a transaction, is kept in memory."""
+
+READS: Final = {"GET", "HEAD", "OPTIONS"}
+
+
+@runtime_checkable
+class SharableGuard(Protocol):
+    """A guard that commits nothing, so a response need not wait for its end. It can be entered more than once."""
+
+    def share(self) -> None:
+        """Admit other blocks with the same token from now on."""
+
+    def check(self) -> None:
+        """Raise ``TokenTooOld`` if a newer token waits for the end of this block."""
+
+
+class Refusal(Exception):
+    """A response that replaces the application's, in the format of errors in Holdfast's own HTTP API."""
+
+    def __init__(self, status: HTTPStatus, code: str, detail: str) -> None:
+        super().__init__(detail)
+        self.status = status
+        problem = {"code": code, "title": status.phrase, "status": status.value, "detail": detail, "definite": True}
+        self.body = json.dumps(problem).encode()
+        self.headers = [("Content-Type", "application/problem+json"), ("Content-Length", str(len(self.body)))]
+        if status is HTTPStatus.SERVICE_UNAVAILABLE:
+            self.headers.append(("Retry-After", "1"))
+
+
+def refusal_for(error: Refusal | TokenTooOld) -> Refusal:
+    return error if isinstance(error, Refusal) else Refusal(HTTPStatus.CONFLICT, "token-too-old", str(error))
+
+
+@contextmanager
+def refusing_if_busy() -> Iterator[None]:
+    """Turn the timeout of a guard that is being entered into 503."""
+    try:
+        yield
+    except TimeoutError as error:
+        detail = str(error) or "an earlier request still uses the resource: try again"
+        raise Refusal(HTTPStatus.SERVICE_UNAVAILABLE, "guard-timeout", detail) from error
+
+
+def check_body_size(size: int, size_max: int) -> None:
+    if size > size_max:
+        raise Refusal(HTTPStatus(413), "too-large", f"the request body must be at most {size_max} bytes, got {size}")
+
+
+def number_in(header: str | None) -> int | None:
+    """Return the value of a header that consists of digits."""
+    return int(header) if header and header.isascii() and header.isdigit() and len(header) < 20 else None
+
+
+def token_of(method: str, header: str | None) -> int | None:
+    """Return the request's token, or None for a request that only reads and has none."""
+    if header is None and method in READS:
+        return None
+    token = number_in(header) or 0
+    try:
+        check_token(token)
+    except InvalidArgument:
+        sent = "" if header is None else f", not {header[:40]!r}"
+        detail = f"send the token of the lock that you hold in the header Holdfast-Token{sent}"
+        raise Refusal(HTTPStatus.PRECONDITION_REQUIRED, "token-missing", detail) from None
+    return token

@@ -1,0 +1,118 @@
+"""Owners, groups, modes and extended attributes of fenced files and of their guard files."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from holdfast.arguments import warn
+
+_ACL: Final = "system.posix_acl_access"
+_BOUND_TO_CONTENT: Final = {"security.capability", "security.ima", "security.evm"}
+"""Attributes that an ordinary write would also drop or compute again."""
+
+
+def copy_permissions(source: Path, descriptor: int) -> None:
+    """Give the file that will replace ``source`` the same owner, group, mode and attributes, as far as allowed."""
+    try:
+        old = source.stat()
+    except FileNotFoundError:
+        return
+    _set_owner(descriptor, old.st_uid, old.st_gid)
+    if hasattr(os, "listxattr"):
+        with suppress(OSError):
+            os.removexattr(descriptor, _ACL)  # inherited from the directory
+        with suppress(OSError):
+            for name in sorted(set(os.listxattr(source)) - _BOUND_TO_CONTENT, key=_ACL.__eq__):
+                _copy_attribute(source, descriptor, name)  # the ACL comes last, because it may deny further changes
+    new, mode = os.fstat(descriptor), stat.S_IMODE(old.st_mode)
+    if new.st_uid != old.st_uid:
+        mode &= ~stat.S_ISUID
+    if new.st_gid != old.st_gid:
+        mode &= ~stat.S_ISGID
+        if mode >> 3 & 0o7 != mode & 0o7:
+            warn(f"{source} loses its group {old.st_gid}: add user {os.geteuid()} to that group to keep it")
+    if mode != stat.S_IMODE(new.st_mode):
+        os.fchmod(descriptor, mode)
+
+
+def grant_to_writers(descriptor: int, path: Path, target: Path | None, created: bool) -> None:
+    """Let every user who may change ``target``, or replace it in its directory, use the guard file ``path``.
+
+    An existing guard file is changed only if it is this user's own and shuts such users out.
+    """
+    own = os.fstat(descriptor)
+    if not created and own.st_uid != os.geteuid():
+        return
+    models = [(path.parent, path.parent.stat())]
+    if target is not None:
+        with suppress(FileNotFoundError):
+            models.insert(0, (target, target.stat()))
+    owner = models[0][1].st_uid
+    shared = next(((model, status.st_gid) for model, status in models if _grants(status, stat.S_IWGRP)), None)
+    access = 0o7 if stat.S_ISDIR(own.st_mode) else 0o6
+    wanted = access << 6 | (access << 3 if shared else 0)
+    if any(_grants(status, stat.S_IWOTH) for _, status in models):
+        wanted |= access << 3 | access
+    shuts_out = wanted & ~own.st_mode or own.st_uid == 0 != owner or (shared and shared[1] != own.st_gid)
+    if not created and not (shuts_out and _is_only_name(path, own)):
+        return
+    _set_owner(descriptor, owner, shared[1] if shared else models[0][1].st_gid if created else -1)
+    if shared:
+        if hasattr(os, "getxattr"):
+            _copy_attribute(shared[0], descriptor, _ACL)
+        if os.fstat(descriptor).st_gid != shared[1] and not wanted & stat.S_IWOTH and not _has_acl(descriptor):
+            wanted &= ~stat.S_IRWXG  # it would go to another group
+    with suppress(OSError):  # some file systems have no modes
+        os.fchmod(descriptor, stat.S_IMODE(own.st_mode) | wanted)
+
+
+def make_directory(path: Path) -> None:
+    """Create a directory for guard files, and its parents, for the users who may write to the directory above."""
+    if path.is_dir():
+        return
+    make_directory(path.parent)
+    try:
+        path.mkdir()
+    except FileExistsError:
+        if not path.is_dir():
+            raise
+        return
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        grant_to_writers(descriptor, path, None, created=True)
+    finally:
+        os.close(descriptor)
+
+
+def _grants(status: os.stat_result, bit: int) -> bool:
+    """Check a write permission. That of a sticky directory, such as /tmp, does not extend to other users' files."""
+    return bool(status.st_mode & bit) and not (stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX)
+
+
+def _is_only_name(path: Path, status: os.stat_result) -> bool:
+    """Rule out a link to some other file, which must not be opened up."""
+    return status.st_nlink == 1 and os.path.samestat(status, path.lstat())
+
+
+def _set_owner(descriptor: int, user: int, group: int) -> None:
+    try:
+        os.fchown(descriptor, user, group)
+    except OSError:  # only root may give a file away
+        with suppress(OSError):
+            os.fchown(descriptor, -1, group)
+
+
+def _copy_attribute(source: Path, descriptor: int, name: str) -> None:
+    with suppress(OSError):
+        os.setxattr(descriptor, name, os.getxattr(source, name))
+
+
+def _has_acl(descriptor: int) -> bool:
+    try:
+        return hasattr(os, "getxattr") and bool(os.getxattr(descriptor, _ACL))
+    except OSError:
+        return False

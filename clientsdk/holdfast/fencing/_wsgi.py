@@ -1,0 +1,241 @@
+"""One fenced WSGI request."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, suppress
+from http import HTTPStatus
+from io import BufferedReader
+from tempfile import SpooledTemporaryFile
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.fencing import TokenTooOld
+from holdfast.fencing._http import (
+    CHUNK_BYTES,
+    MEMORY_BYTES_MAX,
+    READS,
+    Refusal,
+    SharableGuard,
+    check_body_size,
+    number_in,
+    refusing_if_busy,
+)
+
+if TYPE_CHECKING:
+    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+
+_SOCKET_BYTES: Final = 1 << 16
+"""The size of a response that fits into the buffers of a connection, so the server does not wait for the client."""
+_CLOSE_WAIT_S: Final = 0.25
+"""How long the guard is kept for a call of ``close``. Some test clients never make that call."""
+
+
+class WSGIExchange:
+    """Runs the application inside its guard, and is the iterable that the server sends.
+
+    A sharable guard is released while the server sends a part of a stream, because the server may wait for a paused
+    client. It is entered again before the application continues. Any other guard may be a transaction, so it is entered
+    once, and ends before the response to a change is sent.
+    """
+
+    def __init__(self, guard: Callable[[], AbstractContextManager[object]], start_response: StartResponse) -> None:
+        self.has_responded = False
+        self._new_guard = guard
+        self._server_start_response = start_response
+        self._server_write: Callable[[bytes], object] | None = None
+        self._guarded = ExitStack()
+        self._is_guarded = False
+        self._sharable: Any = None
+        self._timer: threading.Timer | None = None
+        self._body = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
+        self._head: tuple[Any, ...] | None = None
+        self._length: int | None = None
+        self._size = 0
+        self._hold_bytes = 0
+        self._close: Callable[[], object] | None = None
+        self._chunks: Iterator[bytes] | None = None
+        self._ready: deque[bytes] = deque()
+        self._late_error: Exception | None = None
+
+    def start(self, app: WSGIApplication, environ: WSGIEnvironment, body_bytes_max: int) -> Iterable[bytes]:
+        """Read the request, and run the application up to the first part of its response."""
+        try:
+            if environ.get("HTTP_EXPECT", "").lower() == "100-continue":
+                self._enter()  # refuse a late request before its upload
+                self._exit()
+            self._read_body(environ, body_bytes_max)
+            self._enter()
+            if self._sharable is None and environ["REQUEST_METHOD"] not in READS:
+                self._hold_bytes = MEMORY_BYTES_MAX
+            result = app(environ, self._start_response)
+            self._close = getattr(result, "close", None)
+            wrapper = environ.get("wsgi.file_wrapper")
+            if isinstance(wrapper, type) and isinstance(result, wrapper) and not self._ready:
+                self._exit()  # the server sends the file itself, perhaps with sendfile
+                self._send_head()
+                self._body.close()
+                return result
+            self._chunks = iter(result)
+            self._advance(whole=isinstance(result, list | tuple) or getattr(result, "streaming", None) is False)
+            self._send_head()
+        except BaseException as error:
+            self._end(error)
+            raise
+        if type(result) in (list, tuple):
+            self._body.close()
+            return list(self._ready)  # servers derive Content-Length from a list with one element
+        return self
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self
+
+    def __next__(self) -> bytes:
+        try:
+            if not self._ready and self._chunks is not None:
+                self._resume()
+                self._advance()
+            self._send_head()
+        except BaseException as error:
+            self._chunks = None
+            self._exit(error)
+            raise
+        if not self._ready:
+            raise StopIteration
+        return self._ready.popleft()
+
+    def close(self) -> None:
+        self._end(None if self._chunks is None else GeneratorExit())
+        error, self._late_error = self._late_error, None
+        if error is not None:
+            raise error
+
+    def _end(self, error: BaseException | None) -> None:
+        """Close the application's iterable, as WSGI requires even if the guard can no longer be entered."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer.join()
+        close, self._close, self._chunks = self._close, None, None
+        with self._body, ExitStack() as stack:
+            stack.callback(self._exit, error)
+            if close is not None:
+                stack.callback(close)
+                with suppress(TokenTooOld, TimeoutError):
+                    self._resume()
+
+    def _read_body(self, environ: WSGIEnvironment, size_max: int) -> None:
+        length = number_in(str(environ.get("CONTENT_LENGTH") or "").strip())
+        is_terminated = environ.get("wsgi.input_terminated")
+        is_chunked = "chunked" in environ.get("HTTP_TRANSFER_ENCODING", "").lower()
+        if length is None and not is_terminated:
+            if not is_chunked:
+                return
+            if isinstance(environ["wsgi.input"], BufferedReader):  # the bare connection, as under wsgiref
+                raise Refusal(HTTPStatus.LENGTH_REQUIRED, "length-missing", "this server needs Content-Length")
+        check_body_size(length or 0, size_max)
+        size, limit = 0, size_max + 1 if length is None or is_terminated else length
+        while size < limit and (chunk := environ["wsgi.input"].read(min(CHUNK_BYTES, limit - size))):
+            size += len(chunk)
+            self._body.write(chunk)
+        check_body_size(size, size_max)
+        if length is not None and size < length:
+            detail = f"the request body must have {length} bytes, got {size}"
+            raise Refusal(HTTPStatus.BAD_REQUEST, "body-incomplete", detail)
+        self._body.seek(0)
+        environ["wsgi.input"] = self._body
+
+    def _enter(self) -> None:
+        guard = self._new_guard()
+        self._sharable = guard if isinstance(guard, SharableGuard) else None
+        with refusing_if_busy():
+            self._guarded.enter_context(guard)
+        self._is_guarded = True
+
+    def _exit(self, error: BaseException | None = None) -> None:
+        self._is_guarded = False
+        if error is None:
+            self._guarded.close()
+        else:
+            self._guarded.__exit__(type(error), error, error.__traceback__)
+
+    def _pause(self) -> None:
+        if self._sharable is not None:
+            self._exit()
+
+    def _resume(self) -> None:
+        if self._sharable is not None and not self._is_guarded:
+            self._guarded.enter_context(self._sharable)
+            self._is_guarded = True
+            self._sharable.share()
+
+    def _advance(self, whole: bool = False) -> None:
+        """Take the next chunk from the application, or all of them if the response is known to be complete."""
+        try:
+            for chunk in self._chunks or ():
+                self._add(chunk)
+                if not whole and self._may_send:
+                    self._pause()
+                    return
+        except Exception as error:
+            if self._size != self._length or self._sharable is None or isinstance(error, TokenTooOld):
+                raise
+            self._late_error = error  # the client is to get its complete response first
+        self._chunks = None
+        self._finish()
+
+    def _finish(self) -> None:
+        """End the guard after the last chunk, or keep it for ``close``, which runs the application's callbacks."""
+        if self._close is None or self._sharable is None:
+            self._exit()
+        elif self._ready and self._size > _SOCKET_BYTES:
+            close, self._close = self._close, None
+            try:
+                close()  # early, because the server may wait for the client before it gets to that
+            except Exception as error:  # noqa: BLE001 - close() raises it
+                self._late_error = error
+            self._exit()
+        else:
+            self._sharable.share()
+            self._timer = threading.Timer(_CLOSE_WAIT_S, self._exit)
+            self._timer.daemon = True
+            self._timer.start()
+
+    @property
+    def _may_send(self) -> bool:
+        """Whether the chunks so far may be sent while the application has yet to finish."""
+        return self._size != self._length and self._size >= self._hold_bytes
+
+    def _add(self, chunk: bytes) -> None:
+        if chunk or not self._ready:
+            self._ready.append(chunk)
+        self._size += len(chunk)
+
+    def _start_response(
+        self, status: str, headers: list[tuple[str, str]], exc_info: Any = None
+    ) -> Callable[[bytes], object]:
+        self._head = (status, headers) if exc_info is None else (status, headers, exc_info)
+        if self.has_responded:
+            self._server_write = self._server_start_response(*self._head)  # raises if it is too late
+        self._ready.clear()
+        self._size = 0
+        lengths = (number_in(str(value)) for name, value in headers if name.lower() == "content-length")
+        self._length = next(lengths, None)
+        return self._write
+
+    def _send_head(self) -> None:
+        if not self.has_responded and self._head is not None:
+            self.has_responded = True
+            self._server_write = self._server_start_response(*self._head)
+
+    def _write(self, chunk: bytes) -> None:
+        self._add(chunk)
+        if self._may_send:
+            self._pause()
+            try:
+                self._send_head()
+                while self._ready and self._server_write is not None:
+                    self._server_write(self._ready.popleft())
+            finally:
+                self._resume()
