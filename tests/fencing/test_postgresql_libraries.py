@@ -10,20 +10,18 @@ from functools import partial
 from typing import Any, TypeAlias
 
 import asyncpg
-import django
+import django.db
 import psycopg
 import pytest
 import sqlalchemy
-from django.conf import settings
-from django.db import connection as django_connection
 from django.db import transaction
-from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 import holdfast
 from holdfast.fencing import TokenTooOld, postgresql
 from tests.fencing.pauses import ORDERS, RUNS, wrong_totals
+from tests.fencing.postgresql_clients import django_connection
 from tests.fencing.postgresql_server import PostgreSQLServer, Session, await_that_one_waits, needs_postgresql
 
 pytestmark = needs_postgresql
@@ -114,21 +112,15 @@ def with_sqlalchemy_in_tasks(url: str, driver: str, connected: Callable[..., Any
 
 @contextmanager
 def with_django(url: str) -> Iterator[Transact]:
-    if not settings.configured:
-        parts = conninfo_to_dict(url)
-        place = {"HOST": parts["host"], "PORT": parts["port"], "USER": parts["user"], "NAME": parts["dbname"]}
-        settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **place}})
-        django.setup()
-    postgresql.create(django_connection)
-
     def transact(token: int, sql: str) -> Any:
-        with transaction.atomic(), django_connection.cursor() as cursor:
-            postgresql.fence(django_connection, "total", token)
+        with transaction.atomic(), django.db.connection.cursor() as cursor:
+            postgresql.fence(django.db.connection, "total", token)
             cursor.execute(sql)
             return cursor.fetchone()[0]
 
-    yield transact
-    django_connection.close()
+    with django_connection(url):
+        postgresql.create(django.db.connection)
+        yield transact
 
 
 LIBRARIES: dict[str, Callable[[str], AbstractContextManager[Transact]]] = {

@@ -9,12 +9,13 @@ from typing import Any, TypeAlias
 from holdfast.errors import InvalidArgument
 
 Values: TypeAlias = tuple[str, int] | None
+Statement: TypeAlias = tuple[str, Values]
 Steps: TypeAlias = Generator[Any, None, None]
 """An operation for both threads and asyncio. It yields the result of each driver call, which may be awaitable."""
 
 
 class Driver:
-    """A connection of psycopg or psycopg2, and the base class for the other libraries."""
+    """A connection of psycopg2, and the base class for the other libraries."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
@@ -37,11 +38,29 @@ class Driver:
     def execute(self, statement: str, values: Values = None) -> Any:
         return self.connection.cursor().execute(statement, values)
 
+    def execute_all(self, *statements: Statement) -> Steps:
+        """Run statements in order, with no statement of another task or thread between them."""
+        for statement, values in statements:
+            yield self.execute(statement, values)
+
+    def begin(self) -> None:
+        """Prepare for :meth:`commit` or :meth:`rollback`. Most libraries begin with the first statement."""
+
     def commit(self) -> Any:
         return self.connection.commit()
 
     def rollback(self) -> Any:
         return self.connection.rollback()
+
+
+class _Psycopg(Driver):
+    def execute_all(self, *statements: Statement) -> Steps:
+        # Tasks may share the connection, so the statements go in one request. That needs client-side binding.
+        import psycopg  # noqa: PLC0415 - an optional dependency
+
+        cursor = (psycopg.AsyncClientCursor if self.is_async() else psycopg.ClientCursor)(self.connection)
+        text = "; ".join(statement for statement, _ in statements)
+        yield cursor.execute(text, [value for _, values in statements for value in values or ()])
 
 
 class _Asyncpg(Driver):
@@ -78,12 +97,20 @@ class _Django(Driver):
             return not getattr(blocks[-1], "_from_testcase", False)
         return not self.is_idle()
 
+    def begin(self) -> None:
+        if self.connection.in_atomic_block:  # of a TestCase, whose transaction has to outlast an error
+            self._savepoint = self.connection.savepoint()
+
     def commit(self) -> None:
-        if not self.connection.in_atomic_block:
+        if self.connection.in_atomic_block:
+            self.connection.savepoint_commit(self._savepoint)
+        else:
             self.connection.commit()
 
     def rollback(self) -> None:
-        if not self.connection.in_atomic_block:
+        if self.connection.in_atomic_block:
+            self.connection.savepoint_rollback(self._savepoint)
+        else:
             self.connection.rollback()
 
 
@@ -166,6 +193,8 @@ def _driver_for(connection: Any) -> Driver:
         return _Asyncpg(connection)
     if hasattr(connection, "get_autocommit"):
         return _Django(connection)
+    if hasattr(connection, "pgconn"):
+        return _Psycopg(connection)
     if hasattr(connection, "info"):
         return Driver(connection)
     raise InvalidArgument(f"needs a connection of psycopg, asyncpg, SQLAlchemy or Django, not {connection!r}")

@@ -15,8 +15,8 @@ With a connection or session of asyncio, await each function. :func:`create` ins
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Protocol, overload
 
 from holdfast.errors import InvalidArgument
@@ -28,6 +28,8 @@ __all__ = ["claim", "create", "fence"]
 
 _UNDEFINED_FUNCTION: Final = "42883"
 _UNDEFINED_TABLE: Final = "42P01"
+
+_FENCE: Final = "SELECT holdfast_fence(%s, %s)"
 
 # A role that may not upgrade the functions of release 0.4.0 goes on using them. They need the row of the resource ''.
 _CREATE: Final = """\
@@ -77,8 +79,10 @@ def claim(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
             raise InvalidArgument(
                 "claim must be called outside a transaction, because it commits the token: commit or roll back first"
             )
+        driver.begin()
         try:
-            yield from _check(driver, resource, token)
+            with _translated_errors():
+                yield driver.execute(_FENCE, (resource, token))
         except BaseException:
             with suppress(Exception):  # the connection may be lost, and the first error says more
                 yield driver.rollback()
@@ -114,11 +118,13 @@ def fence(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
             raise InvalidArgument(
                 "begin a transaction first: a fence lasts until the one that it is in has ended. To read, call claim"
             )
-        if driver.is_idle():
-            yield from _check(driver, resource, token)
-            # The library keeps its transaction, with the same isolation level. The commit unlocks the resource.
-            yield driver.execute("COMMIT AND CHAIN")
-        yield from _check(driver, resource, token)
+        check = (_FENCE, (resource, token))
+        with _translated_errors():
+            if driver.is_idle():
+                # The library keeps its transaction, with the same isolation level. The commit unlocks the resource.
+                yield from driver.execute_all(check, ("COMMIT AND CHAIN", None), check)
+            else:
+                yield driver.execute(*check)
 
     return run(connection, steps)
 
@@ -146,10 +152,10 @@ def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any,
     return run(connection, steps)
 
 
-def _check(driver: Driver, resource: str, token: int) -> Steps:
-    """Call ``holdfast_fence`` and translate its errors."""
+@contextmanager
+def _translated_errors() -> Iterator[None]:
     try:
-        yield driver.execute("SELECT holdfast_fence(%s, %s)", (resource, token))
+        yield
     except Exception as error:
         cause = error.__cause__ or error  # SQLAlchemy and Django wrap what the driver raises
         if late := re.search(r'token (\d+) is too old for "(.*)", which has seen (\d+)', str(cause), re.DOTALL):
