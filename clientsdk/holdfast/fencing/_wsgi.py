@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -51,6 +52,7 @@ class WSGIExchange:
         self._sharable: Any = None
         self._timer: threading.Timer | None = None
         self._body = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
+        weakref.finalize(self, self._body.close)  # some test clients never call close
         self._head: tuple[Any, ...] | None = None
         self._length: int | None = None
         self._size = 0
