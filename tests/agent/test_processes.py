@@ -299,7 +299,6 @@ def test_without_a_key_the_way_to_one_is_told(agent: RunningAgent) -> None:
         (("--key-file", "ada:key"), 64, "UID:FILE"),
         (("--key-file", f"hf_{'a' * 12}_{'b' * 43}"), 64, "not the key itself"),
         (("--key-file", "1:/no/such/file"), 64, "cannot be read"),
-        (("--listen", "/no/such/place/agent.sock"), 78, "cannot listen at"),
     ],
 )
 def test_wrong_options_are_told(service: LocalCluster, arguments: tuple[str, ...], code: int, told: str) -> None:

@@ -63,11 +63,19 @@ class AgentProcess(ProcessClient):
             self._link = None  # Locks that are held through a router stay there.
         return super().link
 
+    def _own_link(self) -> ThreadLink | None:
+        return self._agent  # The link to a router belongs to ``_service``.
+
     def close(self) -> None:
         self._return_ms = inf
         super().close()
         if self._agent is not None:
             self._agent.run(self._agent.close())
+
+    def forked(self) -> None:
+        if self._agent is not None:  # Its core counts as closed in a child, but its sockets are still open.
+            self._agent.forked()
+        super().forked()
 
     def farewell(self) -> None:
         agent = self._agent  # It may have locks even while routers serve. Their client has a farewell of its own.

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from weakref import WeakSet
 
 from holdfast.address import Address
 from holdfast.blocking import call_program
@@ -77,6 +78,7 @@ class AgentLink:
     ``service`` carries every request that the agent's protocol does not have."""
 
     hold = AgentHold
+    says_farewell = True
     waiter = Answered
 
     def __init__(
@@ -94,6 +96,7 @@ class AgentLink:
         self._news = Teller("holdfast news")
         self._callbacks = Teller("holdfast callbacks")
         self._listeners: list[Callable[[bool], object]] = []
+        self._connections: WeakSet[AgentConnection] = WeakSet()
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
         notice_end()
@@ -138,7 +141,9 @@ class AgentLink:
                 self._timing.release()
 
     async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
-        return AgentConnection(self.path, limit_ms / 1000, on_lost)
+        connection = AgentConnection(self.path, limit_ms / 1000, on_lost)
+        self._connections.add(connection)
+        return connection
 
     async def pause(self, delay_ms: float) -> None:
         time.sleep(delay_ms / 1000)  # noqa: ASYNC251 - the steps of this transport block
@@ -261,3 +266,6 @@ class AgentLink:
 
     def forked(self) -> None:
         self.core.forked()
+        # Also those that other threads were using: a copy here would hide an exec of the parent from the agent.
+        for connection in [*self._connections]:
+            connection.close()

@@ -1,4 +1,4 @@
-"""Who is at the other end of a Unix socket, and when does that process end."""
+"""Identifies the process at the other end of a Unix socket, and detects when it ends or replaces its program."""
 
 from __future__ import annotations
 
@@ -59,6 +59,33 @@ def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int |
         os.close(pidfd)
         raise CallerEnded
     return pidfd
+
+
+def memory_of(pidfd: int | None) -> int | None:
+    """Open a descriptor for :func:`is_memory_gone`. Return None if the agent may not inspect the process.
+
+    An open ``pagemap`` stays bound to the address space that the process had then, which an exec destroys."""
+    if pidfd is None:
+        return None
+    try:
+        # This is the id that the process has in /proc, which may belong to another namespace than the agent.
+        pid = int(Path(f"/proc/self/fdinfo/{pidfd}").read_text().partition("\nPid:")[2].split()[0])
+        memory = os.open(f"/proc/{pid}/pagemap", os.O_RDONLY | os.O_CLOEXEC)
+    except (OSError, ValueError, IndexError):
+        return None
+    if is_memory_gone(memory):  # For example, only the main thread has ended.
+        os.close(memory)
+        return None
+    return memory
+
+
+def is_memory_gone(memory: int) -> bool:
+    """Return whether the address space is destroyed, which proves that no thread of its program runs any more."""
+    try:
+        # While it exists, Linux refuses to read part of an entry. So this neither reads from nor waits for the process.
+        return not os.pread(memory, 1, 0)
+    except OSError:
+        return False
 
 
 def _started_ms(pid: int) -> float | None:

@@ -128,6 +128,12 @@ class Process(Holder):
         self._agent = agent
         self.key = key
         self._end_is_seen = end_is_seen
+        self.hides_exec = False
+        """Whether the process could replace its program without a call of :meth:`replaced`."""
+        self.is_replaced = False
+        self.predecessors: list[Process] = []
+        """Earlier clients with the same process id that had locks when this one connected."""
+        self._reconnects = False
         self.outlets: dict[Outlet, None] = {}
         self._cancelled: dict[int, None] = {}
         self._latest: dict[Outlet, int] = {}
@@ -147,8 +153,13 @@ class Process(Holder):
 
     def connected(self, outlet: Outlet) -> None:
         self.outlets[outlet] = None
-        self.deserted_ms = inf
+        self.is_replaced = False  # A program may pass its identity on to the one that replaces it.
+        self._renew_for(inf)
+
+    def _renew_for(self, duration_ms: float) -> None:
+        """Renew the locks of the process for so long from now. After that they expire."""
         now_ms = self.upstream.core.clock()
+        self.deserted_ms = now_ms + duration_ms
         for lock in self.held.values():
             lock.heed_silence(now_ms)
 
@@ -166,8 +177,28 @@ class Process(Holder):
             del self.asked[lock.id]
             lock.cancel()
         if not self.outlets:
-            self.deserted_ms = self.upstream.core.clock() + (DETACHED_MS if self._end_is_seen else 0.0)
+            # A closed connection may be the only sign of an exec. A client that reconnects in time loses nothing.
+            may_be_gone = self.is_replaced or not self._end_is_seen or (self.hides_exec and self._reconnects)
+            self._renew_for(0.0 if may_be_gone else DETACHED_MS)
             self._agent.forget_idle(self)
+
+    def replaced(self) -> None:
+        """Let the locks expire, because the process has executed another program.
+
+        They are not released: as without an agent, the new program may count on the rest of their leases."""
+        self.is_replaced = True
+        self._renew_for(0.0)
+
+    def _yield_to_successor(self, name: str, tenant: int) -> None:
+        """Make way for a later client in the same process, which requests this name."""
+        for key, lock in [*self.held.items()]:
+            if lock.name != name or lock.upstream.core.tenant != tenant or not lock.renews:
+                continue
+            if self.is_replaced:
+                del self.held[key]
+                lock.abandon()
+            elif self.hides_exec and not self.outlets:
+                self._renew_for(0.0)
 
     def ended(self) -> None:
         """The process is no more: all that it held is free, and what it awaited comes to nothing."""
@@ -214,6 +245,7 @@ class Process(Holder):
             self.deserted_ms,
             [(outlets.index(outlet), number) for outlet, number in self.listeners.items()],
             self.hands_over,
+            self._reconnects,
         )
 
     def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
@@ -221,7 +253,7 @@ class Process(Holder):
         self.outlets = dict.fromkeys(outlets)
         self.listeners = {outlets[at]: number for at, number in saved.listeners}
         self._cancelled = dict.fromkeys(saved.cancelled)
-        self.deserted_ms, self.hands_over = saved.deserted_ms, saved.hands_over
+        self.deserted_ms, self.hands_over, self._reconnects = saved.deserted_ms, saved.hands_over, saved.reconnects
         for own in saved.own:
             lock = OwnLock.resume(self, self.upstream if own.key is None else upstreams[own.key], own, outlets)
             if lock.token:
@@ -286,6 +318,8 @@ class Process(Holder):
         if len(self.asked) >= REQUESTS_MAX:
             raise Overloaded(f"this process awaits {REQUESTS_MAX} locks already", 1000)
         self.upstream.check_acquire(asked.name, asked.options)
+        for predecessor in self.predecessors:
+            predecessor._yield_to_successor(asked.name, self.upstream.core.tenant)
         OwnLock.acquire(self, asked, reply)
 
     def _release(self, reply: Reply, body: bytes) -> None:
@@ -345,7 +379,8 @@ class Process(Holder):
 
     def _listen(self, reply: Reply, body: bytes) -> None:
         if body:
-            self.hands_over = decode_listen(body).hands_over
+            asked = decode_listen(body)
+            self.hands_over, self._reconnects = asked.hands_over, asked.reconnects
         reply.outlet.send(_DONE, 0, reply.number, b"")
         self.listeners[reply.outlet] = reply.number
         for lock in self.held.values():
@@ -403,6 +438,7 @@ class Agent:
     def forget(self, process: Process) -> None:
         if self.processes.get(process.key) is process:
             del self.processes[process.key]
+            process.predecessors.clear()
             self.on_forgotten(process)
 
     def forget_idle(self, process: Process) -> None:

@@ -36,7 +36,7 @@ from .tracing import OpenSpan
 
 DETACHED_MS: Final = 600_000.0
 """How long locks are renewed for a process that lives and has closed all its connections, as a daemon does that closes
-what it finds open, or a program that replaces itself."""
+what it finds open."""
 
 _HELD = int(AgentMsg.HELD)
 _DONE = int(AgentMsg.DONE)
@@ -226,17 +226,18 @@ class HeldLock:
     """What a process holds, or has lost and not let go of."""
 
     __slots__ = (
-        "alive_ms", "is_silent", "lost_ms", "max_hold_ms", "may_be_unknown", "name", "process", "token", "told_ms",
-        "upstream",
+        "alive_ms", "is_silent", "lost_ms", "max_hold_ms", "may_be_unknown", "name", "process", "renews", "token",
+        "told_ms", "upstream",
     )  # fmt: skip
     is_released = False
     """Whether its process has let go of it, and nobody knows whether an agent that is gone has heard of that."""
 
-    def __init__(self, process: Holder, upstream: Upstream, name: str, max_hold_ms: int) -> None:
+    def __init__(self, process: Holder, upstream: Upstream, name: str, max_hold_ms: int, renews: bool) -> None:
         self.process = process
         self.upstream = upstream
         """The client through which the lock was acquired, and is renewed and released."""
         self.name = name
+        self.renews = renews
         self.token = 0
         limit_ms = upstream.settings.max_hold_ms
         self.max_hold_ms = min(max_hold_ms or limit_ms, limit_ms)
@@ -329,7 +330,7 @@ class HeldLock:
 
     def heed_silence(self, now_ms: float) -> None:
         max_hold_ms = min(self.max_hold_ms, DETACHED_MS) if self.may_be_unknown else self.max_hold_ms
-        silent = now_ms - self.alive_ms > max_hold_ms or now_ms > self.process.deserted_ms
+        silent = now_ms - self.alive_ms > max_hold_ms or now_ms >= self.process.deserted_ms
         if silent is not self.is_silent and self.until_ms:
             self.is_silent = silent
             self.renewal_changed()
@@ -398,13 +399,12 @@ class _HandingOver(Nobody):
 class OwnLock(HeldLock):
     """One ACQUIRE and what becomes of it. The waiter of its hold, and then its listener."""
 
-    __slots__ = ("hold", "id", "renews", "reply")
+    __slots__ = ("hold", "id", "reply")
 
     def __init__(self, process: Holder, asked: Acquire, reply: Reply, hold: DelegatedHold) -> None:
-        super().__init__(process, reply.upstream, asked.name, asked.max_hold_ms)
+        super().__init__(process, reply.upstream, asked.name, asked.max_hold_ms, asked.renews)
         self.id = asked.id
         self.reply = reply
-        self.renews = asked.renews
         self.hold = hold
 
     @staticmethod
@@ -600,13 +600,14 @@ class AdoptedLock(HeldLock):
     that agent's."""
 
     def __init__(self, process: Holder, upstream: Upstream, claimed: ClaimedHold) -> None:
-        super().__init__(process, upstream, claimed.name, claimed.max_hold_ms)
+        super().__init__(
+            process, upstream, claimed.name, claimed.max_hold_ms, claimed.renews and not claimed.is_released
+        )
         self.token = claimed.token
         self._ttl_ms = claimed.ttl_ms
         self._lock_delay_ms = claimed.lock_delay_ms
         self._metadata = claimed.metadata
         self.is_released = claimed.is_released
-        self._renews = claimed.renews and not claimed.is_released
         self._until_ms = inf
         """Infinite until the service has confirmed it."""
         self._asked_ms = 0.0
@@ -669,7 +670,7 @@ class AdoptedLock(HeldLock):
 
     def _due(self) -> None:
         self._is_timed = False
-        if self._renews and not self.is_silent and not self._is_over:
+        if self.renews and not self.is_silent and not self._is_over:
             self._ask()
 
     def renewal_changed(self) -> None:
@@ -700,7 +701,7 @@ class AdoptedLock(HeldLock):
 
     def save(self, key: int | None) -> SavedAdoptedLock:
         claimed = ClaimedHold(
-            self.name, self.token, self._ttl_ms, self.max_hold_ms, self._lock_delay_ms, self._renews, self._metadata,
+            self.name, self.token, self._ttl_ms, self.max_hold_ms, self._lock_delay_ms, self.renews, self._metadata,
             self.is_released,
         )  # fmt: skip
         return SavedAdoptedLock(claimed, self.alive_ms, self.told_ms, self._until_ms, self._asked_ms, key)
@@ -735,7 +736,7 @@ class AdoptedLock(HeldLock):
         if self._is_over:
             return
         self._end()
-        if self._renews:
+        if self.renews:
             upstream = self.upstream
             upstream.release_when_due(SavedRelease(self.name, self.token, upstream.core.clock() + self._lock_delay_ms))
 

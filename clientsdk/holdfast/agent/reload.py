@@ -66,8 +66,8 @@ async def reload(
 def _execute(agent: SavedAgent, listening: Listening) -> None:
     """Returns when that fails."""
     others = [each.descriptor for caller in agent.callers for each in caller.connections]
-    others += [caller.pidfd for caller in agent.callers if caller.pidfd is not None]
-    passed = Passed(listening.lock, listening.socket.fileno(), listening.is_own, others, encode(agent))
+    others += [each for caller in agent.callers for each in (caller.pidfd, caller.memory) if each is not None]
+    passed = Passed(listening.lock, listening.sockets[0].fileno(), listening.activated is None, others, encode(agent))
     descriptors = (passed.lock, passed.listening, *others)
     try:
         with _unnamed_file() as file:
@@ -93,14 +93,14 @@ def _unnamed_file() -> IO[bytes]:
     return tempfile.TemporaryFile(dir=_SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None)
 
 
-def passed_on() -> tuple[Listening, SavedAgent | None] | None:
+def passed_on(mode: int) -> tuple[Listening, SavedAgent | None] | None:
     """What an earlier run left; None when there was none. The agent is None when it cannot be read."""
     file = os.environ.pop(VARIABLE, "")
     if not file:
         return None
     with os.fdopen(int(file), "rb") as reading:
         passed = msgspec.msgpack.decode(reading.read(), type=Passed)
-    listening = Listening.resumed(passed.lock, passed.listening, is_own=passed.is_own)
+    listening = Listening.resumed(passed.lock, passed.listening, mode, is_own=passed.is_own)
     try:
         agent = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
     except UNREADABLE as error:

@@ -57,6 +57,7 @@ class SavedProcess(Struct, array_like=True):
     listeners: list[tuple[int, int]]
     """Connection and request number of each LISTEN."""
     hands_over: bool = False
+    reconnects: bool = False
 
 
 class SavedConnection(Struct, array_like=True):
@@ -78,6 +79,8 @@ class SavedCaller(Struct, array_like=True):
     process: SavedProcess
     uses_key_file: bool | None = None
     """None in the state of release 0.4.0, which did not record it."""
+    memory: int | None = None
+    """The descriptor from :func:`holdfast.agent.callers.memory_of`."""
 
 
 class SavedKey(Struct, array_like=True):

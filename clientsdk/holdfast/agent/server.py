@@ -46,7 +46,7 @@ from holdfast.protocol.stream import HEADER_BYTES, Connection, Splitter, pack
 from holdfast.protocol.tls import client_context
 from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit, FailedLogins
 
-from .callers import Caller, CallerEnded, caller_of, pidfd_of
+from .callers import Caller, CallerEnded, caller_of, is_memory_gone, memory_of, pidfd_of
 from .core import SWEEP_MS, Agent, Process
 from .locks import DEFAULTS, Settings
 from .saved import SavedAgent, SavedCaller, SavedConnection
@@ -81,6 +81,8 @@ class Known:
     key: str
     pidfd: int | None
     uses_key_file: bool
+    memory: int | None
+    """The descriptor that shows whether the process has replaced its program."""
 
 
 class AgentServer:
@@ -116,12 +118,20 @@ class AgentServer:
         self.agent = Agent(secrets.token_hex(8))
         self.agent.on_forgotten = self._forgotten
 
-    def serve(self, listening: socket.socket) -> None:
-        self._acceptor.serve([listening])
+    def serve(self, listening: list[socket.socket]) -> None:
+        self.accept_from(listening)
         self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._look_at_time)
+
+    def accept_from(self, listening: list[socket.socket]) -> None:
+        """Accept connections from these sockets instead of the former ones."""
+        self._acceptor.pause()
+        self._acceptor.serve(listening)
 
     def _look_at_time(self) -> None:
         self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._look_at_time)
+        for process in [*self._known]:  # Forked children may keep the connections open after an exec.
+            if process.held or process.asked:
+                self.notice_exec(process)
         self.agent.sweep()
         if self._key_files and not self.is_paused:
             self._follow_key_files()
@@ -173,7 +183,7 @@ class AgentServer:
             callers.append(
                 SavedCaller(
                     keys.index(known.key), identity, known.caller.pid, known.caller.uid, known.pidfd, connections,
-                    process.save(upstreams), known.uses_key_file,
+                    process.save(upstreams), known.uses_key_file, known.memory,
                 )
             )  # fmt: skip
         return SavedAgent(self.agent.instance, saved, callers)
@@ -196,7 +206,8 @@ class AgentServer:
             who, uses_key_file = Caller(caller.pid, caller.uid), caller.uses_key_file
             if uses_key_file is None:
                 uses_key_file = key == self._keys_in_files({caller.uid}).get(caller.uid)
-            process = self._new_process(caller.identity, link, Known(who, key, caller.pidfd, uses_key_file))
+            memory = caller.memory if caller.memory is not None else memory_of(caller.pidfd)
+            process = self._new_process(caller.identity, link, Known(who, key, caller.pidfd, uses_key_file, memory))
             process.resume(caller.process, [*theirs], [each.upstream for each in links])
             for connection in theirs:
                 connection.process = process
@@ -422,12 +433,18 @@ class AgentServer:
         for scope in (hello.key, link.tenant):
             process = self.agent.processes.get((caller.pid, hello.identity, scope))
             if process is not None and (door.uses_key_file or process.upstream is link.upstream):
-                self._known[process] = replace(self._known[process], caller=caller)  # its user may have changed
+                known = self._known[process]
+                if known.memory is not None and is_memory_gone(known.memory):  # The new program has the same identity.
+                    os.close(known.memory)
+                    known = replace(known, memory=memory_of(known.pidfd))
+                    process.hides_exec = known.memory is None
+                self._known[process] = replace(known, caller=caller)  # its user may have changed
                 if not process.uses(link.upstream):
                     self._change_key(process, hello.key)
                 return process
         pidfd = pidfd_of(door.socket, caller, door.accepted_ms)
-        return self._new_process(hello.identity, link, Known(caller, hello.key, pidfd, door.uses_key_file))
+        known = Known(caller, hello.key, pidfd, door.uses_key_file, memory_of(pidfd))
+        return self._new_process(hello.identity, link, known)
 
     def _new_process(self, identity: str, link: KeyLink, known: Known) -> Process:
         # A child that C code has forked has the identity of its parent, so the pid is needed. The key in a file may be
@@ -436,16 +453,30 @@ class AgentServer:
         process = self.agent.process(
             (known.caller.pid, identity, scope), link.upstream, end_is_seen=known.pidfd is not None
         )
+        process.hides_exec = known.memory is None
+        if pid := known.caller.pid:
+            process.predecessors = [each for each, its in self._known.items() if each.held and its.caller.pid == pid]
+            for predecessor in process.predecessors:
+                self.notice_exec(predecessor)
         self._known[process] = known
         if known.pidfd is not None:
             self._loop.add_reader(known.pidfd, self._ended, process)
         return process
 
+    def notice_exec(self, process: Process) -> None:
+        """Check whether the process has replaced the program that connected."""
+        known = self._known.get(process)
+        if known is not None and known.memory is not None and not process.is_replaced and is_memory_gone(known.memory):
+            process.replaced()
+            self._disconnect(process)
+
     def _ended(self, process: Process) -> None:
-        connections = [*process.outlets]
         process.ended()
-        for connection in connections:
-            # Children of the process may have copies of its sockets.
+        self._disconnect(process)
+
+    def _disconnect(self, process: Process) -> None:
+        """Close the connections of a program that is gone. Its children may have copies of its sockets."""
+        for connection in [*process.outlets]:
             cast(ProcessConnection, connection).stream.abort()
 
     def _forgotten(self, process: Process) -> None:
@@ -453,6 +484,8 @@ class AgentServer:
         if known.pidfd is not None:
             self._loop.remove_reader(known.pidfd)
             os.close(known.pidfd)
+        if known.memory is not None:
+            os.close(known.memory)
         self._expect_use(known.key)
 
     def disconnected(self, connection: ProcessConnection) -> None:
@@ -655,4 +688,5 @@ class ProcessConnection:
             self.link.gathering.asked(self)
             # So Linux says that the other end was closed before all was read there.
             self.process.disconnected(self, unread=isinstance(error, ConnectionError))
+            self._server.notice_exec(self.process)
         self._server.disconnected(self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import signal
 import socket
@@ -121,8 +122,9 @@ def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -
     if not address.hosts:
         raise Stop(Exit.CONFIG, "HOLDFAST_URL names no router: the agent needs one, holdfast://HOST:PORT")
     key_files = dict(_key_file(each) for each in values["key_file"])
+    mode = int(values["mode"], 8)
     try:
-        listening, saved = passed_on() or (Listening(values["listen"] or _path(address), int(values["mode"], 8)), None)
+        listening, saved = passed_on(mode) or (Listening.start(values["listen"] or _path(address), mode), None)
     except InvalidArgument as error:
         raise Stop(Exit.CONFIG, str(error)) from None
     server = partial(
@@ -188,21 +190,37 @@ async def _serve(
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
     if saved is not None:
         await server.resume(saved)
-    server.serve(listening.socket)
+    server.serve(listening.sockets)
     log.info("the agent listens", extra={"path": str(listening.path), "instance": server.agent.instance})
     settle_collector()
-    while await signals.get() == signal.SIGHUP:
-        try:
-            configured()
-        except Stop as error:
-            log.error("not reloaded: %s", error)
-        else:
-            await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)
-    listening.remove()
-    await server.close()
-    if telemetry is not None:
-        await telemetry.close()
+    try:
+        while await _next_signal(signals, server, listening) == signal.SIGHUP:
+            try:
+                configured()
+            except Stop as error:
+                log.error("not reloaded: %s", error)
+            else:
+                await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)
+    finally:
+        listening.remove()
+        await server.close()
+        if telemetry is not None:
+            await telemetry.close()
     log.info("the agent has ended")
+
+
+async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listening: Listening) -> int:
+    """Wait for a signal, and keep the agent reachable meanwhile. Raises an error if it has lost its path."""
+    from holdfast.agent.listening import CHECK_S  # noqa: PLC0415 - as above
+
+    while True:
+        try:
+            listening.restore(server.accept_from)
+        except InvalidArgument as error:
+            raise Stop(Exit.CONFIG, str(error)) from None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CHECK_S):
+                return await signals.get()
 
 
 def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:

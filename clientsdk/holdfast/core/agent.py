@@ -383,6 +383,11 @@ class AgentCore:
     # The end.
 
     @property
+    def holds_locks(self) -> bool:
+        """Whether the client holds a lock."""
+        return bool(self.held)
+
+    @property
     def keeps_alive(self) -> bool:
         """Whether :meth:`farewell` has work to do. The agent releases all other locks when the process ends."""
         return any(not hold.renews for hold in [*self.held.values()])

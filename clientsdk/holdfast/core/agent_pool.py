@@ -22,7 +22,7 @@ READ_MS: Final = 1.0
 """For this long after a read, no connection is checked for unread losses."""
 IDLE_MS: Final = 10_000.0
 """A connection that was not used for this long is closed, unless it is the last one."""
-_LISTEN: Final = encode(Listen(hands_over=True))
+_LISTEN: Final = encode(Listen(hands_over=True, reconnects=True))
 
 Step = Coroutine[Any, Any, None]
 
@@ -235,6 +235,7 @@ class AgentPool:
             await connection.exchange(AgentMsg.LISTEN, _LISTEN, until_ms)
             self.tenant, self.signing_key = welcome.tenant, welcome.signing_key
             if self.instance and welcome.identity != self.instance:
+                self.close_idle()  # The former agent may still run, if its socket was removed.
                 await self._reclaim(connection, self.instance, until_ms)
             self.instance = welcome.identity
         except BaseException:

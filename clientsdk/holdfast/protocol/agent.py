@@ -113,6 +113,8 @@ class Listen(Struct, array_like=True, gc=False):
     hands_over: bool = False
     """Whether the process sends HAND_OVER before it exits. Otherwise the agent hands over the locks that are not
     renewed when the process ends, however it ends."""
+    reconnects: bool = False
+    """Whether the process connects again before the deadlines of its locks if its connections are closed."""
 
 
 class Lost(Struct, array_like=True, gc=False):
