@@ -8,13 +8,37 @@ from holdfast.cli.durations import moment_ms, seconds
 
 @pytest.mark.parametrize(
     ("text", "value"),
-    [("10s", 10), ("500ms", 0.5), ("2m", 120), ("1h", 3600), ("7", 7), ("1.5s", 1.5), ("0", 0), (" 3s ", 3)],
-)
+    [
+        ("10s", 10), ("500ms", 0.5), ("2m", 120), ("1h", 3600), ("7", 7), ("1.5s", 1.5), ("0", 0), (" 3s ", 3),
+        ("3 s", 3), ("1e3", 1000), (".5h", 1800), ("5min", 300), ("1d", 86_400), ("7d", 604_800), ("1w", 604_800),
+        ("1h30m", 5400), ("1h 30min", 5400), ("1m500ms", 60.5),
+    ],
+)  # fmt: skip
 def test_reads_a_duration(text: str, value: float) -> None:
     assert seconds(text) == pytest.approx(value)
 
 
-@pytest.mark.parametrize("text", ["", "s", "-1s", "ten", "1d", "inf", "nan", "1e999h", "5 s x"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "s",
+        "-1s",
+        "ten",
+        "1y",
+        "1M",
+        "inf",
+        "nan",
+        "1e999h",
+        "5 s x",
+        "1h30",
+        "1m1h",
+        "1m1m",
+        "1h-5m",
+        "1 2",
+        "1.2.3s",
+    ],
+)
 def test_refuses_what_is_no_duration(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="is not a duration"):
         seconds(text)

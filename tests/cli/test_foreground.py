@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import pty
+import shlex
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +18,7 @@ from holdfast.cli.foreground import Foreground
 from holdfast.cluster import Guardian
 
 from .processes import gone, wait_until
+from .terminal import Terminal
 
 
 @pytest.fixture
@@ -111,84 +110,33 @@ asyncio.run(run())
 """
 
 
-class Terminal:
-    """A shell's part: the runner as a job of its own on a new terminal."""
-
-    def __init__(self, may_resume: bool, script: str) -> None:
-        self.pid, self.fd = pty.fork()
-        if self.pid == 0:
-            os.execv(sys.executable, [sys.executable, "-c", ON_A_TERMINAL, "yes" if may_resume else "no", script])
-        self.shown = ""
-
-    def expect(self, text: str) -> None:
-        deadline = time.monotonic() + 10
-        while text not in self.shown:
-            assert time.monotonic() < deadline, f"waited for {text!r}, saw {self.shown!r}"
-            try:
-                self.shown += os.read(self.fd, 4096).decode()
-            except OSError:
-                assert text in self.shown, f"the terminal closed before {text!r}; it showed {self.shown!r}"
-
-    def press(self, keys: bytes) -> None:
-        os.write(self.fd, keys)
-
-    def stopped(self) -> None:
-        """Returns when the runner itself has stopped, as a shell would notice."""
-        _, status = os.waitpid(self.pid, os.WUNTRACED)
-        assert os.WIFSTOPPED(status)
-
-    def bring_back(self) -> None:
-        """What a shell's fg does: the runner leads the session here, so its group is in the foreground already."""
-        os.kill(self.pid, signal.SIGCONT)
-
-    def close(self) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(self.pid, signal.SIGKILL)
-        with contextlib.suppress(ChildProcessError):
-            os.waitpid(self.pid, 0)
-        os.close(self.fd)
+def runner(script: str, may_resume: str = "yes") -> str:
+    return shlex.join([sys.executable, "-c", ON_A_TERMINAL, may_resume, script])
 
 
-@pytest.fixture
-def on_terminal(request: pytest.FixtureRequest) -> Iterator[Terminal]:
-    terminal = Terminal(*request.param)
-    yield terminal
-    terminal.close()
+def test_the_command_reads_the_terminal() -> None:
+    with Terminal(runner('read line; echo "got $line"')) as terminal:
+        terminal.press(b"hello\n")
+        terminal.expect("got hello")
+        terminal.expect("code 0")
 
 
-@pytest.mark.parametrize("on_terminal", [(True, 'read line; echo "got $line"')], indirect=True)
-def test_the_command_reads_the_terminal(on_terminal: Terminal) -> None:
-    on_terminal.press(b"hello\n")
-    on_terminal.expect("got hello")
-    on_terminal.expect("code 0")
+def test_ctrl_c_is_the_commands() -> None:
+    with Terminal(runner("echo up; exec sleep 60")) as terminal:
+        terminal.expect("up")
+        terminal.press(b"\x03")
+        terminal.expect("code 130")
 
 
-@pytest.mark.parametrize("on_terminal", [(True, "echo up; exec sleep 60")], indirect=True)
-def test_ctrl_c_is_the_commands(on_terminal: Terminal) -> None:
-    on_terminal.expect("up")
-    on_terminal.press(b"\x03")
-    on_terminal.expect("code 130")
-
-
-@pytest.mark.parametrize("on_terminal", [(True, "echo up; read line; echo on; exit 3")], indirect=True)
-def test_ctrl_z_stops_both_and_fg_brings_both_back(on_terminal: Terminal) -> None:
-    on_terminal.expect("up")
-    on_terminal.press(b"\x1a")
-    on_terminal.stopped()
-    on_terminal.bring_back()
-    on_terminal.press(b"\n")
-    on_terminal.expect("code 3")
-    assert "on" in on_terminal.shown
-
-
-@pytest.mark.parametrize("on_terminal", [(False, "echo up; read line; echo ran on")], indirect=True)
-def test_a_stopped_command_that_may_not_resume_is_killed(on_terminal: Terminal) -> None:
-    on_terminal.expect("up")
-    on_terminal.press(b"\x1a")
-    on_terminal.stopped()
-    on_terminal.bring_back()
-    on_terminal.expect("code 137")
-    assert "ran on" not in on_terminal.shown
+@pytest.mark.parametrize(("may_resume", "keys", "code"), [("yes", b"\n", 3), ("no", b"", 137)])
+def test_command_goes_on_after_ctrl_z_and_fg_only_if_it_may(may_resume: str, keys: bytes, code: int) -> None:
+    command = runner("echo up; read line; exit 3", may_resume)
+    with Terminal(f"set -m; {command}; echo stopped $?; fg > /dev/null") as terminal:
+        terminal.expect("up")
+        terminal.press(b"\x1a")
+        terminal.expect(f"stopped {128 + signal.SIGTSTP}")
+        terminal.press(keys)
+        terminal.expect(f"code {code}")
 
 
 def test_a_killed_runner_takes_the_command_along(tmp_path: Path) -> None:

@@ -8,8 +8,12 @@ import subprocess
 import sys
 import time
 
-from holdfast.cluster import Guardian
+import pytest
 
+from holdfast.cluster import Guardian
+from holdfast.cluster.guardian import read_processes, with_descendants
+
+from ..optional import needs
 from .processes import gone, wait_until
 
 PARENT = """
@@ -44,6 +48,28 @@ def test_closing_kills_what_was_not_dropped() -> None:
         assert doomed.wait(15) == -signal.SIGKILL
         assert spared.poll() is None
         spared.kill()
+
+
+def test_group_added_after_the_deadline_is_killed() -> None:
+    guardian = Guardian()
+    with _sleeper(guardian) as first:
+        guardian.deadline(0.0)
+        assert first.wait(15) == -signal.SIGKILL
+    guardian.drop(first.pid)
+    with _sleeper(guardian) as late:
+        assert late.wait(15) == -signal.SIGKILL
+    guardian.close()
+
+
+@needs("/bin/ps")
+def test_descendants_are_found_with_ps_where_there_is_no_proc(monkeypatch: pytest.MonkeyPatch) -> None:
+    with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as shell:
+        child = int(shell.stdout.readline())
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "platform", "darwin")
+            found = with_descendants(read_processes(), lambda process: process.pid == shell.pid)
+        os.kill(child, signal.SIGKILL)
+    assert [process.pid for process in found] == [shell.pid, child]
 
 
 def test_the_deadline_kills_unless_it_is_moved_on() -> None:

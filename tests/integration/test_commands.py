@@ -113,9 +113,23 @@ async def test_a_signal_while_waiting_gives_up_the_place(
             while not (await client.get(name)).waiters:
                 await asyncio.sleep(0.02)
             process.send_signal(number)
-            assert await asyncio.to_thread(process.wait, 10) == 128 + number
+            assert await asyncio.to_thread(process.wait, 10) == -number
         while (await client.get(name)).waiters:
             await asyncio.sleep(0.02)
+
+
+@pytest.mark.parametrize(
+    ("options", "begins_s"),
+    [("", 0), ("--offset 1h30m", 5400), ("--timezone Asia/Kolkata", 66_600), ("--tolerance 12h", 0)],
+)
+def test_daily_window_follows_its_options(settings: dict[str, str], name: str, options: str, begins_s: int) -> None:
+    early_s = 43_200 if "tolerance" in options else 0
+    before = time.time()
+    arguments = ["lock", name, "--once-per", "1d", *options.split(), "--", "sh", "-c", "echo $HOLDFAST_LOCK_WINDOW"]
+    done = holdfast(*arguments, environment=settings)
+    assert done.returncode == 0, done.stderr
+    assert int(done.stdout) % 86_400 == begins_s
+    assert before - 86_400 < int(done.stdout) - early_s <= time.time()
 
 
 def test_a_warning_is_one_line(settings: dict[str, str], name: str) -> None:
@@ -127,7 +141,7 @@ def test_ctrl_c_while_starting_is_no_error(tmp_path: Path) -> None:
     (tmp_path / "rich.py").write_text("raise KeyboardInterrupt")
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     done = holdfast("status", environment={**environment_in(tmp_path), "PYTHONPATH": path})
-    assert (done.returncode, done.stderr) == (128 + signal.SIGINT, "")
+    assert (done.returncode, done.stderr) == (-signal.SIGINT, "")
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
@@ -257,6 +271,9 @@ async def test_break_passes_the_lock_on(settings: dict[str, str], name: str, cli
         (["lock", "a\nb", "--", "true"], "name"),
         (["lock", "a", "--ttl", "10ms", "--", "true"], "ttl"),
         (["lock", "a", "--ttl", "soon", "--", "true"], "duration"),
+        (["lock", "a", "--timezone", "UTC", "--", "true"], "--timezone needs --once-per"),
+        (["lock", "a", "--once-per", "1d", "--timezone", "Nowhere/Land", "--", "true"], "Nowhere/Land"),
+        (["lock", "a", "--once-per", "1h", "--tolerance", "1h", "--", "true"], "tolerance"),
         (["lock", "a"], "CMD"),
         (["lock", "a", "ls", "-l"], "holdfast lock a -- ls -l"),
         (["lock", "--ttl", "5s", "a", "--shared", "grep", "--wait", "5s"], "--ttl 5s a --shared -- grep --wait 5s"),

@@ -116,7 +116,7 @@ def test_term_reaches_the_command_and_everything_stops(tmp_path: Path) -> None:
     process = subprocess.Popen(command, env=environment_in(tmp_path), start_new_session=True)
     wait_until(pids.exists, "the command to run", 30)
     process.send_signal(signal.SIGTERM)
-    assert process.wait(15) == 128 + signal.SIGTERM
+    assert process.wait(15) == -signal.SIGTERM
     assert gone(int(pids.read_text().split()[0]))
 
 

@@ -1,29 +1,32 @@
-"""Durations on the command line (``10s``, ``500ms``, ``2m``, ``1h``, or seconds as a plain number), and moments."""
+"""Durations on the command line (``500ms``, ``10s``, ``1h30m``, ``7d``, or a number of seconds), and moments."""
 
 from __future__ import annotations
 
 import contextlib
 import datetime
 import math
+import re
 
 import typer
 
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
+_UNITS = {"w": 604_800.0, "d": 86_400.0, "h": 3600.0, "min": 60.0, "m": 60.0, "s": 1.0, "ms": 0.001}
+_PART = re.compile(r"(\+?[\d_.]+(?:[eE][-+]?\d+)?)\s*([a-z]*)\s*")
 
 
 def seconds(text: str) -> float:
-    """Raises ``typer.BadParameter`` for anything else, and for what is negative or not finite."""
-    number, unit = text.strip(), "s"
-    for name in sorted(_UNITS, key=len, reverse=True):
-        if number.endswith(name):
-            number, unit = number[: -len(name)], name
-            break
-    try:
-        value = float(number) * _UNITS[unit]
-    except ValueError:
-        value = math.nan
+    """Parse a duration. Its parts go from the largest unit to the smallest; only a single number needs no unit.
+
+    Raises ``typer.BadParameter`` for anything else, and for what is negative or not finite.
+    """
+    value = math.nan
+    parts = _PART.findall(text)
+    if parts and not _PART.sub("", text).strip():
+        with contextlib.suppress(KeyError, ValueError):
+            sizes = [_UNITS[unit if unit or len(parts) > 1 else "s"] for _, unit in parts]
+            if sizes == sorted(set(sizes), reverse=True):
+                value = sum(float(number) * size for (number, _), size in zip(parts, sizes, strict=True))
     if not 0 <= value < math.inf:
-        raise typer.BadParameter(f"{text!r} is not a duration: write 10s, 500ms, 2m or 1h")
+        raise typer.BadParameter(f"{text!r} is not a duration: write 500ms, 10s, 5m, 1h30m, 7d or 1w")
     return value
 
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
+import os
+import signal
+import sys
+from typing import Self
 
 from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Unauthenticated
 
@@ -22,6 +27,25 @@ class Exit(enum.IntEnum):
     CONFIG = 78
     CANNOT_RUN = 126
     NOT_FOUND = 127
+
+
+class Signalled(int):
+    """The exit code 128 + N of a command that signal N has stopped, and that is to end by that signal itself.
+
+    A shell reports both alike, but it stops its script after Ctrl-C only if the signal ended the command.
+    """
+
+    def __new__(cls, number: int) -> Self:
+        return super().__new__(cls, 128 + number)
+
+    def end_process(self) -> None:
+        """Kill this process with the signal. Returns only in the first process of a container, which is immune."""
+        for stream in (sys.stdout, sys.stderr):
+            if stream is not None:
+                with contextlib.suppress(OSError):
+                    stream.flush()
+        signal.signal(self - 128, signal.SIG_DFL)
+        os.kill(os.getpid(), self - 128)
 
 
 class Stop(Exception):

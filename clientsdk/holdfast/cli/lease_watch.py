@@ -60,10 +60,12 @@ class LeaseWatch:
         running = asyncio.ensure_future(command.run())
         try:
             if await self._ended_in_time(running):
-                return running.result(), False
+                # If this process was stopped beyond the guardian's deadline, the guardian has killed the command.
+                return running.result(), running.result() == 128 + signal.SIGKILL and self._left(GUARDIAN_AT) <= 0
             command.doomed()
-            command.signal(signal.SIGTERM)
-            await asyncio.wait({running}, timeout=self._left(KILL_AT))
+            if self._left(KILL_AT) > 0:
+                command.signal(signal.SIGTERM)
+                await asyncio.wait({running}, timeout=self._left(KILL_AT))
             command.signal(signal.SIGKILL)
             return await running, True
         finally:

@@ -21,7 +21,7 @@ from holdfast.recipes.once import Once
 
 from . import credentials
 from .durations import seconds
-from .exits import Exit, Stop
+from .exits import Exit, Signalled, Stop
 from .foreground import FORWARDED, Foreground, handle
 from .lease_watch import LeaseWatch
 from .output import note, printable
@@ -43,32 +43,59 @@ def lock(
     shared: Annotated[bool, typer.Option("--shared", help="Hold it together with other shared holders.")] = False,
     tree: Annotated[bool, typer.Option("--tree", help="Also exclude the tree locks above and below NAME.")] = False,
     once_per: Annotated[
-        str | None, typer.Option(help="Start CMD at most once in each window of this length, such as 1h, on all hosts.")
+        str | None, typer.Option(help="Start CMD at most once in each window of this length, such as 1d, on all hosts.")
     ] = None,
     retry: Annotated[bool, typer.Option("--retry", help="With --once-per: a failed CMD frees the window.")] = False,
+    timezone: Annotated[
+        str | None,
+        typer.Option(help="With --once-per: the scheduler's time zone, such as Europe/Berlin.", show_default="UTC"),
+    ] = None,
+    offset: Annotated[
+        str | None, typer.Option(help="With --once-per: windows begin this long after midnight or the full hour.")
+    ] = None,
+    tolerance: Annotated[
+        str | None, typer.Option(help="With --once-per: a start this long before a window counts for that window.")
+    ] = None,
 ) -> int:
     """Run CMD while holding the lock NAME.
 
     CMD finds HOLDFAST_LOCK_NAME, HOLDFAST_LOCK_TOKEN and HOLDFAST_LOCK_ID in its environment. If the lock is lost, or
     can no longer be renewed, CMD and all it started are stopped (TERM, then KILL) before the lease can end.
-    With --once-per, HOLDFAST_LOCK_WINDOW is the start of the window in Unix seconds.
+    After a signal such as TERM, the lock is released when CMD and all it started have ended.
+
+    In a crontab or a timer, use --once-per with --tolerance 30s, and for days also with the scheduler's --timezone.
+    Otherwise a timer that fires early, or summer time, can skip a run. HOLDFAST_LOCK_WINDOW is the start of the window
+    in Unix seconds.
 
     Exit code: CMD's; 75 when the lock was not acquired in time; 70 when it was lost and CMD stopped; 69 when the
     service cannot be reached. With --once-per, 0 when it is not this caller's turn. With --retry, a CMD that
     succeeded gives 0 only if the service has recorded that; after 69 or 70 it may run again in this window.
     """
-    if once_per is None and retry:
-        raise InvalidArgument("--retry needs --once-per")
+    window_options = {"--retry": retry or None, "--timezone": timezone, "--offset": offset, "--tolerance": tolerance}
+    for option, value in window_options.items():
+        if once_per is None and value is not None:
+            raise InvalidArgument(f"{option} needs --once-per")
     if once_per is not None and (shared or tree):
         raise InvalidArgument("--once-per takes an ordinary exclusive lock: leave out --shared and --tree")
     if wait is None:
         wait = "30s" if once_per is None else "0"
     ttl_s, wait_s = seconds(ttl), seconds(wait)
     every_s = None if once_per is None else seconds(once_per)
+    offset_s, tolerance_s = (0.0 if text is None else seconds(text) for text in (offset, tolerance))
 
     def acquire(client: holdfast.Client, metadata: str) -> Awaitable[holdfast.Lock]:
         if every_s is not None:
-            return client.once(name, every=every_s, retry=retry, ttl=ttl_s, wait=wait_s, metadata=metadata).acquire()
+            return client.once(
+                name,
+                every=every_s,
+                timezone=timezone,
+                offset=offset_s,
+                tolerance=tolerance_s,
+                retry=retry,
+                ttl=ttl_s,
+                wait=wait_s,
+                metadata=metadata,
+            ).acquire()
         return client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata).acquire()
 
     return asyncio.run(hold(name, acquire, command, ttl_s))
@@ -100,13 +127,15 @@ async def hold(
                 raise _stopped(told)
             held.in_block = True
             code = await _run(held, command, ttl_s)
+            # From here on Ctrl-C cuts nothing short, but it still has to stop a calling script.
+            handle(asyncio.get_running_loop(), [signal.SIGINT], told.append)
             if code == 0 and isinstance(held, Once) and held.retry:
                 await held.done()  # raises unless the service has recorded the success
-            return code
         except LockLost as error:
             raise Stop(Exit.LOST, str(error)) from None
         finally:
             await _release(held)
+    return Signalled(told[0]) if told else code
 
 
 async def _run(held: holdfast.Lock, command: list[str], ttl_s: float) -> int:
@@ -183,7 +212,7 @@ def _in_the_way(lock: holdfast.LockInfo) -> str:
 
 
 def _stopped(told: list[int]) -> Stop:
-    return Stop(128 + told[0], f"stopped by {signal.Signals(told[0]).name} while waiting")
+    return Stop(Signalled(told[0]), f"stopped by {signal.Signals(told[0]).name} while waiting")
 
 
 def _whoami() -> str:

@@ -25,9 +25,17 @@ Json = Annotated[bool, typer.Option("--json", help="Print everything, for progra
 
 
 def prepare_output() -> None:
-    """Standard output may be closed, or a terminal without Unicode, which is then shown escapes. The SDK's warnings
-    are shown like other notes: the line of code that warns says nothing to a user of the command line."""
+    """Allow for closed standard streams and for a terminal without Unicode, which is then shown escapes.
+
+    The SDK's warnings are shown like other notes: the line of code that warns means nothing to a user of a command.
+    """
     warnings.showwarning = lambda message, *_: note(str(message))
+    # No socket may get the number of a closed standard descriptor. The placeholders are not inherited.
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
+        pass
+    os.close(descriptor)
+    if sys.stderr is None:
+        sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115 - as long as the process
     if sys.stdout is None:
         sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115 - as long as the process
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":

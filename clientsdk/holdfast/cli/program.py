@@ -16,7 +16,7 @@ from . import admin, contention, inspect, servers, tenants
 from .agent import agent
 from .bench import bench
 from .certs import certs
-from .exits import Exit, Stop, exit_of
+from .exits import Exit, Signalled, Stop, exit_of
 from .lock import lock
 from .output import note, prepare_output
 from .separator import CommandRunner
@@ -92,7 +92,8 @@ def _program_for(arguments: list[str]) -> typer.Typer:
 def run_program(arguments: list[str]) -> int:
     prepare_output()
     try:
-        return int(_program_for(arguments)(arguments, prog_name="holdfast", standalone_mode=False) or 0)
+        code: int | None = _program_for(arguments)(arguments, prog_name="holdfast", standalone_mode=False)
+        return code or 0
     except typer.Exit as error:
         return error.exit_code
     except typer.TyperException as error:
@@ -106,7 +107,7 @@ def run_program(arguments: list[str]) -> int:
         note(str(error))
         return exit_of(error)
     except (KeyboardInterrupt, typer.Abort):
-        return 128 + signal.SIGINT
+        return Signalled(signal.SIGINT)
     except BrokenPipeError:
         # Whoever read our output has gone ('| head'); nothing more can be said, also not at exit.
         sys.stdout = None

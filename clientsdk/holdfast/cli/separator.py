@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import shlex
+import signal
 from typing import Any
 
 from typer.core import TyperCommand
+
+from .exits import Signalled
 
 
 class CommandRunner(TyperCommand):
@@ -18,6 +21,13 @@ class CommandRunner(TyperCommand):
             right = shlex.join([*ctx.command_path.split(), *args[:start], "--", *args[start:]])
             ctx.fail(f"write -- before the command, or its options are taken for those of holdfast: {right}")
         return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except KeyboardInterrupt:
+            # Typer would exit with 130, after which a calling script goes on.
+            return Signalled(signal.SIGINT)
 
     def _command_start(self, words: list[str]) -> int:
         """Where the first word stands that is neither an option, nor the value of one, nor an argument of ours."""

@@ -22,7 +22,7 @@ from holdfast.local import Credentials, announce
 from holdfast.protocol.tls import CA_VARIABLE
 from holdfast.servers.settings import SettingError, configure
 
-from .exits import Exit, Stop
+from .exits import Exit, Signalled, Stop
 from .foreground import Foreground, handle
 from .output import note
 from .servers import need_servers
@@ -93,7 +93,7 @@ def _interruptible() -> Iterator[None]:
     """While starting, TERM and HUP unwind like Ctrl-C does."""
 
     def unwind(number: int, frame: FrameType | None) -> None:
-        raise Stop(128 + number, f"stopped by {signal.Signals(number).name}")
+        raise Stop(Signalled(number), f"stopped by {signal.Signals(number).name}")
 
     before = {number: signal.getsignal(number) for number in STOPPING}
     for number, handler in before.items():

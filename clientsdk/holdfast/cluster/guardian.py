@@ -2,7 +2,9 @@
 
 Run as a program of its own, in a session of its own, so that neither ``kill -9`` nor a stop of its parent, nor a lost
 terminal, touches it. Lines on standard input: ``add GROUP``, ``drop GROUP``, ``deadline SECONDS`` (on a clock that runs
-through suspend; ``inf`` for none). At the end of input, or when the deadline passes, every group it knows is killed.
+through suspend; ``inf`` for none). At the end of input, or when the deadline passes, every group it knows is killed,
+with all descendants of its members. The program imports only the standard library, so the functions that find
+descendants are here, too.
 """
 
 from __future__ import annotations
@@ -13,16 +15,114 @@ import select
 import signal
 import sys
 import time
+from collections.abc import Callable
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _LOOK_AGAIN_S = 1.0
 """select() does not count time asleep: look at the clock at least this often while a deadline is set."""
+_LISTINGS_MAX = 10
+_KILL_ROUNDS_MAX = 100
+"""A bound for processes that cannot be killed and go on forking."""
+
+
+class Process:
+    """A row of the system's process table."""
+
+    __slots__ = ("group", "identity", "ignored", "parent", "pid", "zombie")
+
+    def __init__(self, pid: int, state: bytes, parent: bytes, group: bytes, started: bytes, ignored: int = 0) -> None:
+        self.pid, self.parent, self.group = pid, int(parent), int(group)
+        self.zombie = state.startswith(b"Z")
+        self.identity = (pid, started)
+        """The process id and start time, which tell this process from a later one with the same id."""
+        self.ignored = ignored
+        """A mask of the signals that the process ignores, or 0 where that is unknown."""
+
+
+def read_processes() -> list[Process]:
+    """Return all processes that can be seen, or none if the system does not show them."""
+    try:
+        return _read_proc() if sys.platform == "linux" else _read_ps()
+    except OSError:
+        return []
+
+
+def _read_proc() -> list[Process]:
+    if os.readlink("/proc/self") != str(os.getpid()):
+        return []  # /proc belongs to another PID namespace, where the ids mean other processes
+    found: list[Process] = []
+    seen: set[str] = set()
+    # A process may fork and exit between the listing and the reading. Its child is in the next listing.
+    for _ in range(_LISTINGS_MAX):
+        new = {name for name in os.listdir("/proc") if name.isdigit()} - seen
+        if not new:
+            break
+        seen |= new
+        for name in new:
+            with contextlib.suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
+                fields = file.read().rpartition(b")")[2].split()
+                found.append(Process(int(name), fields[0], fields[1], fields[2], fields[19], int(fields[30])))
+    return found
+
+
+def _read_ps() -> list[Process]:
+    import subprocess  # noqa: PLC0415 - slow to import, and not needed on Linux
+
+    command = ["/bin/ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid=", "-o", "pgid=", "-o", "lstart="]
+    lines = subprocess.run(command, capture_output=True, check=False).stdout.splitlines()
+    rows = (line.strip().split(None, 4) for line in lines)
+    return [Process(int(pid), state, parent, group, started) for pid, state, parent, group, started in rows]
+
+
+def with_descendants(table: list[Process], is_root: Callable[[Process], bool]) -> list[Process]:
+    """Return the roots and all their descendants, each parent before its children."""
+    children: dict[int, list[Process]] = {}
+    for process in table:
+        children.setdefault(process.parent, []).append(process)
+    found = {process.pid: process for process in table if is_root(process)}
+    pending = list(found)
+    while pending:
+        new = {child.pid: child for child in children.get(pending.pop(), ()) if child.pid not in found}
+        found.update(new)
+        pending.extend(new)
+    ordered = [process for process in found.values() if process.parent not in found]
+    for process in ordered:
+        ordered.extend(children.get(process.pid, ()))
+    return ordered
+
+
+def send_signal(target: int, number: int) -> None:
+    """Signal a process, or the group ``-target``, unless it has ended or belongs to another user."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.kill(target, number)
+
+
+def kill_all(find: Callable[[], list[Process]]) -> None:
+    """Kill the processes that ``find`` returns, and repeat that for those that they forked meanwhile."""
+    killed: set[tuple[int, bytes]] = set()
+    for _ in range(_KILL_ROUNDS_MAX):
+        new = [process for process in find() if process.identity not in killed]
+        if not new:
+            return
+        for process in new:
+            send_signal(process.pid, signal.SIGKILL)
+            killed.add(process.identity)
 
 
 def _kill(groups: set[int]) -> None:
-    for group in groups:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(group, signal.SIGKILL)
+    def find() -> list[Process]:
+        found = with_descendants(read_processes(), lambda process: process.pid in groups or process.group in groups)
+        return [process for process in found if process.pid not in groups]
+
+    if not groups:
+        return
+    # The leaders are killed last: a leader that adopts orphans is the only link to them.
+    targets = [*groups, *(-group for group in groups)]
+    for target in targets:
+        send_signal(target, signal.SIGSTOP)
+    kill_all(find)
+    for target in targets:
+        send_signal(target, signal.SIGKILL)
     groups.clear()
 
 
@@ -45,7 +145,7 @@ def guard(source: int) -> None:
         left = deadline - time.clock_gettime(_CLOCK)
         if left <= 0:
             _kill(groups)
-            deadline, left = float("inf"), float("inf")
+            left = float("inf")  # the deadline stays, for groups that are added late
         timeout = None if left == float("inf") else min(left, _LOOK_AGAIN_S)
         if not select.select([source], [], [], timeout)[0]:
             continue
@@ -59,6 +159,6 @@ def guard(source: int) -> None:
 
 
 if __name__ == "__main__":
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)
     guard(sys.stdin.fileno())

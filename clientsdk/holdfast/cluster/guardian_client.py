@@ -12,7 +12,7 @@ _PROGRAM = Path(__file__).with_name("guardian.py")
 
 
 class Guardian:
-    """Process groups enlisted here do not outlive this process, however it dies.
+    """Process groups enlisted here, and their descendants, do not outlive this process, however it dies.
 
     ``alive`` is false once the guardian itself is gone: then nothing guards, and the caller has to decide.
     """

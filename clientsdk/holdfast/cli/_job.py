@@ -1,0 +1,225 @@
+"""A command and all its descendants: starting them, finding them, signalling them and waiting for them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import errno
+import marshal
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from holdfast.cluster import Guardian
+from holdfast.cluster.guardian import Process, kill_all, read_processes, send_signal, with_descendants
+
+from .exits import Exit, Stop
+
+_REAPER = Path(__file__).with_name("_reaper.py")
+_PR_SET_CHILD_SUBREAPER = 36
+_POLL_S = 0.05
+
+
+class Job:
+    """The processes of one command, which runs as a child of :mod:`holdfast.cli._reaper`.
+
+    On Linux the job is exactly the descendants of that process. Other systems give orphans to init. There the job is
+    the command's process group, the processes that were seen in the job before, and the descendants of both.
+    """
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], guardian: Guardian) -> None:
+        self._command = command
+        self._environment = environment
+        self._guardian = guardian
+        self._helpers: list[subprocess.Popen[bytes]] = []
+        """Child processes that are enlisted with the guardian. Their ids stay reserved until :meth:`close`."""
+        self._group: int | None = None
+        self._reaper: int | None = None
+        self._reports = asyncio.StreamReader()
+        self._transport: asyncio.BaseTransport | None = None
+        self._pid: int | None = None
+        """The process id of the command while it runs."""
+        self._known: set[tuple[int, bytes]] = set()
+        self._asked_to_end: dict[tuple[int, bytes], int] = {}
+        """The signal with which each process was asked to end."""
+
+    async def start(self, *, own_group: bool, mask: Iterable[int], relayed: Sequence[int]) -> None:
+        """Start the command with the signal mask ``mask``. Raises :class:`Stop` if it cannot be run.
+
+        The signals ``relayed`` reach this process when they are sent to the command's parent.
+        """
+        try:
+            channel = self._start_reaper(own_group)
+        except OSError as error:
+            raise self._failure(error.errno or errno.EAGAIN) from None
+        transport, _ = await asyncio.get_running_loop().create_unix_connection(
+            lambda: asyncio.StreamReaderProtocol(self._reports), sock=channel
+        )
+        self._transport = transport
+        command = [os.fsencode(word) for word in self._command]
+        environment = {os.fsencode(name): os.fsencode(value) for name, value in self._environment.items() if name}
+        transport.write(marshal.dumps((command, environment, [*map(int, mask)], [*map(int, relayed)], os.getpid())))
+        self._pid = await self._read_report()
+
+    def _start_reaper(self, own_group: bool) -> socket.socket:
+        if own_group:
+            # A process that exits at once leads the group. As the leader, the command could not call setsid(2).
+            leader = subprocess.Popen(
+                [sys.executable, "-V"],
+                stdout=subprocess.DEVNULL,
+                process_group=0,
+                preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - system calls only, no lock is taken
+            )
+            self._helpers.append(leader)
+            self._group = leader.pid
+        prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
+        all_signals = signal.valid_signals()
+        ours, theirs = socket.socketpair()
+
+        def prepare() -> None:
+            signal.pthread_sigmask(signal.SIG_BLOCK, all_signals)
+            self._guardian.enlist()
+            theirs.set_inheritable(True)
+            if prctl is not None:
+                prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+        with theirs, contextlib.ExitStack() as on_error:
+            on_error.enter_context(ours)
+            reaper = subprocess.Popen(
+                [sys.executable, "-I", "-S", str(_REAPER), str(theirs.fileno())],
+                close_fds=False,  # inherited descriptors are the command's; those that Python opens close on exec
+                process_group=self._group,
+                preexec_fn=prepare,  # noqa: PLW1509 - system calls only, no lock is taken
+            )
+            on_error.pop_all()
+        self._helpers.append(reaper)
+        self._reaper = reaper.pid
+        return ours
+
+    async def _read_report(self) -> int | None:
+        """Return the number in the reaper's next report, or None if the reaper has ended."""
+        try:
+            word, _, value = (await self._reports.readline()).partition(b" ")
+        except ConnectionError:
+            return None
+        if word == b"failed":
+            raise self._failure(int(value))
+        return int(value) if word else None
+
+    def _failure(self, number: int) -> Stop:
+        if number == errno.ENOENT:
+            return Stop(Exit.NOT_FOUND, f"{self._command[0]}: command not found")
+        return Stop(Exit.CANNOT_RUN, f"{self._command[0]}: {os.strerror(number)}")
+
+    async def wait_for_command(self) -> int:
+        """Wait until the command itself has ended. Return its exit code, or minus the signal that killed it."""
+        if self._group is None:
+            self._find()  # if the reaper is killed, only this record leads to the command
+        status = await self._read_report()
+        self._pid = None
+        if status is None:
+            self.kill()  # the reaper was killed, and the guardian cannot find the job without it
+            return -signal.SIGKILL
+        return status
+
+    async def wait_for_all(self, timeout_s: float) -> bool:
+        """Wait for the other processes after the command has ended. Return whether all of them have ended."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._read_report()
+                while self.running():  # noqa: ASYNC110 - they are not children of this process
+                    await asyncio.sleep(_POLL_S)
+                return True
+        return False
+
+    def running(self) -> list[int]:
+        """Return the ids of the processes that have not ended."""
+        return [process.pid for process in self._find() if not process.zombie]
+
+    def notify(self, number: int) -> None:
+        """Send a signal to the processes of the job that are in the command's process group."""
+        table = read_processes()
+        members = self._find(table)
+        groups = {process.group for process in members if process.pid == self._pid}
+        self._send(number, [process for process in members if process.group in groups], table)
+
+    def ask_to_end(self, number: int, *, from_terminal: bool = False) -> None:
+        """Send a signal to all processes. If it came from the terminal, our own process group has it already."""
+        table = read_processes()
+        members = self._find(table)
+        for process in members:
+            if self._asked_to_end.get(process.identity) != signal.SIGTERM:
+                self._asked_to_end[process.identity] = number
+        if table or not from_terminal:
+            informed = os.getpgrp() if from_terminal else None
+            self._send(number, [process for process in members if process.group != informed], table)
+        self._send(signal.SIGCONT, members, table)  # a stopped process cannot act on the signal
+
+    def terminate_rest(self, *, patient: bool) -> None:
+        """Send TERM to the processes that have not had it. With ``patient``, spare those that handle another signal.
+
+        The children of a process that is ending are spared, too, because they may be its cleanup.
+        """
+        ending: set[int] = set()
+        for process in self._find():
+            number = self._asked_to_end.get(process.identity)
+            reacts = number is not None and not process.ignored >> (number - 1) & 1
+            if (reacts and (patient or number == signal.SIGTERM)) or process.parent in ending:
+                ending.add(process.pid)
+            elif number != signal.SIGTERM:
+                self._asked_to_end[process.identity] = signal.SIGTERM
+                send_signal(process.pid, signal.SIGTERM)
+                send_signal(process.pid, signal.SIGCONT)
+
+    def kill(self) -> None:
+        """Kill all processes."""
+        self._kill_members()
+        if self._reaper is not None:
+            send_signal(self._reaper, signal.SIGCONT)  # it has to report the end, even if it was stopped
+
+    def abort(self) -> None:
+        """Kill all processes, also if the command is only being started. Call :meth:`close` next."""
+        if self._reaper is not None:
+            send_signal(self._reaper, signal.SIGSTOP)
+        self._kill_members()
+
+    def close(self) -> None:
+        """End the helper processes. Processes of the job that still run are no longer guarded."""
+        for helper in self._helpers:
+            self._guardian.drop(helper.pid)
+            helper.kill()
+            helper.wait()
+        if self._transport is not None:
+            self._transport.close()
+
+    def _kill_members(self) -> None:
+        table = read_processes()
+        self._send(signal.SIGKILL, self._find(table), table)
+        kill_all(self._find)
+
+    def _find(self, table: list[Process] | None = None) -> list[Process]:
+        def is_root(process: Process) -> bool:
+            return process.parent == self._reaper or process.group == self._group or process.identity in self._known
+
+        members = with_descendants(read_processes() if table is None else table, is_root)
+        members = [process for process in members if process.pid != self._reaper]
+        self._known = {process.identity for process in members}
+        return members
+
+    def _send(self, number: int, members: list[Process], table: list[Process]) -> None:
+        """Signal each member once. Groups without other processes are signalled whole, so that no fork is missed."""
+        if table:
+            pids = {process.pid for process in members}
+            mixed = {os.getpgrp(), *(process.group for process in table if process.pid not in pids)}
+            targets = [process.pid if process.group in mixed else -process.group for process in members]
+        elif self._group is not None:  # the system does not show its processes
+            targets = [-self._group]
+        else:
+            targets = [] if self._pid is None else [self._pid]
+        for target in dict.fromkeys(targets):
+            send_signal(target, number)

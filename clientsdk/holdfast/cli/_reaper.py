@@ -1,0 +1,92 @@
+"""The parent process of a command. On Linux it adopts the command's orphans, so all of them stay its descendants.
+
+It is a program of its own, because the ``holdfast`` process may have other children and may be killed. Its argument is
+the descriptor of a socket, from which it reads the command. It reports there in lines: ``started PID``, ``failed
+ERRNO`` and ``ended RETURNCODE``. It starts with all signals blocked, and exits when it has no children left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import marshal
+import os
+import signal
+import sys
+
+
+def _execute(command: list[bytes], environment: dict[bytes, bytes]) -> int:
+    """Replace this process as execvp(3) does, which gives a file without ``#!`` to the shell. Return the error."""
+    name = command[0]
+    folders = environment.get(b"PATH", os.fsencode(os.defpath)).split(b":")
+    paths = [name] if b"/" in name or not name else [(folder or b".") + b"/" + name for folder in folders]
+    failure = errno.ENOENT
+    for path in paths:
+        try:
+            try:
+                os.execve(path, command, environment)  # noqa: S606
+            except OSError as error:
+                if error.errno != errno.ENOEXEC:
+                    raise
+                os.execve(b"/bin/sh", [b"/bin/sh", path, *command[1:]], environment)  # noqa: S606
+        except (FileNotFoundError, NotADirectoryError, ValueError):  # ValueError: the name is empty
+            continue
+        except OSError as error:
+            failure = error.errno or failure
+    return failure
+
+
+def _restore_signals(mask: list[int]) -> None:
+    """Undo what Python did at its start. It does not record whether SIGPIPE and SIGXFSZ were ignored before."""
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _relay(numbers: list[int], parent: int) -> None:
+    """Pass signals on to the ``holdfast`` process, for a command that signals its parent."""
+
+    def relay(number: int, frame: object) -> None:
+        if os.getppid() == parent:
+            os.kill(parent, number)
+
+    for number in numbers:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, relay)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+
+
+def main(channel: int) -> None:
+    def report(word: bytes, value: int) -> None:
+        with contextlib.suppress(OSError):
+            os.write(channel, b"%s %d\n" % (word, value))
+
+    os.set_inheritable(channel, False)
+    with open(channel, "rb", closefd=False) as source:
+        command, environment, mask, relayed, parent = marshal.load(source)  # noqa: S302 - written by the parent
+    try:
+        child = os.fork()
+    except OSError as error:
+        report(b"failed", error.errno or errno.EAGAIN)
+        return
+    if child == 0:
+        _restore_signals(mask)
+        report(b"failed", _execute(command, environment))
+        return
+    # The command stays in the process group and session. This process must survive signals that are sent to them.
+    os.setsid()
+    _relay(relayed, parent)
+    report(b"started", child)
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            pid, status = os.wait()
+            if pid == child:
+                child = 0  # a later descendant may get the same id
+                report(b"ended", os.waitstatus_to_exitcode(status))
+
+
+if __name__ == "__main__":
+    with contextlib.suppress(EOFError):  # the parent has ended before it sent the command
+        main(int(sys.argv[1]))

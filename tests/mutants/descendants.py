@@ -1,0 +1,30 @@
+"""Bugs with which ``holdfast lock`` passes its lock on while a process of its command still runs."""
+
+from __future__ import annotations
+
+from holdfast.cli import _job
+from holdfast.cli.foreground import Foreground
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_PR_GET_DUMPABLE = 3
+
+
+def _caught_by(test: str) -> tuple[Selection, ...]:
+    return (Selection((f"tests/integration/test_descendants.py::{test}",), children=True),)
+
+
+MUTANTS = (
+    Mutant(
+        "a command's lock that is released after TERM before its descendants have ended",
+        Promise.ONE_HOLDER,
+        patch(Foreground, "_was_stopped", lambda self, status: False),
+        _caught_by("test_term_reaches_every_descendant_and_the_lock_waits_for_it[foreground_child]"),
+    ),
+    Mutant(
+        "a command whose orphans are not adopted",
+        Promise.ONE_HOLDER,
+        patch(_job, "_PR_SET_CHILD_SUBREAPER", _PR_GET_DUMPABLE),
+        _caught_by("test_lost_lock_kills_a_descendant_that_ignores_term"),
+    ),
+)
