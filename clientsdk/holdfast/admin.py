@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Generator
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
+from ._client import confinement
 from .address import Address, key_of, parse_url, warn_of_unknown_variables
 from .protocol import administration as asked
 from .protocol.administration import (
@@ -225,6 +226,7 @@ class Admin:
     async def open(self) -> None:
         """Connect to the first router that answers. Raises :class:`Unavailable`, :class:`Unauthenticated`,
         :class:`Forbidden`."""
+        confinement.check(self._address, self._key)
         trouble: HoldfastError | None = None
         for host, port in self._address.ways:
             try:
@@ -299,6 +301,7 @@ class Admin:
 
     async def _connected(self) -> Connection:
         """Return the connection. Of the calls that find it closed, one opens the next while the others wait."""
+        confinement.check(self._address, self._key)  # a test may have begun since the connection was opened
         try:
             async with asyncio.timeout(self._timeout_s), self._opening:
                 if self._connection is None or self._connection.closed:

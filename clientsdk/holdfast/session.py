@@ -40,28 +40,40 @@ class Session:
     """
 
     def __init__(self, link: Connector, ttl_ms: int, metadata: bytes) -> None:
+        self._callbacks: list[SessionLostCallback] = []
+        self._begin(link, ttl_ms, metadata)
+
+    def _begin(self, link: Connector, ttl_ms: int, metadata: bytes) -> None:
         self._link = link
         self._id = link.rng.randbytes(16)
         self._core = SessionCore(link.core, self, self._id, ttl_ms, metadata)
         self._lost: Signal[SessionLoss] = Signal()
-        self._callbacks: list[SessionLostCallback] = []
+
+    def _follow_restart(self) -> None:
+        """Become a new session if the test kit has restarted the client."""
+        if (link := self._link.latest()) is not self._link:
+            self._begin(link, self._core.ttl_ms, self._core.metadata)
 
     @property
     def id(self) -> str:
         """By which any process of the tenant can end it: ``client.end_session(id)``."""
+        self._follow_restart()
         return self._id.hex()
 
     @property
     def core(self) -> SessionCore:
+        self._follow_restart()
         return self._core
 
     @property
     def lost(self) -> Signal[SessionLoss]:
         """``await session.lost`` ends when a part of the session is lost."""
+        self._follow_restart()
         return self._lost
 
     def on_lost(self, callback: SessionLostCallback) -> None:
         """Call ``callback(loss)`` in the event loop whenever a part of the session is lost; soon when one is."""
+        self._follow_restart()
         self._callbacks.append(callback)
         if self._lost.value is not None:
             self._link.tell(callback, self._lost.value)
@@ -78,6 +90,7 @@ class Session:
         tree: bool = False,
     ) -> Lock:
         """As :meth:`Client.lock`, under the session's lease and TTL."""
+        self._follow_restart()
         return new_lock(
             Lock, self._link, name, 0, wait, shared, metadata, lock_delay, self._core, reentrant, True, tree
         )
@@ -93,6 +106,7 @@ class Session:
         lock_delay: Seconds = 0.0,
     ) -> Semaphore:
         """As :meth:`Client.semaphore`, under the session's lease and TTL."""
+        self._follow_restart()
         return new_semaphore(
             Semaphore, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, self._core, True
         )
@@ -103,11 +117,13 @@ class Session:
         Raises ``OutcomeUnknown`` or ``Unavailable`` when not every group answered in time; then it goes on in the
         background.
         """
+        self._follow_restart()
         waiter = self._link.waiter()
         self._core.end(waiter)
         await waiter
 
     async def __aenter__(self) -> Self:
+        self._follow_restart()
         self._link.core.check_open()
         return self
 

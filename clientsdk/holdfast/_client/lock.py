@@ -24,18 +24,20 @@ from functools import partial, wraps
 from itertools import islice
 from pathlib import Path
 from types import FunctionType, TracebackType
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
 from holdfast.arguments import Seconds, wait_ms_of_call
 from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
+from holdfast.core.session import SessionCore
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockTimeout
 from holdfast.protocol.frames import Options, Reason
 from holdfast.signals import Signal
 
-from .base_lock import BaseLock, LostCallback
+from .base_lock import BaseLock, LostCallback, without_steal
 
 if TYPE_CHECKING:
     from holdfast.connector import Connector
+    from holdfast.session import Session
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -101,6 +103,18 @@ class Lock(BaseLock[_Task]):
             text = f"lock {self._hold.name!r} was not released by the task that acquired it, which has ended"
             warnings.warn(text, ResourceWarning, stacklevel=2)
 
+    def _follow_restart(self) -> None:
+        """Begin anew if the test kit has restarted the client, unless a block has yet to learn of its loss."""
+        link, old = self._link.latest(), self._hold
+        blocks = [place._task for place in self._places if place._task is not None and not place._task.done()]
+        if link is self._link or any(not task.get_loop().is_closed() for task in blocks):
+            return
+        session = None if old.session is None else cast("Session", cast(SessionCore, old.session).listener).core
+        options = without_steal(old.options) if old.token else old.options
+        self._link, self._task, self._behind, self._cancelled = link, None, None, False
+        self._hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, options, session, old.renews)
+        self._reset()
+
     # Tasks that share it.
 
     def _has_ended(self, taker: _Task) -> bool:
@@ -124,6 +138,8 @@ class Lock(BaseLock[_Task]):
         return [place for known in _own_places.get() if (place := known()) is not None]
 
     def _mine(self) -> Self:
+        if self._link.successor is not None:
+            self._follow_restart()
         return self._of(asyncio.current_task(self._link.loop)) if self._others else self
 
     @property
@@ -172,6 +188,7 @@ class Lock(BaseLock[_Task]):
         as_others = blocking is not None or timeout is not None
         wait_ms = wait_ms_of_call(blocking, timeout) if as_others else None
         if not self._hold.core.ready:
+            self._follow_restart()
             await self._ready(wait_ms)
         try:
             task, place = self._link.current_task(), self
@@ -242,10 +259,11 @@ class Lock(BaseLock[_Task]):
     # async with.
 
     async def __aenter__(self) -> Self:
+        if not self._hold.core.ready:
+            self._follow_restart()
+            await self._ready()
         task = self._link.current_task()
         assert task is not None, "coroutines run in tasks"
-        if not self._hold.core.ready:
-            await self._ready()
         place = self
         if self._others is not None or self._hold.state is not IDLE or self.in_block or self._awaits_release:
             place = self._entrance(task)

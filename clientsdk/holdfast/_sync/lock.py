@@ -42,6 +42,7 @@ class Lock(BaseLock[threading.Thread]):
         self._session = session
         self._max_hold_ms = max_hold_ms
         self._pid = os.getpid()
+        self._restarts = process.restarts
         self._asks = False
         """Whether a thread is about to acquire through this object, or is acquiring."""
         self._sharing = threading.RLock()
@@ -64,11 +65,25 @@ class Lock(BaseLock[threading.Thread]):
         if is_forked:
             self._pid, self._sharing = os.getpid(), threading.RLock()
         with self._sharing:
-            if is_forked or not any(place._is_used for place in self._places):
+            is_left_over = self._is_left_over
+            if is_forked or is_left_over or not any(place._is_used for place in self._places):
                 lost = self._of(threading.current_thread())._lost  # the program may have kept this event
+                if is_left_over and lost is not None:
+                    lost.clear()
                 self._relink()
                 self._reset()
                 self._asks, self._lost = False, lost
+
+    @property
+    def _is_left_over(self) -> bool:
+        """Whether the test kit has restarted the client, and no block or other thread has yet to learn of its loss."""
+        if self._restarts == self._process.restarts:
+            return False
+        me = threading.current_thread()
+        return not any(
+            place.in_block or (place._is_used and not place._is_of(me) and not place._is_orphaned)
+            for place in self._places
+        )
 
     def _relink(self) -> None:
         """Replace the hold with an unused one on the current link."""
@@ -86,6 +101,7 @@ class Lock(BaseLock[threading.Thread]):
         hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, options, session, old.renews)
         hold.limit_silence(self._max_hold_ms)
         self._link, self._hold, self._released_by_id = link, hold, None
+        self._restarts = self._process.restarts
 
     def _discard(self) -> None:
         self._hold.check_clock()
@@ -110,7 +126,7 @@ class Lock(BaseLock[threading.Thread]):
 
     def _mine(self) -> Self:
         # A loss is reported until the next acquire.
-        if self._link is not self._process.link and not self._hold.reason:
+        if self._link is not self._process.link and (not self._hold.reason or self._is_left_over):
             self._follow_link()
         if not self._others:
             return self

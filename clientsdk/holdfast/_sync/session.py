@@ -33,10 +33,18 @@ class Session:
     def _begin(self) -> None:
         self._session = self._make()
         self._link = self._process.link
-        self.lost = threading.Event()
-        self._session.on_lost(lambda loss: self.lost.set())
+        lost = self._lost = threading.Event()
+        self._restarts = self._process.restarts
+        self._session.on_lost(lambda loss: lost.set())
         for callback in self._callbacks:
             self._session.on_lost(partial(self._link.call_back, callback))
+
+    @property
+    def lost(self) -> threading.Event:
+        """An event that is set when a part of the session is lost."""
+        if self._restarts != self._process.restarts:
+            self._begin()
+        return self._lost
 
     def on_lost(self, callback: SessionLostCallback) -> None:
         """Call ``callback(loss)`` in a thread of the client whenever a part of the session is lost."""

@@ -13,6 +13,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from holdfast._client import confinement
 from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus, fetch_status
 from holdfast.cluster.status import Percentiles, RouterStatus
 from holdfast.servers.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of
@@ -46,7 +47,9 @@ def status(
     A slow disk or event loop, a wrong clock and a certificate near its end are warnings: the exit code stays 0.
     """
     found = credentials.find(rules=True)
-    fetch = partial(fetch_status, credentials.address_of(found), found.operator_key or found.api_key)
+    address, key = credentials.address_of(found), found.operator_key or found.api_key
+    confinement.check(address, key)
+    fetch = partial(fetch_status, address, key)
     cluster = fetch()
     troubles = [each.text for each in (*find_troubles(cluster), *_behind(cluster, fetch))]
     warnings = [each.text for each in find_warnings(cluster)]

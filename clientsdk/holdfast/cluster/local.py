@@ -12,6 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from holdfast._client import confinement
 from holdfast.address import Address
 from holdfast.protocol.addresses import join_address, split_address
 from holdfast.protocol.errors import HoldfastError
@@ -154,6 +155,7 @@ class LocalCluster:
             for process in self._nodes.values():
                 process.start()
             self._start_router(deadline)
+            confinement.admit(self.address, self.api_key, self.operator_key)
             for process in self._nodes.values():
                 process.await_listening(deadline)
             self.ready(deadline - time.monotonic(), all_nodes=True)

@@ -13,4 +13,4 @@ from .world import Stalled
 
 __all__ = ["Simulation", "SyncSimulation", "Stalled", "Tenant", "local_cluster", "fresh_tenant"]
 
-pytest_plugins = ["holdfast.testing.fixtures"]
+pytest_plugins = ["holdfast.testing.fixtures", "holdfast.testing._plugin"]

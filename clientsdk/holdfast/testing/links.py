@@ -53,6 +53,10 @@ class TaskLink(SimulatedLink, Link):
             self.flush_soon = partial(turn_end().put_off, self.core.flush)
         super().start()
 
+    @property
+    def has_work(self) -> bool:
+        return self._is_started and super().has_work
+
     def schedule(self) -> None:
         if self._turns_left:
             return
@@ -106,7 +110,7 @@ class TaskLink(SimulatedLink, Link):
                 fail(waiter, self.world.stalled())
 
     def shut_down(self) -> None:
-        if self.loop.is_closed():
+        if not self._is_started or self.loop.is_closed():
             self.forked()  # nobody is left to tell
         elif self.loop.is_running() and self.loop is not running_loop():
             self.loop.call_soon_threadsafe(self.core.close)

@@ -5,32 +5,36 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import Any, Final, ParamSpec, Self, TypeVar
+from typing import Final, ParamSpec, Self, TypeVar
 from unittest import mock
+from weakref import WeakSet
 
 import holdfast.client
 import holdfast.sync
+from holdfast._client.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._client.lock import Lock
-from holdfast.address import Address, parse_url
-from holdfast.arguments import Seconds, timeout_s_of
+from holdfast._client.origins import Origin, all_origins
+from holdfast.arguments import Seconds
+from holdfast.blocking import BlockingLink
 from holdfast.clock import boottime_ms
 from holdfast.errors import InvalidArgument
+from holdfast.link import Link
 
-from .environment import variables
+from ._isolation import OTHER_FRONTS, Scope, isolation
 from .links import POLL_S, QUIET_TURNS, TaskLink, ThreadLink, is_idle, running_loop
 from .world import SimulatedLink, Stalled, World, link_of
 
 URL: Final = "holdfast://simulation.invalid"
 """Leads nowhere, so that a child process cannot reach a real service by mistake."""
-API_KEY: Final = "hf_simulation"
+API_KEY: Final = NO_KEY
 START: Final = datetime(2030, 1, 1, tzinfo=UTC)
 STALL_S: Final = 10.0
 YIELD_S: Final = 0.00005
@@ -51,7 +55,10 @@ class _BaseSimulation:
         if not isinstance(start, datetime) or start.tzinfo is None:
             raise InvalidArgument(f"start is a datetime with a time zone, not {start!r}")
         self._world = World(start.timestamp() * 1000, _ms_of(stall_after, "stall_after") / 1000)
-        self._seeds = (f"{seed}/{number}" for number in count())
+        self._seed = str(seed)
+        self._counts: defaultdict[str, Iterator[int]] = defaultdict(count)
+        self._earlier: WeakSet[Origin] = WeakSet()
+        """The clients that were made before the simulation began."""
         self._undo = ExitStack()
         self._is_open = False
         self._stolen: list[object] = []
@@ -61,13 +68,13 @@ class _BaseSimulation:
         self._workers: list[threading.Thread] = []
 
     def __enter__(self) -> Self:
-        """From here on every ``connect`` of this process leads to the simulation, whatever URL it is given."""
-        self._undo.enter_context(variables({"HOLDFAST_URL": URL, "HOLDFAST_API_KEY": API_KEY}))
-        for module in ("holdfast.client", "holdfast.sync"):
-            self._undo.enter_context(mock.patch(f"{module}.way_to_service", _way_to_simulation))
-        self._undo.enter_context(mock.patch("holdfast.client.Link", partial(self._new_link, TaskLink)))
-        self._undo.enter_context(mock.patch("holdfast.sync.BlockingLink", partial(self._new_link, ThreadLink)))
+        """From here on every client of this process leads to the simulation, whatever URL it was given."""
+        self._earlier.update(all_origins())
+        environment = {"HOLDFAST_URL": URL, "HOLDFAST_API_KEY": API_KEY, "HOLDFAST_OPERATOR_KEY": API_KEY}
+        self._undo.enter_context(isolation.entered(Scope(Confinement(), self._new_link), environment | OTHER_FRONTS))
         self._is_open = True
+        for origin in list(self._earlier):
+            origin.placement.restarter.connect_to_simulation()
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -84,10 +91,14 @@ class _BaseSimulation:
             finally:
                 self._is_open = False
 
-    def _new_link(self, kind: type[TaskLink | ThreadLink], *args: Any, **kwargs: Any) -> SimulatedLink:
-        world = self._world
+    def _new_link(self, kind: type[Link | BlockingLink], origin: Origin) -> SimulatedLink:
+        world, simulated = self._world, TaskLink if kind is Link else ThreadLink
         with world:
-            link = kind(*args, **kwargs, clock_ms=world.clock_ms, wall=world.wall_ms, rng=Random(next(self._seeds)))  # noqa: S311 - repeatable on purpose
+            # Clients of earlier tests that happen to be alive must not change the random numbers of this test's own.
+            series = f"{self._seed}/{origin.number}" if origin in self._earlier else self._seed
+            rng = Random(f"{series}/{next(self._counts[series])}")  # noqa: S311 - repeatable on purpose
+            way = NOWHERE, API_KEY, origin.way[2], None
+            link = simulated(*way, clock_ms=world.clock_ms, wall=world.wall_ms, rng=rng)
             link.join(world)
         return link
 
@@ -104,7 +115,7 @@ class _BaseSimulation:
         client = target._client if isinstance(target, holdfast.sync.Client) else target
         link = client._link if isinstance(client, holdfast.client.Client) else None
         if not isinstance(link, SimulatedLink) or link.world is not self._world:
-            raise InvalidArgument(f"pass the name of a lock, or a client that this test has connected, not {target!r}")
+            raise InvalidArgument(f"pass the name of a lock, or a client of this simulation, not {target!r}")
         return [link]
 
     def _victims(self, target: Target) -> list[SimulatedLink]:
@@ -317,10 +328,6 @@ class SyncSimulation(_BaseSimulation):
         if running_loop() is not None:
             raise RuntimeError("this would block the event loop: in a coroutine, use Simulation (holdfast_sim)")
         self._wait_for_threads()
-
-
-def _way_to_simulation(url: object, api_key: object, timeout: Seconds, tls: object) -> tuple[Address, str, float, None]:
-    return parse_url(URL), API_KEY, timeout_s_of(timeout), None
 
 
 def _ms_of(seconds: Seconds, what: str) -> int:

@@ -9,13 +9,17 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.util import find_spec
 from typing import Final, TypeVar
 
 import holdfast.admin
+from holdfast._client import confinement
+from holdfast._client.confinement import Confinement
+from holdfast.address import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape
 
-from .environment import variables
+from ._isolation import Scope, isolation
 
 SMALLEST: Final = Shape(nodes=1, groups=2, replicas=1)
 
@@ -41,7 +45,7 @@ def local_cluster(shape: Shape = SMALLEST) -> LocalCluster:
 
 @contextmanager
 def fresh_tenant(cluster: LocalCluster, *, plan: str = "unlimited", **quotas: int) -> Iterator[Tenant]:
-    """Create a tenant and point the environment at it. At the end it is deleted, and its clients are disconnected."""
+    """Create a tenant and lead clients and the environment to it. At the end it is deleted with its clients."""
     name = f"test-{secrets.token_hex(8)}"
 
     async def create(admin: holdfast.admin.Admin) -> str:
@@ -51,9 +55,13 @@ def fresh_tenant(cluster: LocalCluster, *, plan: str = "unlimited", **quotas: in
         await admin.suspend_tenant(name)
         await admin.delete_tenant(name)
 
+    admit = partial(confinement.admit, cluster.address, cluster.api_key, cluster.operator_key)
+    admit()  # in case another scope is open
     key = _as_operator(cluster, create)
+    scope = Scope(Confinement(parse_url(cluster.url), key, str(cluster.authority or "")))
     try:
-        with variables({**cluster.environment, "HOLDFAST_API_KEY": key}):
+        with isolation.entered(scope, {**cluster.environment, "HOLDFAST_API_KEY": key}):
+            admit()
             yield Tenant(name, cluster.url, cluster.http_url, cluster.grpc_address, key)
     finally:
         _as_operator(cluster, delete)

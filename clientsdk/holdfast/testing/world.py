@@ -141,6 +141,7 @@ class SimulatedLink(Connector):
         self.says_farewell = False
         self.send = self._send
         self.core.trouble = "the test has cut this client off"
+        world.links.append(self)
 
     # What tasks and threads do in their own way.
 
@@ -204,7 +205,6 @@ class SimulatedLink(Connector):
         if not self._is_started:
             with self.world:
                 self._is_started = True
-                self.world.links.append(self)
                 self.mail.append(self._dial_in)
 
     def _dial_in(self) -> None:

@@ -1,0 +1,112 @@
+"""Keeps the clients of a test away from real clusters (``docs/test-kit.md``).
+
+The test kit sets the rule. It is applied here because a test's child processes do not import the kit: they find the
+rule in an environment variable.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from holdfast.address import Address
+from holdfast.errors import Forbidden, InvalidArgument
+
+VARIABLE: Final = "HOLDFAST_TEST_CONFINEMENT"
+NOWHERE: Final = Address((("simulation.invalid", 8420),), tls=False)
+"""The address of clients that have no cluster to go to. No client looks it up or connects to it."""
+NO_KEY: Final = "hf_simulation"
+
+
+class Confinement(msgspec.Struct, frozen=True):
+    """The clusters that a test may use, and where its clients go instead of any other."""
+
+    address: Address = NOWHERE
+    api_key: str = NO_KEY
+    authority: str = ""
+    """The file of the TLS authority at ``address``, if it has one."""
+    routers: frozenset[tuple[str, int]] = frozenset()
+    """The routers of the test's own clusters."""
+    keys: frozenset[str] = frozenset()
+    """The keys of those clusters. No real cluster accepts them."""
+    real: frozenset[tuple[str, int]] = frozenset()
+    """The routers and agents that are known to belong to real clusters."""
+    since: float = 0.0
+    """The Unix time at which the tests began."""
+
+    def admits(self, address: Address, api_key: str) -> bool:
+        """Return whether every router and agent of the address is the test's own."""
+        return all(way in self.routers or self._is_relay(way, api_key) for way in address.ways)
+
+    def _is_relay(self, way: tuple[str, int], api_key: str) -> bool:
+        """Return whether this can be a proxy or an agent that the test has put in front of its cluster."""
+        host, port = way
+        if api_key not in self.keys or way in self.real:
+            return False
+        try:
+            if not port:
+                return Path(host).stat().st_mtime >= self.since
+            return host == "localhost" or ip_address(host).is_loopback
+        except (OSError, ValueError):
+            return False
+
+    def including(self, routers: frozenset[tuple[str, int]], keys: frozenset[str]) -> Confinement:
+        """Return a copy that also admits these."""
+        return msgspec.structs.replace(self, routers=self.routers | routers, keys=self.keys | keys)
+
+    def export(self) -> None:
+        """Confine the child processes that are started from now on."""
+        os.environ[VARIABLE] = msgspec.json.encode(self).decode()
+
+
+def of_environment() -> Confinement | None:
+    """Return the confinement that a test has passed to this process."""
+    text = os.environ.get(VARIABLE)
+    try:
+        return msgspec.json.decode(text, type=Confinement) if text else None
+    except msgspec.DecodeError as error:
+        raise InvalidArgument(f"{VARIABLE} must be unset, or set by the test kit, got another value: {error}") from None
+
+
+source: Callable[[], Confinement | None] = of_environment
+"""Returns the confinement of the calling thread. The test kit replaces it in its own process."""
+_routers: set[tuple[str, int]] = set()
+_keys: set[str] = set()
+
+
+def current() -> Confinement | None:
+    """Return the confinement of the calling thread, or None outside of tests."""
+    found = source()
+    return None if found is None else found.including(frozenset(_routers), frozenset(_keys))
+
+
+def admit(router: tuple[str, int], *keys: str) -> None:
+    """Let tests and their child processes use a cluster that a test has started. Do nothing outside of tests."""
+    if source() is not None:
+        _routers.add(router)
+        _keys.update(keys)
+        with contextlib.suppress(InvalidArgument):
+            if (exported := of_environment()) is not None:
+                exported.including(frozenset({router}), frozenset(keys)).export()
+
+
+def check(address: Address, api_key: str) -> None:
+    """Raise :class:`Forbidden` if the caller belongs to a test that must not use this address."""
+    if address == NOWHERE:
+        raise Forbidden(
+            "the test kit has no cluster for this client: use it within a test that has the fixture holdfast_tenant, "
+            "or in the process of a test that has holdfast_sim or holdfast_sync_sim"
+        )
+    found = current()
+    if found is not None and not found.admits(address, api_key):
+        where = ", ".join(f"{host}:{port}" if port else host for host, port in address.ways)
+        raise Forbidden(
+            f"the test kit keeps tests, their threads and their child processes away from {where}, which is not a "
+            "cluster of the tests: use the cluster of the fixture holdfast_tenant"
+        )

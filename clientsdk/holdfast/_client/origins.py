@@ -1,0 +1,75 @@
+"""Records how each client was made, so that the test kit can restart it elsewhere (``docs/test-kit.md``)."""
+
+from __future__ import annotations
+
+import ssl
+import weakref
+from collections.abc import Callable
+from itertools import count
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+
+from holdfast.address import Address
+
+from . import confinement
+from .confinement import Confinement
+
+if TYPE_CHECKING:
+    from holdfast.otel import Telemetry
+
+Way = tuple[Address, str, float, ssl.SSLContext | None]
+"""The arguments of a link: the address, the API key, the timeout in seconds and the TLS context."""
+
+_numbers: Final = count()
+_origins: Final[weakref.WeakValueDictionary[int, Origin]] = weakref.WeakValueDictionary()
+
+
+class Kit(Protocol):
+    """The test kit, as ``connect`` uses it."""
+
+    def way_of(self, resolve: Callable[[], Way], timeout_s: float) -> Way: ...
+    def adopt(self, origin: Origin) -> None: ...
+
+
+class Origin:
+    """One call of ``connect``. It lives as long as a part of its client does."""
+
+    kit: ClassVar[Kit | None] = None
+    """Set once the test kit has been used in this process."""
+
+    def __init__(self, resolve: Callable[[], Way], timeout_s: float, telemetry: Telemetry | bool) -> None:
+        """``resolve`` returns what the arguments and the environment name."""
+        kit = Origin.kit
+        self.way = confined(resolve(), confinement.current()) if kit is None else kit.way_of(resolve, timeout_s)
+        self.telemetry = telemetry
+        self.number = next(_numbers)
+        self.parts: list[weakref.ref[Any]] = []
+        self.is_deferred = False
+        """Whether ``connect`` returns without connecting, because no test has said yet where the client goes."""
+        self.placement: Any = None
+        """The test kit's state of this client."""
+
+    def register(self, *parts: Any) -> None:
+        """Record the objects that the kit restarts: an asyncio client and its link, or a client's processes."""
+        for part in parts:
+            part.origin = self
+        self.parts = [weakref.ref(part) for part in parts]
+        _origins[self.number] = self
+        if Origin.kit is not None:
+            Origin.kit.adopt(self)
+
+
+def all_origins() -> list[Origin]:
+    """Return the origins of all clients of this process, oldest first."""
+    return [origin for known in _origins.valuerefs() if (origin := known()) is not None]
+
+
+def confined(way: Way, rule: Confinement | None) -> Way:
+    """Return ``way`` if the rule admits it, else the way to the test's own cluster."""
+    address, api_key, timeout_s, _ = way
+    return way if rule is None or rule.admits(address, api_key) else way_within(rule, timeout_s)
+
+
+def way_within(rule: Confinement, timeout_s: float) -> Way:
+    """Return the way to the test's own cluster."""
+    tls = ssl.create_default_context(cafile=rule.authority) if rule.authority else None
+    return rule.address, rule.api_key, timeout_s, tls

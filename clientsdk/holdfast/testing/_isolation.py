@@ -1,0 +1,249 @@
+"""Decides where every client of this process goes while tests run.
+
+A simulation or a tenant is a *scope*. When a scope begins or ends, each client whose destination changes is restarted.
+While the process is *sealed*, a client that no scope takes has no cluster at all. The plugin for pytest seals it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from typing import Final
+
+import msgspec
+
+from holdfast._client import confinement
+from holdfast._client.confinement import NO_KEY, NOWHERE, Confinement
+from holdfast._client.origins import Origin, Way, all_origins, confined, way_within
+from holdfast.address import KEY, parse_url
+from holdfast.errors import InvalidArgument
+from holdfast.local import clusters_here
+
+from ._restart import LinkMaker, Restarter, real_links
+from .environment import variables
+
+OTHER_FRONTS: Final = {"HOLDFAST_HTTP_URL": "http://simulation.invalid", "HOLDFAST_GRPC": "simulation.invalid:8422"}
+"""Values for the variables of callers that do not use the SDK. They lead nowhere."""
+
+
+@dataclass(frozen=True, eq=False)
+class Scope:
+    rule: Confinement
+    """Its address and key are where the scope's clients go."""
+    simulated_links: LinkMaker | None = None
+    """None for a tenant of a real cluster."""
+
+
+@dataclass(eq=False)
+class _Placement:
+    """The kit's state of one client."""
+
+    restarter: Restarter
+    born_in: tuple[Scope, ...] = ()
+    home: Scope | None = None
+    """The simulation or tenant for which the client was made. Outside of scopes such a client is closed."""
+    destination: Scope | None = None
+    """None while the client uses its own address."""
+    was_closed: bool = False
+    """Whether the program had closed the client before the kit moved it."""
+
+
+_SEALED: Final = Scope(Confinement())
+_CLOSED: Final = Scope(Confinement())
+
+
+class Isolation:
+    """The process's one :class:`holdfast._client.origins.Kit`."""
+
+    def __init__(self) -> None:
+        self._mutex = threading.RLock()
+        self._scopes: dict[Scope, str | None] = {}
+        """The open scopes, oldest first, each with the API key of the environment that it replaced."""
+        self._is_sealed = False
+        self._is_in_test = False
+        self._rule: Confinement | None = None
+        self._exported = ExitStack()
+        self._since = time.time() - 1  # the times of files are coarse
+        self._real: frozenset[tuple[str, int]] = frozenset()
+        self._real_fronts = {name: os.environ.get(name) for name in OTHER_FRONTS}
+        self._test_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+        """Threads that were started under a rule, or by such a thread. They never reach a real cluster."""
+
+    # Beginnings and ends.
+
+    @contextmanager
+    def entered(self, scope: Scope, environment: Mapping[str, str]) -> Iterator[None]:
+        """Lead the clients of this process and its children to ``scope``."""
+        with ExitStack() as undo:
+            undo.callback(self._move_clients)
+            with self._changing():
+                self._scopes[scope] = os.environ.get(KEY)
+                undo.callback(self._leave, scope, restore := ExitStack())
+                restore.enter_context(variables(environment))
+            self._move_clients()
+            yield
+
+    def _leave(self, scope: Scope, restore: ExitStack) -> None:
+        with self._changing(), restore:
+            del self._scopes[scope]
+
+    @property
+    def seal(self) -> tuple[bool, bool]:
+        """The arguments of the latest :meth:`set_seal`."""
+        return self._is_sealed, self._is_in_test
+
+    def set_seal(self, is_sealed: bool, is_in_test: bool) -> None:
+        """Seal or unseal the process. Child processes are confined only in a test: others may be workers of pytest."""
+        if (is_sealed, is_in_test) != self.seal:
+            with self._changing():
+                self._is_sealed, self._is_in_test = is_sealed, is_in_test
+            self._move_clients()
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Derive the rule and the environment from what the block changes."""
+        with self._mutex:
+            self._install()
+            self._exported.close()
+            if not self._scopes:
+                self._real = _real_ways()
+            try:
+                yield
+            finally:
+                self._set_rule()
+
+    def _set_rule(self) -> None:
+        scope = self._current()
+        if scope is None:
+            self._rule = None
+            return
+        keys = frozenset(each.rule.api_key for each in self._scopes if each.simulated_links is None)
+        self._rule = msgspec.structs.replace(scope.rule, keys=keys, real=self._real, since=self._since)
+        if self._scopes or self._is_in_test:
+            values = {confinement.VARIABLE: ""}
+            if not self._scopes:
+                values |= {name: OTHER_FRONTS[name] for name in OTHER_FRONTS if self._leads_to_real_front(name)}
+            rule = confinement.current()
+            assert rule is not None
+            self._exported.enter_context(variables(values))
+            rule.export()
+
+    def _leads_to_real_front(self, name: str) -> bool:
+        return os.environ.get(name) == self._real_fronts[name]
+
+    def _current(self) -> Scope | None:
+        """Return the latest simulation, else the latest tenant, else the seal."""
+        scopes = list(self._scopes)
+        found = [scope for scope in scopes if scope.simulated_links is not None] or scopes
+        if found:
+            return found[-1]
+        return _SEALED if self._is_sealed else None
+
+    def _install(self) -> None:
+        if Origin.kit is self:
+            return
+        Origin.kit, confinement.source = self, self._rule_of_thread
+        start = threading.Thread.start
+
+        @wraps(start)
+        def start_and_remember(thread: threading.Thread) -> None:
+            if self._rule is not None or threading.current_thread() in self._test_threads:
+                self._test_threads.add(thread)
+            start(thread)
+
+        threading.Thread.start = start_and_remember  # type: ignore[method-assign, assignment]
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._after_fork)
+
+    def _after_fork(self) -> None:
+        self._mutex = threading.RLock()  # a thread that the child does not have may hold the old one
+
+    def _rule_of_thread(self) -> Confinement | None:
+        rule = self._rule
+        if rule is None and threading.current_thread() in self._test_threads:
+            return _SEALED.rule
+        return rule or confinement.of_environment()
+
+    # New clients.
+
+    def way_of(self, resolve: Callable[[], Way], timeout_s: float) -> Way:
+        """Return the own address of a new client."""
+        scope, nowhere = self._current(), (NOWHERE, NO_KEY, timeout_s, None)
+        if scope is _SEALED:
+            try:
+                return resolve()
+            except InvalidArgument:
+                return nowhere  # a machine that only runs tests needs no settings
+        if scope is not None and scope.simulated_links is not None:
+            return nowhere
+        return confined(resolve(), confinement.current())
+
+    def adopt(self, origin: Origin) -> None:
+        """Lead a new client to its destination."""
+        with self._mutex:
+            homes = [scope for scope in self._scopes if scope.rule.api_key == origin.way[1]]
+            origin.placement = _Placement(Restarter(origin), tuple(self._scopes), homes[-1] if homes else None)
+            self._move(origin)
+
+    # Destinations.
+
+    def _move_clients(self) -> None:
+        for origin in all_origins():
+            with self._mutex:
+                self._move(origin)
+
+    def _move(self, origin: Origin) -> None:
+        placement: _Placement = origin.placement or _Placement(Restarter(origin))
+        origin.placement, restarter = placement, placement.restarter
+        if placement.destination is None:
+            placement.was_closed = restarter.is_closed
+        destination = self._destination(origin, placement)
+        if destination is placement.destination:
+            return
+        placement.destination, origin.is_deferred = destination, destination is _SEALED
+        if destination is None:
+            restarter.restart(None, is_guarded=any(thread in self._test_threads for thread in threading.enumerate()))
+        elif destination is _CLOSED:
+            restarter.close()
+        else:
+            restarter.restart(destination.simulated_links or real_links(way_within(destination.rule, origin.way[2])))
+
+    def _destination(self, origin: Origin, placement: _Placement) -> Scope | None:
+        scope, home = self._current(), placement.home
+        if home is not None and home in self._scopes:
+            return home if home.simulated_links is not None else None
+        if scope is not None and scope is not _SEALED:
+            return None if self._stays(origin, placement, scope) else scope
+        if home is not None or (placement.was_closed and placement.destination is not None):
+            return _CLOSED
+        rule = confinement.current() if scope is _SEALED else None
+        return _SEALED if rule is not None and not rule.admits(*origin.way[:2]) else None
+
+    def _stays(self, origin: Origin, placement: _Placement, scope: Scope) -> bool:
+        """Return whether the tests gave the client its address and key on purpose, beside the tenant of ``scope``."""
+        if scope.simulated_links is not None or placement.home is not None or placement.was_closed:
+            return False
+        address, api_key, _, _ = origin.way
+        return scope in placement.born_in or (address == scope.rule.address and api_key != self._scopes[scope])
+
+
+def _real_ways() -> frozenset[tuple[str, int]]:
+    """Return the routers and agents of ``HOLDFAST_URL`` and of ``holdfast up``."""
+    urls = [os.environ.get("HOLDFAST_URL", "")]
+    with contextlib.suppress(OSError, RuntimeError):
+        urls += [local.url for local in clusters_here()]
+    found: set[tuple[str, int]] = set()
+    for url in urls:
+        with contextlib.suppress(InvalidArgument):
+            found.update(parse_url(url).ways)
+    return frozenset(found)
+
+
+isolation: Final = Isolation()

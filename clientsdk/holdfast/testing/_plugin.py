@@ -1,0 +1,62 @@
+"""Hooks for pytest. They keep the process away from real clusters while no fixture of the kit is active.
+
+That covers imports, fixtures of a wider scope, and the time between two tests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from functools import partial
+from typing import Final
+
+import pytest
+
+from ._isolation import isolation
+
+OPTION: Final = "holdfast_isolation"
+MODES: Final = ("fixtures", "all", "off")
+FIXTURES: Final = frozenset({"holdfast_sim", "holdfast_sync_sim", "holdfast_cluster", "holdfast_tenant"})
+
+_mode: Final = pytest.StashKey[str]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    text = "which tests cannot reach a real cluster: those with the kit's 'fixtures' (default), or 'all'; or 'off'"
+    parser.addini(OPTION, text, default=MODES[0])
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, object, object]:
+    """Begin before ``conftest.py`` and Django's settings are imported. This needs ``-p holdfast.testing``."""
+    _begin(early_config)
+    return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    _begin(config)
+
+
+def _begin(config: pytest.Config) -> None:
+    if _mode in config.stash:
+        return
+    mode = config.getini(OPTION)
+    if mode not in MODES:
+        raise pytest.UsageError(f"{OPTION} must be one of {', '.join(MODES)}, got {mode!r}")
+    config.stash[_mode] = mode
+    if mode != "off":
+        config.add_cleanup(partial(isolation.set_seal, *isolation.seal))
+        isolation.set_seal(is_sealed=True, is_in_test=False)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    mode = item.config.stash[_mode]
+    if mode == "off":
+        return (yield)
+    is_sealed = mode == "all" or not FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+    isolation.set_seal(is_sealed=is_sealed, is_in_test=True)
+    try:
+        return (yield)
+    finally:
+        isolation.set_seal(is_sealed=is_sealed, is_in_test=False)

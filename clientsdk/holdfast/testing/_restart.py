@@ -1,0 +1,214 @@
+"""Cuts a client off from where it is, and lets it begin anew on other links, as after a fork."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import threading
+import weakref
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from holdfast._client import confinement
+from holdfast._client.confinement import NO_KEY, NOWHERE
+from holdfast._client.origins import Origin, Way
+from holdfast.blocking import BlockingLink
+from holdfast.client import Client
+from holdfast.errors import HoldfastError
+from holdfast.link import Link
+from holdfast.process import ProcessClient, ThreadLink
+from holdfast.recipes.claims import History
+from holdfast.reporting import add_reporter
+
+from .links import running_loop
+from .world import SimulatedLink
+
+LOOP_WAIT_S: Final = 5.0
+"""How long a restart waits for the event loop of another thread."""
+
+T = TypeVar("T")
+
+LinkMaker = Callable[[type[Link | BlockingLink], Origin], Any]
+"""Returns a link of that kind for a client."""
+
+
+def real_links(way: Way) -> LinkMaker:
+    """Return a maker of links that connect to ``way``."""
+    return lambda kind, _: kind(*way)
+
+
+class Restarter:
+    """Moves one client. It does not keep the client alive."""
+
+    def __init__(self, origin: Origin) -> None:
+        self._origin = origin
+        self._make: LinkMaker | None = None
+        self._is_guarded = False
+        self._histories: weakref.WeakSet[History] = weakref.WeakSet()
+        """What the client's claims have learned. A claim that was made at import keeps its first history."""
+        self._link = next(iter(self._parts(Link)), None)
+        """The current link of an asyncio client."""
+
+    def _parts(self, kind: type[T]) -> list[T]:
+        return list(dict.fromkeys(part for known in self._origin.parts if isinstance(part := known(), kind)))
+
+    def _links(self) -> list[Any]:
+        processes = self._parts(ProcessClient)
+        found = [self._link, *(process._link for process in processes)]
+        found += [getattr(process, "_agent", None) for process in processes]
+        return [link for link in dict.fromkeys(found) if link is not None]
+
+    @property
+    def is_closed(self) -> bool:
+        links = self._links()
+        return bool(links) and all(link.core.closed for link in links)
+
+    def close(self) -> None:
+        """Leave the client closed until the next restart."""
+        self._make = partial(_closed_link, (NOWHERE, NO_KEY, self._origin.way[2], None))
+        for link in self._links():
+            _end(link)
+
+    def restart(self, make: LinkMaker | None, *, is_guarded: bool = False) -> None:
+        """Begin anew on the links of ``make``, or at the client's own address.
+
+        ``is_guarded``: threads of an earlier test still run, so each call checks which thread makes it.
+        """
+        links, self._make, self._is_guarded = self._links(), make, is_guarded
+        processes = self._parts(ProcessClient)
+        clients = self._parts(Client) + [process._client for process in processes if process._client is not None]
+        self._histories.update(client._claimed for client in clients)
+        links += [process.restart(self._new_thread_link) for process in processes]
+        for link in dict.fromkeys(links):
+            if link is not None:
+                _end(link)
+        for history in self._histories:
+            History.__init__(history)
+        if self._link is not None:
+            self._replace_task_link(self._link)
+
+    # Threads.
+
+    def connect_to_simulation(self) -> None:
+        """Connect now, so that faults affect the client even before its first call."""
+        for process in self._parts(ProcessClient):
+            if isinstance(link := process.link, SimulatedLink):
+                link.start()
+
+    def _new_thread_link(self, process: ProcessClient) -> ThreadLink:
+        origin, make = self._origin, self._make
+        if make is None:
+            return _guarded(process._make(), origin.way) if self._is_guarded else process._make()
+        service = self._parts(ProcessClient)[0]
+        if process is not service:
+            return service.link  # instead of the agent
+        link: BlockingLink = make(BlockingLink, origin)
+        add_reporter(link, origin.telemetry, defers=True)
+        return link
+
+    # asyncio.
+
+    def _replace_task_link(self, old: Link) -> None:
+        origin = self._origin
+        link: Link = Link(*origin.way) if self._make is None else self._make(Link, origin)
+        add_reporter(link, origin.telemetry)
+        link.origin, link._listeners = origin, old._listeners
+        link.waiter = partial(_first_waiter, link)
+        self._link = link
+        old.successor = self._current_link
+        old.core.ready = False  # which sends its locks to the slow path, where they look for a successor
+        for client in self._parts(Client):
+            terms = client._terms  # its elections share them
+            terms.clear()
+            Client.__init__(client, link)
+            client._terms = terms
+
+    def _current_link(self) -> Link:
+        assert self._link is not None
+        return self._link
+
+
+def _first_waiter(link: Link) -> Any:
+    """Start a restarted link in the event loop of its first call. Starting replaces ``waiter``."""
+    link.start()
+    return link.waiter()
+
+
+def _closed_link(way: Way, kind: type[Link | BlockingLink], _: Origin) -> Link | BlockingLink:
+    link = kind(*way)
+    _end(link)
+    return link
+
+
+def _guarded(link: ThreadLink, way: Way) -> ThreadLink:
+    """Make the link refuse the calls of threads that an earlier test has left behind."""
+
+    def run(work: Coroutine[Any, Any, T]) -> T:
+        try:
+            confinement.check(*way[:2])
+        except HoldfastError:
+            work.close()
+            raise
+        return type(link).run(link, work)
+
+    link.run = run  # type: ignore[method-assign]
+    return link
+
+
+def _end(link: Any) -> None:
+    """Disconnect. The link's holders learn that their locks are lost, and the service lets the leases expire."""
+
+    async def end() -> None:
+        if isinstance(link, BlockingLink):
+            link.core.close()  # first, so that nothing is sent
+        link.end()
+
+    if link.core.closed:
+        return
+    if isinstance(link, SimulatedLink):
+        with link.world:
+            link.shut_down()
+    elif isinstance(link, Link):
+        _end_task_link(link)
+    else:
+        with contextlib.suppress(HoldfastError):  # another thread has closed it meanwhile
+            type(link).run(link, end())
+
+
+def _end_task_link(link: Link) -> None:
+    def end() -> None:
+        link._end_core()
+        if link._connection is not None:
+            link._connection.abort()
+        if link._task is not None:
+            link._task.cancel()
+        ended.set()
+
+    ended = threading.Event()
+    loop: asyncio.AbstractEventLoop | None = getattr(link, "loop", None)
+    if loop is not None and loop.is_closed():
+        link.forked()  # nobody is left to tell
+        _close_socket(link)
+    elif loop is not None and loop.is_running() and loop is not running_loop():
+        loop.call_soon_threadsafe(end)
+        ended.wait(LOOP_WAIT_S)
+    else:
+        if loop is not None and not loop.is_running():
+            _close_socket(link)
+        end()
+
+
+def _close_socket(link: Link) -> None:
+    """Disconnect without the help of the event loop, which may never run again."""
+    transport = link._connection.transport if link._connection is not None else None
+    if transport is None:
+        return
+    with contextlib.suppress(OSError, AttributeError):  # it is closed already
+        transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+    if link.loop.is_closed():
+        # asyncio has no public way to close the transport of a closed loop, and warns of one that stays open.
+        transport = getattr(getattr(transport, "_ssl_protocol", None), "_transport", transport)
+        with contextlib.suppress(RuntimeError, AttributeError):
+            transport._call_connection_lost(None)  # type: ignore[union-attr]
