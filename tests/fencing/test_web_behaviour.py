@@ -33,6 +33,7 @@ pytestmark = pytest.mark.timeout(60)
 def guards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(_asgi, "_CHECK_EVERY_S", 0.01)
     monkeypatch.setattr(_asgi, "_GRACE_S", 0.01)
+    monkeypatch.setattr(_wsgi, "_IDLE_S", 0.02)
     return files.guards_in(tmp_path, wait=20)
 
 
@@ -367,7 +368,7 @@ def test_wsgi_stream_runs_only_inside_the_guard_and_ends_after_a_newer_token(gua
 
     old = Request(FencedWSGI(app, guards), 1)
     assert [next(old.response), next(old.response)] == [b"tick", b"tick"]
-    assert is_admitted(impatient, 2)
+    assert is_admitted(guards, 2)
     with pytest.raises(TokenTooOld):
         old.result()
     assert steps == ["first", True, "closed"]
@@ -386,7 +387,25 @@ def test_wsgi_newer_token_waits_for_the_chunk_in_progress(guards, impatient) -> 
         old.result()
 
 
-def test_wsgi_write_reaches_the_server_and_fails_after_a_newer_token(guards, impatient) -> None:
+def test_wsgi_interrupted_stream_is_closed_inside_its_guard(guards, impatient, monkeypatch) -> None:
+    monkeypatch.setattr(_wsgi, "_IDLE_S", 60)
+    admitted = []
+
+    def app(environ, start_response):
+        start_response("200 OK", [])
+        try:
+            yield from (b"first", b"second")
+        finally:
+            admitted.append(is_admitted(impatient, 2))
+
+    old = Request(FencedWSGI(app, guards), 1)
+    assert not is_admitted(impatient, 2)
+    with pytest.raises(TokenTooOld):
+        old.result()
+    assert (admitted, is_admitted(impatient, 2)) == ([False], True)
+
+
+def test_wsgi_write_reaches_the_server_and_fails_after_a_newer_token(guards) -> None:
     written = []
 
     def app(environ, start_response):
@@ -394,13 +413,13 @@ def test_wsgi_write_reaches_the_server_and_fails_after_a_newer_token(guards, imp
         raise AssertionError
 
     with pytest.raises(TokenTooOld):
-        Request(FencedWSGI(app, guards), 1, lambda chunk: written.append((chunk, is_admitted(impatient, 2))))
+        Request(FencedWSGI(app, guards), 1, lambda chunk: written.append((chunk, is_admitted(guards, 2))))
     assert written == [(b"first", True)]
 
 
 @pytest.mark.parametrize("size", [5, 100_000])
 def test_wsgi_close_callback_is_guarded_and_its_error_follows_the_response(guards, impatient, size, monkeypatch):
-    monkeypatch.setattr(_wsgi, "_CLOSE_WAIT_S", 60)
+    monkeypatch.setattr(_wsgi, "_IDLE_S", 60)
     app, calls = flask.Flask(__name__), []
 
     def mail():

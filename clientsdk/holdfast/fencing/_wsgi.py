@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -30,16 +31,17 @@ if TYPE_CHECKING:
 
 _SOCKET_BYTES: Final = 1 << 16
 """The size of a response that fits into the buffers of a connection, so the server does not wait for the client."""
-_CLOSE_WAIT_S: Final = 0.25
-"""How long the guard is kept for a call of ``close``. Some test clients never make that call."""
+_IDLE_S: Final = 0.25
+"""How long a sharable guard is kept while the server has control. The server may wait for a paused client, and some
+test clients never call ``close``."""
 
 
 class WSGIExchange:
     """Runs the application inside its guard, and is the iterable that the server sends.
 
-    A sharable guard is released while the server sends a part of a stream, because the server may wait for a paused
-    client. It is entered again before the application continues. Any other guard may be a transaction, so it is entered
-    once, and ends before the response to a change is sent.
+    A watchdog releases a sharable guard if the server keeps control for long. The guard is checked, or entered again,
+    before the application continues. Any other guard may be a transaction, so it is entered once, and ends before the
+    response to a change is sent.
     """
 
     def __init__(self, guard: Callable[[], AbstractContextManager[object]], start_response: StartResponse) -> None:
@@ -50,7 +52,9 @@ class WSGIExchange:
         self._guarded = ExitStack()
         self._is_guarded = False
         self._sharable: Any = None
-        self._timer: threading.Timer | None = None
+        self._mutex = threading.RLock()
+        self._idle_since: float | None = None
+        self._watchdog_stop: threading.Event | None = None
         self._body = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
         weakref.finalize(self, self._body.close)  # some test clients never call close
         self._head: tuple[Any, ...] | None = None
@@ -102,7 +106,9 @@ class WSGIExchange:
             self._send_head()
         except BaseException as error:
             self._chunks = None
-            self._exit(error)
+            if self._sharable is None:
+                self._exit(error)
+            self._pause()
             raise
         if not self._ready:
             raise StopIteration
@@ -116,9 +122,6 @@ class WSGIExchange:
 
     def _end(self, error: BaseException | None) -> None:
         """Close the application's iterable, as WSGI requires even if the guard can no longer be entered."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer.join()
         close, self._close, self._chunks = self._close, None, None
         with self._body, ExitStack() as stack:
             stack.callback(self._exit, error)
@@ -156,18 +159,41 @@ class WSGIExchange:
         self._is_guarded = True
 
     def _exit(self, error: BaseException | None = None) -> None:
-        self._is_guarded = False
-        if error is None:
-            self._guarded.close()
-        else:
-            self._guarded.__exit__(type(error), error, error.__traceback__)
+        with self._mutex:
+            self._is_guarded = False
+            if self._watchdog_stop is not None:
+                self._watchdog_stop.set()
+                self._watchdog_stop = None
+            if error is None:
+                self._guarded.close()
+            else:
+                self._guarded.__exit__(type(error), error, error.__traceback__)
 
     def _pause(self) -> None:
-        if self._sharable is not None:
-            self._exit()
+        """Prepare to give control to the server."""
+        with self._mutex:
+            if self._sharable is not None and self._is_guarded:
+                self._sharable.share()
+                self._idle_since = time.monotonic()
+                if self._watchdog_stop is None:
+                    self._watchdog_stop = stop = threading.Event()
+                    threading.Thread(target=self._watch, args=(stop,), name="holdfast-fencing", daemon=True).start()
+
+    def _watch(self, stop: threading.Event) -> None:
+        while not stop.wait(_IDLE_S / 2):
+            with self._mutex:
+                if not stop.is_set() and self._idle_since is not None and time.monotonic() - self._idle_since > _IDLE_S:
+                    self._exit()
 
     def _resume(self) -> None:
-        if self._sharable is not None and not self._is_guarded:
+        """Prepare to give control to the application. Raise ``TokenTooOld`` if a newer token has arrived."""
+        with self._mutex:
+            self._idle_since = None
+        if self._sharable is None:
+            return
+        if self._is_guarded:
+            self._sharable.check()
+        else:
             self._guarded.enter_context(self._sharable)
             self._is_guarded = True
             self._sharable.share()
@@ -199,10 +225,7 @@ class WSGIExchange:
                 self._late_error = error
             self._exit()
         else:
-            self._sharable.share()
-            self._timer = threading.Timer(_CLOSE_WAIT_S, self._exit)
-            self._timer.daemon = True
-            self._timer.start()
+            self._pause()
 
     @property
     def _may_send(self) -> bool:

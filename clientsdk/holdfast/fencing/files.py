@@ -23,6 +23,7 @@ from hashlib import sha256
 from pathlib import Path
 from types import TracebackType
 from typing import Final, TypeVar
+from weakref import WeakValueDictionary
 
 from holdfast.arguments import Seconds
 from holdfast.errors import InvalidArgument, Rejected
@@ -36,11 +37,13 @@ __all__ = ["GuardTimeout", "guard", "guards_in", "remove", "write"]
 _WAIT_S: Final = 30.0
 _REQUEST_WAIT_S: Final = 10.0
 """The default for web requests, which is below the usual timeouts of servers and proxies."""
-_PAUSE_S_MIN: Final = 0.001
+_PAUSE_S_PER_WAITER: Final = 0.002
+"""Limits the attempts of all waiters together, so that a burst of them does not starve the holder of CPU time."""
 _PAUSE_S_MAX: Final = 0.04
 
 T = TypeVar("T")
 _random: Final = random.SystemRandom()
+_waiters: Final[WeakValueDictionary[tuple[Path, int], set[Guard]]] = WeakValueDictionary()
 
 _enclosing: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.files", default=())
 """The admissions of the blocks around the caller. A nested block joins them, because it cannot wait for their end."""
@@ -109,10 +112,15 @@ class Guard:
 
     def _pauses(self) -> Iterator[float]:
         """Yield the pause that follows each failed attempt. Raise :class:`GuardTimeout` once ``wait`` has passed."""
-        deadline, pause_s = time.monotonic() + self._wait_s, _PAUSE_S_MIN
-        while (left_s := deadline - time.monotonic()) > 0:
-            yield min(left_s, pause_s * _random.uniform(0.5, 1))
-            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+        deadline, pause_s = time.monotonic() + self._wait_s, _PAUSE_S_PER_WAITER
+        waiters = _waiters.setdefault((self._file, self._token), set())
+        waiters.add(self)
+        try:
+            while (left_s := deadline - time.monotonic()) > 0:
+                yield min(left_s, max(pause_s, len(waiters) * _PAUSE_S_PER_WAITER) * _random.uniform(0.5, 1))
+                pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+        finally:
+            waiters.discard(self)
         raise GuardTimeout(self._resource, self._wait_s)
 
     def _retry(self, attempt: Callable[[], T]) -> T:
