@@ -12,6 +12,7 @@ from typing import Any
 
 import boto3
 import httpx
+from botocore.config import Config
 from moto.server import ThreadedMotoServer
 
 from tests.node.processes import free_addresses
@@ -74,6 +75,7 @@ def _serves(url: str) -> bool:
         return False
 
 
-def connect(url: str) -> Any:
+def connect(url: str, *, retries: int = 4) -> Any:
+    config = Config(retries={"max_attempts": retries})
     account = {"aws_access_key_id": USER, "aws_secret_access_key": PASSWORD}
-    return boto3.client("s3", endpoint_url=url, region_name="us-east-1", **account)
+    return boto3.client("s3", endpoint_url=url, region_name="us-east-1", config=config, **account)

@@ -10,31 +10,52 @@
 The store has to obey ``If-Match`` and ``If-None-Match`` when an object is put. In a task, write
 ``await asyncio.to_thread(s3.write, store, …)``.
 
-``report.json`` itself only says where its content is, and which is its newest token; each content is an object of its
+``report.json`` itself is a pointer: it holds the newest token and the key of the content, which is an object of its
 own below ``report.json.fenced/``. Content and token in one object would not do: a store compares ETags, and an object
 that is written again with the same content, or later gets it back, has the ETag that a late writer has seen.
+
+A refused put may have been stored, because boto3 repeats a request whose response was lost and the repetition fails
+the condition. So each pointer lists the IDs of its predecessors, where a writer looks for its own.
 """
 
 from __future__ import annotations
 
 import json
+import logging
+import random
 import secrets
+import time
+from collections.abc import Iterator
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from holdfast.errors import InvalidArgument
+from holdfast.errors import Conflict, InvalidArgument, OutcomeUnknown
 from holdfast.fencing import TokenTooOld, check_token
 
 __all__ = ["read", "remove", "write"]
 
-_ANOTHER_WAS_FASTER: Final = {"PreconditionFailed", "ConditionalRequestConflict", "NoSuchKey"}
+_log: Final = logging.getLogger(__name__)
+
+_ATTEMPTS_MAX: Final = 40
+_PAUSE_S_MIN: Final = 0.005
+_PAUSE_S_MAX: Final = 0.25
+_FALSE_REFUSALS_MAX: Final = 4
+"""How often the store may report a failed condition although the pointer has not changed."""
+_HISTORY_MAX: Final = 16
+_POINTER_BYTES_MAX: Final = 65536
+
+_CONDITION_FAILED: Final = {"PreconditionFailed", "412", "NoSuchKey"}
+_CONCURRENT_REQUEST: Final = {"ConditionalRequestConflict", "409"}
+_DENIED: Final = {"AccessDenied", "403"}
 
 
 class _Pointer(NamedTuple):
-    """What the object of the user's name says."""
+    """The object at the caller's key. The defaults stand for a key that does not exist."""
 
     token: int = 0
     content: str | None = None
     etag: str | None = None
+    history: tuple[str, ...] = ("",)
+    """The IDs of this pointer and its predecessors, newest first. Holdfast 0.4.0 writes no predecessors."""
 
 
 def write(store: Any, bucket: str, key: str, data: bytes | BinaryIO, token: int) -> None:
@@ -42,58 +63,62 @@ def write(store: Any, bucket: str, key: str, data: bytes | BinaryIO, token: int)
 
         s3.write(boto3.client("s3"), "bucket", "report.json", b"{}", lock.token)
 
-    Raises :class:`~holdfast.fencing.TokenTooOld` if the object has seen a newer token.
+    Raises :class:`~holdfast.fencing.TokenTooOld` if the object has seen a newer token, and :class:`holdfast.Conflict`
+    if the store keeps refusing the write. Both mean that nothing was written. After :class:`holdfast.OutcomeUnknown`
+    or an error of boto3, the object has either the old or the new content.
     """
     _check_client(store)
     check_token(token)
+    pointer = _read_pointer_to_replace(store, bucket, key, token)
     content = f"{key}.fenced/{token}-{secrets.token_hex(8)}"
     store.put_object(Bucket=bucket, Key=content, Body=data)
     try:
-        before = _point(store, bucket, key, token, content)
-    except (TokenTooOld, ValueError):  # no others: after them it may be in use
-        store.delete_object(Bucket=bucket, Key=content)
+        replaced = _replace_pointer(store, bucket, key, pointer, token, content)
+    except (TokenTooOld, Conflict):  # After any other error the pointer may name the content, now or later.
+        _delete_content(store, bucket, key, content)
         raise
-    if before.content not in {None, content}:
-        store.delete_object(Bucket=bucket, Key=before.content)
+    _delete_content(store, bucket, key, replaced.content)
 
 
 def remove(store: Any, bucket: str, key: str, token: int) -> None:
-    """Delete an object, as readers see it. What remains is small and knows the newest token::
+    """Delete an object, as readers see it. A small object with the newest token remains::
 
         s3.remove(boto3.client("s3"), "bucket", "report.json", lock.token)
 
-    Raises :class:`~holdfast.fencing.TokenTooOld` if the object has seen a newer token.
+    Raises the same errors as :func:`write`.
     """
     _check_client(store)
     check_token(token)
-    before = _point(store, bucket, key, token, None)
-    if before.content:
-        store.delete_object(Bucket=bucket, Key=before.content)
+    pointer = _read_pointer_to_replace(store, bucket, key, token)
+    if (pointer.token, pointer.content) != (token, None):
+        replaced = _replace_pointer(store, bucket, key, pointer, token, None)
+        _delete_content(store, bucket, key, replaced.content)
 
 
 def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes | None:
-    """The content, or None if there is none. Holders who write what follows from it give their token::
+    """Return the content, or None if there is none. Pass your token if you write something that follows from it::
 
         total = int(s3.read(store, "bucket", "total", lock.token) or 0)
         s3.write(store, "bucket", "total", str(total + 1).encode(), lock.token)
 
     With a token, older ones are refused from then on. Raises :class:`~holdfast.fencing.TokenTooOld` if the object has
-    seen a newer one.
+    seen a newer one, and :class:`holdfast.Conflict` if it is replaced too often to be read.
     """
     _check_client(store)
     if token is not None:
         check_token(token)
     missing = None
-    while True:
-        pointer = _pointer(store, bucket, key) if token is None else _claim(store, bucket, key, token)
+    for _ in range(_ATTEMPTS_MAX):
+        pointer = _read_pointer(store, bucket, key) if token is None else _claim(store, bucket, key, token)
         if pointer.content is None:
             return None
         try:
             return bytes(store.get_object(Bucket=bucket, Key=pointer.content)["Body"].read())
-        except store.exceptions.NoSuchKey:
-            if pointer.content == missing:
+        except store.exceptions.ClientError as error:
+            if pointer.content == missing or _code(error) not in {"NoSuchKey", *_DENIED}:
                 raise
-            missing = pointer.content  # replaced since we looked, or lost
+            missing = pointer.content  # A writer may have replaced and deleted it since the pointer was read.
+    raise Conflict(f"{key!r} was replaced during each of {_ATTEMPTS_MAX} attempts to read it: try again")
 
 
 def _check_client(store: Any) -> None:
@@ -103,47 +128,173 @@ def _check_client(store: Any) -> None:
         )
 
 
-def _claim(store: Any, bucket: str, key: str, token: int) -> _Pointer:
-    while True:
-        pointer = _pointer(store, bucket, key)
-        if pointer.token == token or _replaced(store, bucket, key, pointer, token, pointer.content):
-            return pointer
+def _code(error: Any) -> str:
+    return str(error.response.get("Error", {}).get("Code"))
 
 
-def _point(store: Any, bucket: str, key: str, token: int, content: str | None) -> _Pointer:
-    """Returns what was there before."""
-    while True:
-        pointer = _pointer(store, bucket, key)
-        # The first try may have succeeded although its answer was lost.
-        if (pointer.token, pointer.content) == (token, content) or _replaced(
-            store, bucket, key, pointer, token, content
-        ):
-            return pointer
-
-
-def _pointer(store: Any, bucket: str, key: str) -> _Pointer:
+def _read_pointer(store: Any, bucket: str, key: str) -> _Pointer:
     try:
-        answer = store.get_object(Bucket=bucket, Key=key)
-    except store.exceptions.NoSuchKey:
-        return _Pointer()
-    try:
-        said = json.loads(answer["Body"].read())
-        return _Pointer(said["token"], said["content"], answer["ETag"])
-    except (ValueError, KeyError, TypeError):
-        raise ValueError(f"{key!r} was not written by holdfast.fencing.s3: delete it, or choose another key") from None
-
-
-def _replaced(store: Any, bucket: str, key: str, old: _Pointer, token: int, content: str | None) -> bool:
-    """False if somebody else was faster."""
-    if old.token > token:
-        raise TokenTooOld(key, token, old.token)
-    # The ETag of each pointer is new, for a store may take it from the content alone.
-    said = json.dumps({"token": token, "content": content, "id": secrets.token_hex(8)})
-    condition = {"IfMatch": old.etag} if old.etag else {"IfNoneMatch": "*"}
-    try:
-        store.put_object(Bucket=bucket, Key=key, Body=said.encode(), ContentType="application/json", **condition)
+        response = store.get_object(Bucket=bucket, Key=key)
     except store.exceptions.ClientError as error:
-        if error.response["Error"]["Code"] not in _ANOTHER_WAS_FASTER:
+        if _code(error) == "NoSuchKey":
+            return _Pointer()
+        if _code(error) in _DENIED:
+            advice = (
+                f"Allow s3:GetObject on {key!r} and s3:ListBucket on {bucket!r}: "
+                "without s3:ListBucket, S3 also denies access to a key that does not exist yet"
+            )
+            error.args = (f"{error}. {advice}",)
+        raise
+    if response.get("ContentLength", 0) > _POINTER_BYTES_MAX:
+        response["Body"].close()
+    elif pointer := _parse_pointer(response["Body"].read(), response["ETag"]):
+        return pointer
+    raise ValueError(f"{key!r} was not written by holdfast.fencing.s3: delete it, or choose another key")
+
+
+def _parse_pointer(body: bytes, etag: str) -> _Pointer | None:
+    try:
+        fields = json.loads(body)
+        token, content = fields["token"], fields["content"]
+        history = (fields.get("id", etag), *fields.get("earlier", ()))
+    except (ValueError, KeyError, TypeError):
+        return None
+    is_valid = isinstance(token, int) and isinstance(content, str | None)
+    return _Pointer(token, content, etag, history) if is_valid else None
+
+
+def _read_pointer_to_replace(store: Any, bucket: str, key: str, token: int) -> _Pointer:
+    try:
+        pointer = _read_pointer(store, bucket, key)
+    except store.exceptions.ClientError as error:
+        if _code(error) not in _DENIED:
             raise
-        return False
-    return True
+        # Without s3:ListBucket this is how S3 reports a missing key. If the key exists, If-None-Match protects it.
+        return _Pointer()
+    _refuse_old_token(key, token, pointer)
+    return pointer
+
+
+def _refuse_old_token(key: str, token: int, pointer: _Pointer) -> None:
+    if pointer.token > token:
+        raise TokenTooOld(key, token, pointer.token)
+
+
+def _claim(store: Any, bucket: str, key: str, token: int) -> _Pointer:
+    """Store the token in the pointer without changing the content. Return a pointer that names that content."""
+    pointer = _read_pointer_to_replace(store, bucket, key, token)
+    for _ in _attempts():
+        if pointer.token == token:
+            return pointer
+        swap = _Swap(store, bucket, key, pointer, token, pointer.content)
+        successor = swap.run()
+        if successor is None:
+            return pointer
+        pointer = successor
+        _refuse_old_token(key, token, pointer)
+    raise _contended(key)
+
+
+def _replace_pointer(store: Any, bucket: str, key: str, pointer: _Pointer, token: int, content: str | None) -> _Pointer:
+    """Make the pointer name ``content``, at most once. Return the pointer that was replaced."""
+    for _ in _attempts():
+        swap = _Swap(store, bucket, key, pointer, token, content)
+        try:
+            successor = swap.run()
+        except Exception as error:
+            if not isinstance(error, Conflict | OutcomeUnknown):
+                error.add_note(f"{key!r} may or may not have been changed: read it to find out")
+            raise
+        if successor is None or swap.was_stored(successor):
+            return pointer
+        pointer = successor
+        _refuse_old_token(key, token, pointer)
+    raise _contended(key)
+
+
+def _attempts() -> Iterator[None]:
+    """Yield once for each attempt, and pause for a random and growing time in between."""
+    yield
+    for attempt in range(_ATTEMPTS_MAX - 1):
+        time.sleep(random.uniform(0, min(_PAUSE_S_MIN * 2**attempt, _PAUSE_S_MAX)))  # noqa: S311 - no secret
+        yield
+
+
+def _contended(key: str) -> Conflict:
+    return Conflict(f"other clients changed {key!r} during each of {_ATTEMPTS_MAX} attempts to change it: try again")
+
+
+class _Swap:
+    """The conditional replacement of one pointer by another."""
+
+    def __init__(self, store: Any, bucket: str, key: str, old: _Pointer, token: int, content: str | None) -> None:
+        self._store = store
+        self._bucket = bucket
+        self._key = key
+        self._old = old
+        self._content = content
+        self._id = secrets.token_hex(8)  # It also makes the ETag unique, which a store may derive from the body alone.
+        fields = {"token": token, "content": content, "id": self._id, "earlier": old.history[:_HISTORY_MAX]}
+        self._body = json.dumps(fields).encode()
+        self._was_resent = False
+
+    def run(self) -> _Pointer | None:
+        """Return None if the store confirms the put, or the current pointer once the old one is gone."""
+        false_refusals = 0
+        for _ in _attempts():
+            # Ceph reports ETags in quotes, but some of its versions only match them without.
+            refusal = self._put(quoted=false_refusals % 2 == 0)
+            if refusal is None:
+                return None
+            current = _read_pointer(self._store, self._bucket, self._key)
+            if current.etag != self._old.etag:
+                return current
+            false_refusals += refusal in _CONDITION_FAILED
+            if false_refusals == _FALSE_REFUSALS_MAX:
+                break
+        problem = (
+            f"the store keeps refusing to replace {self._key!r} ({refusal}) although the object has not changed: "
+            "it must support If-Match and If-None-Match in PutObject, and reads must not come from a cache"
+        )
+        if self._was_resent:
+            raise OutcomeUnknown(f"{problem}. A request that got no response may still take effect")
+        raise Conflict(problem)
+
+    def was_stored(self, current: _Pointer) -> bool:
+        """Find out whether the put took effect although it was refused, given the pointer that is there now."""
+        if self._id in current.history or (current.content is not None and current.content == self._content):
+            return True
+        # The key of a content is never used again after it was replaced.
+        has_old_content = current.content is not None and current.content == self._old.content
+        if self._old.history[0] in current.history or has_old_content or not self._was_resent:
+            return False
+        raise OutcomeUnknown(
+            f"a response of the store was lost, and another client has changed {self._key!r} since: "
+            "your change may or may not have come before that one. Read the object before you write again"
+        )
+
+    def _put(self, *, quoted: bool) -> str | None:
+        """Send the new pointer. Return the error code if the condition stopped it."""
+        etag = self._old.etag
+        condition = {"IfMatch": etag if quoted else etag.strip('"')} if etag else {"IfNoneMatch": "*"}
+        try:
+            self._store.put_object(
+                Bucket=self._bucket, Key=self._key, Body=self._body, ContentType="application/json", **condition
+            )
+        except self._store.exceptions.ClientError as error:
+            if _code(error) not in _CONDITION_FAILED | _CONCURRENT_REQUEST:
+                raise
+            self._was_resent |= error.response.get("ResponseMetadata", {}).get("RetryAttempts") != 0
+            return _code(error)
+        return None
+
+
+def _delete_content(store: Any, bucket: str, key: str, content: str | None) -> None:
+    """Delete a content that the pointer will never name again. A failure does not change the caller's result."""
+    # A pointer that was copied from another key names the content of that key, which is still in use.
+    if content is None or content.rpartition("/")[0] != f"{key}.fenced":
+        return
+    try:
+        store.delete_object(Bucket=bucket, Key=content)
+    except Exception as error:  # noqa: BLE001 - botocore's errors have no common base
+        _log.warning("could not delete the unused object %r in bucket %r: %s", content, bucket, error)
