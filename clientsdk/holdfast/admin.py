@@ -7,13 +7,17 @@ key of role ``admin`` for its own keys, locks, sessions and audit records.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import ssl
-from collections.abc import AsyncIterator, Generator
+import sys
+import weakref
+from collections.abc import AsyncIterator, Callable, Generator
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from ._client import confinement
+from ._client.forgotten import warn_of_forgotten_client
 from .address import Address, key_of, parse_url, warn_of_unknown_variables
 from .protocol import administration as asked
 from .protocol.administration import (
@@ -244,11 +248,19 @@ class Admin:
             self._connection.close()
             self._connection = None
 
+    def __del__(self) -> None:
+        connection = getattr(self, "_connection", None)
+        if connection is None or connection.closed or self._greeted is None or sys.is_finalizing():
+            return
+        with contextlib.suppress(RuntimeError):  # the event loop is closed, and the transport is collected with it
+            self._greeted.get_loop().call_soon_threadsafe(connection.abort)
+        warn_of_forgotten_client()
+
     async def _dial(self, host: str, port: int) -> None:
         greeted = self._greeted = asyncio.get_running_loop().create_future()
         async with asyncio.timeout(min(DIAL_S, self._timeout_s)):
             connection = await open_connection(
-                lambda: Connection(self._message, self._closed), host, port, self._tls, host
+                lambda: Connection(_weakly(self._message), _weakly(self._closed)), host, port, self._tls, host
             )
             self._connection = connection
             connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, self._key, agent="admin")))
@@ -328,6 +340,17 @@ class Admin:
             raise BadMessage(f"the router sent an invalid result: {error}") from None
         finally:
             del self._waiting[number]
+
+
+def _weakly(method: Callable[..., None]) -> Callable[..., None]:
+    """Return a callback that does not keep the method's object alive. The event loop keeps every open connection."""
+    reference = weakref.WeakMethod(method)
+
+    def call(*arguments: object) -> None:
+        if (found := reference()) is not None:
+            found(*arguments)
+
+    return call
 
 
 class Connecting:

@@ -424,7 +424,13 @@ class BlockingLink(Connector):
             self.end()
 
     def end(self) -> None:
-        """At once: what is held runs out unless it was given back."""
+        """Send the releases that are left and disconnect at once. A lock whose release does not arrive expires."""
+        if self._connection is not None and self.core.connected:
+            if not self.core.closing:
+                self.core.let_go()
+            self.core.flush()
+            with contextlib.suppress(OSError, HoldfastError):
+                self._connection.flush()
         self.core.close()
         if self._connection is not None:
             self._connection.close()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
+import sys
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import wait
@@ -12,6 +14,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, TypeVar
 
+from holdfast._client.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._util.fork import after_fork_in_child
 from holdfast.address import Address
 from holdfast.clock import boottime_ms, wall_ms
@@ -27,6 +30,8 @@ from holdfast.wait_for_release import within
 T = TypeVar("T")
 
 UNCLOSED_MAX: Final = 64
+RESTART_S: Final = 0.1
+"""The pause before a cancelled connection task is replaced. A program that cancels all tasks is usually ending."""
 
 _links: weakref.WeakSet[Link] = weakref.WeakSet()
 _unclosed: dict[Link, None] = {}
@@ -66,12 +71,13 @@ class Link(Connector):
 
     def start(self) -> None:
         if self._task is not None:
+            self._keep_connected()
             return
         self.core.check_open()
         self.loop = asyncio.get_running_loop()
         self.waiter = self.loop.create_future
         self.flush_soon = partial(turn_end().put_off, self.core.flush)
-        self._task = self.loop.create_task(self._run(), name="holdfast connection")
+        self._start_task()
         if self.says_farewell:
             _keep_until_exit(self)
 
@@ -88,6 +94,8 @@ class Link(Connector):
             self.core.forked()
             return
         try:
+            if self._task is not None and self.loop.is_closed():
+                await self._move_to_running_loop(connect=self.core.connected and self.core.keeps_alive)
             async with asyncio.timeout(min(FAREWELL_S, self._timeout_s)):
                 if self.core.connected:
                     self.core.let_go()
@@ -100,24 +108,40 @@ class Link(Connector):
         except TimeoutError:
             pass  # the leases run out by themselves
         finally:
-            self._end_core()
-            if self._connection is not None:
-                self._connection.abort()
-            if self._task is not None:
-                self._task.cancel()
+            self._end()
         if self._task is not None:
             await asyncio.wait([self._task])
 
     async def farewell_after(self) -> None:
         """As :meth:`farewell`, over a new connection: the event loop that this client belonged to has ended."""
-        self._connection = self._task = None
+        await self._move_to_running_loop(connect=True)
+        await self.farewell()
+
+    async def _move_to_running_loop(self, *, connect: bool) -> None:
+        """Leave an event loop that has ended. With ``connect``, wait up to ``FAREWELL_S`` for a new connection."""
+        self._hang_up()
+        self._task = None
         self.core.stop("its event loop has ended")
         self.start()
+        self.advance()  # the core counts on a timer that has ended with the loop
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FAREWELL_S):
-                while not self.core.connected:  # noqa: ASYNC110 - once, at the end of a program
+                while connect and not self.core.connected:  # noqa: ASYNC110 - once, at the client's end
                     await asyncio.sleep(FAREWELL_LOOK_S)
-            await self.farewell()
+
+    def _hang_up(self) -> None:
+        """Disconnect without the event loop. The transport closes its descriptor when it is collected."""
+        connection, self._connection = self._connection, None
+        if connection is not None and connection.transport is not None and not connection.transport.is_closing():
+            with contextlib.suppress(OSError, TypeError):  # uvloop's sockets refuse this call with a TypeError
+                connection.transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+
+    def _end(self) -> None:
+        self._end_core()
+        if self._connection is not None:
+            self._connection.abort()
+        if self._task is not None:
+            self._task.cancel()
 
     def _end_core(self) -> None:
         self.core.close()
@@ -154,6 +178,33 @@ class Link(Connector):
             self._told.add(task)
             task.add_done_callback(self._told.discard)
 
+    # A client that the program has dropped.
+
+    def end_with(self, client: object) -> None:
+        """Disconnect when the program refers neither to ``client`` nor to an object that it has handed out."""
+        self.owner = weakref.ref(client, self._forgotten)
+
+    def _forgotten(self, _: object) -> None:
+        if self._task is None or self.core.closing or not self.says_farewell or sys.is_finalizing():
+            return
+        if not self.loop.is_closed():
+            self.soon(self._end_when_idle)
+        elif not self.core.keeps_alive:  # else the end of the program releases its locks
+            self._hang_up()
+            self.core.forked()
+            _unclosed.pop(self, None)
+        warn_of_forgotten_client()
+
+    def _end_when_idle(self) -> None:
+        """Wait while a lock is held: its object may have been collected with the client, and its task rely on it."""
+        core = self.core
+        if core.closing:
+            return
+        if core.holds_locks or (core.connected and core.busy):
+            core.after(RECHECK_S * 1000, self._end_when_idle)
+        else:
+            self._end()
+
     # Driver of the core.
 
     def wake(self, due_ms: float) -> None:
@@ -172,16 +223,24 @@ class Link(Connector):
 
     # Connecting.
 
+    def _start_task(self) -> None:
+        self._task = self.loop.create_task(self._run(), name="holdfast connection")
+        self._task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, _: object) -> None:
+        if not self.core.closing and not self.core.connected:
+            self.core.wake(self._clock_ms() + RESTART_S * 1000)
+
     def _keep_connected(self) -> None:
-        """Somebody may have cancelled all tasks but his own."""
+        """Replace the task if it is needed. The program may have cancelled all tasks but its own."""
         if self._task is not None and self._task.done() and not self.core.closing and not self.core.connected:
-            self._task = self.loop.create_task(self._run(), name="holdfast connection")
+            self._start_task()
 
     async def _run(self) -> None:
         """Stay connected until closed."""
         while True:
             await self._connect()
-            await self._broken
+            await asyncio.shield(self._broken)  # close() awaits it, too
             await self._rest(RETRY_S * self.rng.random())
 
     async def _rest(self, seconds: float) -> None:

@@ -45,6 +45,7 @@ class Session:
 
     def _begin(self, link: Connector, ttl_ms: int, metadata: bytes) -> None:
         self._link = link
+        self._client = link.owner()
         self._id = link.rng.randbytes(16)
         self._core = SessionCore(link.core, self, self._id, ttl_ms, metadata)
         self._lost: Signal[SessionLoss] = Signal()

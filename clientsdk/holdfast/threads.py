@@ -123,6 +123,17 @@ def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None
     return thread
 
 
+def start_thread_from_finalizer(name: str, work: Callable[[], None]) -> None:
+    """Start a thread without waiting for it. A finalizer may run while its thread holds a mutex of ``threading``."""
+    blocked = None
+    try:
+        blocked = block_signals()  # new threads inherit this
+        with contextlib.suppress(RuntimeError):  # the system has no room, or the program is ending
+            _thread.start_new_thread(start_thread, (name, work))
+    finally:
+        unblock_signals(blocked)
+
+
 def _start_by_another(thread: threading.Thread) -> None:
     """Up to Python 3.11 a thread has the identifier of the one that starts it until its first step. What a time limit
     raises in that one (``PyThreadState_SetAsyncExc``) may end the new thread instead, for which ``Thread.start`` then

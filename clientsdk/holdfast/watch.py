@@ -18,6 +18,7 @@ class Watching:
 
     def __init__(self, link: Connector, target: str, *, prefix: bool) -> None:
         self._link = link
+        self._client = link.owner()
         self._watch = Watch(link.core, target, prefix=prefix)
 
     def __aiter__(self) -> Self:

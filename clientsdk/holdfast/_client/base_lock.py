@@ -96,7 +96,9 @@ class BaseLock(Shared[Taker]):
         if hold is None or hold.state is IDLE or hold.core.closed:
             return
         hold.listen(self)  # the object lives on, for its callbacks
-        if hold.renews and not self._is_named:
+        if not hold.renews:
+            self._expire_unseen()
+        elif not self._is_named:
             self._release_when_orphaned()
 
     # Provided by the shells.
@@ -104,6 +106,9 @@ class BaseLock(Shared[Taker]):
     def _release_when_orphaned(self) -> None:
         """Release the lock once its taker has ended. The program has dropped the object, but may rely on the lock."""
         raise NotImplementedError
+
+    def _expire_unseen(self) -> None:
+        """Make sure that the end of the lease is noticed. The program has dropped the object, and will not check."""
 
     def _mine(self) -> Self:
         """Return the place of the calling task or thread."""
@@ -268,6 +273,9 @@ class BaseLock(Shared[Taker]):
             hold.check_clock()
             if hold.state is LOST:
                 self.let_go()
+            elif hold.state is RELEASING and (hold.releasing is None or hold.releasing.done()):
+                # The call that released it was interrupted or has failed. The release goes on in the old hold.
+                hold = self._hold = self._unused_hold()
             elif self._hold.state is not IDLE:  # an agent may just have reported that it was released
                 raise AlreadyHeld(f"this lock object of {hold.name!r} is in use; make another with client.lock()")
         if self._lost is not None:
@@ -295,6 +303,11 @@ class BaseLock(Shared[Taker]):
             lost = self._not_held()
             self.abandon()
             raise lost
+
+    def _unused_hold(self) -> BackendHold:
+        old = self._hold
+        options = without_steal(old.options)
+        return self._link.hold(old.core, old.name, old.ttl_ms, old.wait_ms, options, old.session, old.renews)
 
     def abandon(self) -> None:
         """Cancel the acquire or release the lock, for a caller that was interrupted or is gone."""
@@ -367,6 +380,9 @@ class BaseLock(Shared[Taker]):
         """Release a lost lock, so that the next holder need not wait for this holder's last deadline."""
         if self._hold.state is LOST:
             self._hold.release(None)
+
+    def _block_ends(self, error: type[BaseException] | None) -> None:
+        """Note what the block has raised, for recipes. Called before :meth:`leave`."""
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         """End a block. Return the error to raise if the lock was lost, or None, also if the block released it.

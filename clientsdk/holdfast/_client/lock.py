@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, cast, ov
 from holdfast.arguments import Seconds, wait_ms_of_call
 from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.session import SessionCore
-from holdfast.errors import AlreadyHeld, InvalidArgument, LockTimeout
+from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout
 from holdfast.protocol.frames import Options, Reason
 from holdfast.signals import Signal
 
@@ -63,7 +63,7 @@ class Lock(BaseLock[_Task]):
     carried out in the background, or the lease runs out.
     """
 
-    __slots__ = ("_behind", "_cancelled", "_cancelling", "_cancelling_behind", "_task")
+    __slots__ = ("_behind", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_task")
 
     _link: Connector
     _lost: Signal[Reason] | None
@@ -79,6 +79,8 @@ class Lock(BaseLock[_Task]):
         renew: bool,
     ) -> None:
         BaseLock.__init__(self, link, name, ttl_ms, wait_ms, options, session, renew)
+        self._client = link.owner()
+        """Keeps the client from being collected, and so from disconnecting."""
         self._task: asyncio.Task[object] | None = None
         """The task to cancel on a loss. It is set inside ``async with``."""
         self._behind: _Task | None = None
@@ -272,29 +274,44 @@ class Lock(BaseLock[_Task]):
             raise AlreadyHeld(f"this object of lock {place._hold.name!r} is in a block already; make another")
         place.in_block = True
         place._taker = task
+        has_grant = False
         try:
             if place._hold.until_ms <= place._hold.core.clock():
                 await place.take()
+            has_grant = True
+            place.handed_out = place._cancelled = False
+            behind = place._behind = _behind(task)
+            if behind is not None:
+                place._cancelling_behind = behind.cancelling()
+            place._cancelling = task.cancelling()
         except BaseException:
             place.in_block = False
+            if has_grant:  # a signal handler has raised
+                place.abandon()
             self._tidy()
             raise
-        place.handed_out = place._cancelled = False
-        behind = place._behind = _behind(task)
-        if behind is not None:
-            place._cancelling_behind = behind.cancelling()
-        place._cancelling = task.cancelling()
         place._task = task
         return place
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        task = asyncio.current_task(self._link.loop)
-        place = self._entered_by(task) if self._others is not None else self
-        entered, place._task = place._task, None
-        cancelled, place._cancelled = place._cancelled, False
-        lost = await place.leave(lost_for_certain=cancelled)
+        place = None
+        try:
+            task = asyncio.current_task(self._link.loop)
+            place = self._entered_by(task) if self._others is not None else self
+            entered, place._task = place._task, None
+            cancelled, place._cancelled = place._cancelled, False
+            place._block_ends(exc_type)
+            lost = await place.leave(lost_for_certain=cancelled)
+        except (asyncio.CancelledError, HoldfastError):
+            raise  # the release goes on
+        except BaseException:
+            # A signal handler has raised, perhaps before the release was sent.
+            place = place if place is not None else self._entered_by(asyncio.current_task(self._link.loop))
+            place._task, place.in_block = None, False
+            place.abandon()
+            raise
         if self._others is not None:
             self._tidy()
         if lost is None:

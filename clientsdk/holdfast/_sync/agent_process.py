@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
+import weakref
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
@@ -14,10 +15,11 @@ from holdfast._transport.agent_threads import AgentLink, Answered
 from holdfast.address import Address
 from holdfast.clock import boottime_ms
 from holdfast.core.agent_pool import ConnectionLost
+from holdfast.core.backend import BackendHold
 from holdfast.core.lock import HELD, LOST
 from holdfast.errors import BadMessage, ClientClosed, HoldfastError, NotHeld, OutcomeUnknown, Unavailable
 from holdfast.info import LockInfo, lock_info
-from holdfast.process import ProcessClient, ThreadLink
+from holdfast.process import LOOK_MS, ProcessClient, ThreadLink
 from holdfast.protocol.agent import AgentMsg, decode_seen
 from holdfast.protocol.frames import encode
 from holdfast.protocol.lockid import parse_lock_id
@@ -45,6 +47,8 @@ class AgentProcess(ProcessClient):
             link = self._agent
             if link is None or link.core.closed:
                 link = self._agent = AgentLink(address, api_key, timeout_s, service, telemetry)
+                # The finalizer only keeps the link. The garbage collector would close its sockets before __del__ does.
+                weakref.finalize(self, id, link)
             if address.hosts and not link.is_there():
                 self._return_ms = boottime_ms() + RETURN_MS
                 return service.link
@@ -85,6 +89,10 @@ class AgentProcess(ProcessClient):
     def look_after(self, link: ThreadLink, lock: BaseLock[Any], taker: threading.Thread | None) -> None:
         if not sys.is_finalizing():  # Otherwise the agent sees the end of the process.
             link.core.after(0.0, partial(self._look_after, link, lock, taker))
+
+    def notice_expiry(self, link: ThreadLink, hold: BackendHold) -> None:
+        if link is self._agent and hold.until_ms:
+            link.core.after(hold.until_ms - boottime_ms() + LOOK_MS, hold.check_clock)
 
     def get_cached(self, name: str) -> LockInfo:
         """Ask the machine's cache. The process's own cache serves if the agent ends, or is too old to know GET."""

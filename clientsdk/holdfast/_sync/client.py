@@ -9,6 +9,7 @@ from typing import Any, Self
 
 import holdfast.client
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
+from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.arguments import Seconds, max_hold_ms_of
 from holdfast.errors import LockTimeout
 from holdfast.info import LockInfo, SessionInfo
@@ -28,6 +29,7 @@ class Client:
         """``process`` talks to a router. ``holder`` holds ordinary locks instead, if there is an agent."""
         self._process = process
         self._holder = holder or process
+        self._block: Block | None = None
 
     @property
     def _client(self) -> holdfast.client.Client:
@@ -36,17 +38,30 @@ class Client:
     # Life cycle.
 
     def __enter__(self) -> Self:
+        self._block = watch_block(self, self._end)
         return self
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+        self._block = None
 
     def close(self) -> None:
         """Release all locks and disconnect."""
-        for process in {self._holder: None, self._process: None}:
-            process.close()
+        try:
+            for process in {self._holder: None, self._process: None}:
+                process.close()
+        except BaseException:
+            self._end()
+            raise
+
+    def _end(self) -> None:
+        """Close without waiting, after an interruption: the program will not call :meth:`close` again."""
+        self._block = None
+        self._holder.end()
+        self._process.end()
 
     @property
     def connected(self) -> bool:

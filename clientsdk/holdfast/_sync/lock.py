@@ -11,8 +11,10 @@ from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from holdfast._client.base_lock import BaseLock, LostCallback, without_steal
+from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.arguments import Seconds, wait_ms_of_call
 from holdfast.clock import boottime_ms
+from holdfast.core.backend import BackendHold
 from holdfast.core.lock import IDLE, SessionOfLocks
 from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout, Unavailable
 from holdfast.process import ProcessClient, ThreadLink
@@ -33,6 +35,10 @@ class Lock(BaseLock[threading.Thread]):
 
     _link: ThreadLink
     _lost: threading.Event | None
+    _block: Block | None = None
+    """The ``with`` statement that has entered this place, until its ``__exit__`` has begun."""
+    _is_given_up = False
+    """Whether the grant was taken back. Its release may still be waiting for a turn."""
 
     def _bind(
         self, process: ProcessClient, session: Callable[[], SessionOfLocks] | None = None, max_hold_ms: int = 0
@@ -54,6 +60,9 @@ class Lock(BaseLock[threading.Thread]):
     def _release_when_orphaned(self) -> None:
         # A running block refers to this object, so a block that is still marked was interrupted in __exit__.
         self._process.look_after(self._link, self, None if self.in_block else self._taker)
+
+    def _expire_unseen(self) -> None:
+        self._process.notice_expiry(self._link, self._hold)
 
     # Changing the link: after a fork, after a restart of the client, and when an agent comes or goes.
 
@@ -103,6 +112,11 @@ class Lock(BaseLock[threading.Thread]):
         self._link, self._hold, self._released_by_id = link, hold, None
         self._restarts = self._process.restarts
 
+    def _unused_hold(self) -> BackendHold:
+        hold = super()._unused_hold()
+        hold.limit_silence(self._max_hold_ms)
+        return hold
+
     def _discard(self) -> None:
         self._hold.check_clock()
         self.abandon()
@@ -123,6 +137,9 @@ class Lock(BaseLock[threading.Thread]):
     @property
     def idle(self) -> bool:
         return not (self._asks or self._is_active)
+
+    def _remaining(self) -> float:
+        return 0.0 if self._is_given_up else super()._remaining()
 
     def _mine(self) -> Self:
         # A loss is reported until the next acquire.
@@ -197,17 +214,19 @@ class Lock(BaseLock[threading.Thread]):
 
     def _acquire(self, wait_ms: int | None) -> Self:
         self._follow_link()
-        place = self
+        place = None
         try:
             with self._sharing:
                 place = self._place(threading.current_thread())
                 place._asks = True
             place._acquire_here(wait_ms)
-        except AlreadyHeld:
-            place._asks = False  # this thread keeps what it acquired before
-            raise
-        except BaseException:
-            self._take_back(place)
+        except BaseException as error:
+            if place is None:
+                raise  # this object itself may be in use by another thread
+            if isinstance(error, AlreadyHeld):
+                place._asks = False  # this thread keeps what it acquired before
+            else:
+                self._take_back(place)
             raise
         return place
 
@@ -237,11 +256,12 @@ class Lock(BaseLock[threading.Thread]):
             with self._sharing:
                 if not self._hold.reason:  # else it has been lost again
                     self._lost.clear()
-        self._asks = False
+        self._asks = self._is_given_up = False
 
     def _take_back(self, place: Self) -> None:
         """Clean up after a call that failed or was interrupted, so that no lock is held without the caller knowing."""
         try:
+            place._is_given_up = True
             if place._is_active:
                 place._link.surely(place.abandon)
             else:
@@ -259,12 +279,16 @@ class Lock(BaseLock[threading.Thread]):
 
     def _end_grant(self, step: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
         """Run a step that releases the caller's grant. The grant is released even if the step is interrupted."""
-        place = self
+        place = taker = None
         try:
             place = self._mine()
+            taker = place._taker
             place._run(step(place))
         except BaseException:
-            self._take_back(place)
+            if place is None:
+                self._take_back(self._mine())
+            elif place._taker is taker:  # else it was released, and another thread is using the place
+                self._take_back(place)
             raise
         with self._sharing:
             self._tidy()
@@ -317,36 +341,47 @@ class Lock(BaseLock[threading.Thread]):
                     raise AlreadyHeld(f"this object of lock {place._hold.name!r} is in a block already; make another")
                 # Set first: a lock that is lost later is released at the end of the block, not acquired again.
                 entered = place.in_block = True
+            place._block = watch_block(self, place._end_interrupted_block)
             place.handed_out = False
             if place._hold.state is IDLE or not place._remaining():
                 asks = place._asks = True
                 place._acquire_here(None)
         except BaseException:
             if entered:
-                place.in_block = False
+                place._block, place.in_block = None, False
             if asks:
                 self._take_back(place)
             raise
-        # Nothing is called from here on, so an interruption comes either above or inside the block.
         return place
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        place = self
+        place = taker = None
         try:
             place = self._mine()
+            taker, place._block = place._taker, None
+            place._block_ends(kind)
             lost = place._run(place.leave())
         except BaseException:
-            self._take_back(place)
+            if place is None:
+                self._mine()._end_interrupted_block()
+            elif place._taker is taker:  # else it was released, and another thread is using the place
+                place._end_interrupted_block()
             raise
-        finally:
-            place.in_block = False
         if self._others:
             with self._sharing:
                 self._tidy()
         if lost is not None and error is None:
             raise lost
+
+    def _end_interrupted_block(self) -> None:
+        """Release the grant of this place without waiting. Its block has ended, but :meth:`leave` has not."""
+        try:
+            self._take_back(self)
+        finally:
+            self._block, self.in_block = None, False
 
 
 def check_runs_when_called(work: Callable[..., object]) -> None:

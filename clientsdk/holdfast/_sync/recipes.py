@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial, wraps
-from types import TracebackType
 from typing import ParamSpec, TypeVar
 
 from holdfast.arguments import Seconds
@@ -29,14 +28,6 @@ class _Recipe(RecipeSteps, Lock):
     """Recipes always talk to a router, through the agent's tunnel if there is an agent."""
 
     _link: BlockingLink
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        try:
-            self._mine()._block_ends(kind)
-        finally:
-            super().__exit__(kind, error, traceback)
 
 
 class Once(OnceSteps, _Recipe):

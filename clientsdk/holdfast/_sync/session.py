@@ -11,6 +11,7 @@ from typing import Self
 
 import holdfast.session
 from holdfast._client.factories import new_lock, new_semaphore
+from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.arguments import Seconds
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
@@ -28,6 +29,7 @@ class Session:
         self._process = process
         self._make = make
         self._callbacks: list[SessionLostCallback] = []
+        self._block: Block | None = None
         self._begin()
 
     def _begin(self) -> None:
@@ -99,13 +101,25 @@ class Session:
 
     def end(self) -> None:
         """Release everything that is held through the session."""
-        self._process.run(self.wrapped.end())
+        try:
+            self._process.run(self.wrapped.end())
+        except BaseException:
+            self._end_in_background()
+            raise
+
+    def _end_in_background(self) -> None:
+        self._block = None
+        if self._link is self._process.link:  # else its locks have ended with their link, or are a parent's
+            self._link.surely(partial(self._session.core.end, None))
 
     def __enter__(self) -> Self:
+        self._block = watch_block(self, self._end_in_background)
         return self
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         with contextlib.suppress(OutcomeUnknown, Rejected):
             self.end()
+        self._block = None

@@ -220,7 +220,7 @@ class LocalCluster:
 
     # Harm.
 
-    def kill(self, node: int, number: int = signal.SIGKILL) -> None:
+    def kill(self, node: int, number: int = getattr(signal, "SIGKILL", 9)) -> None:
         """Signal a node. After SIGKILL it is gone when this returns."""
         process = self._nodes[node]
         if number == signal.SIGKILL:

@@ -154,6 +154,11 @@ class ClientCore(Runtime):
         return bool(self.watches) or self.keeps_alive
 
     @property
+    def holds_locks(self) -> bool:
+        """Whether the client has a lease or a session. Any thread may ask."""
+        return bool(self.sessions) or any(group.leases for group in list(self.groups.values()))
+
+    @property
     def keeps_alive(self) -> bool:
         """Whether the service would keep something for this client if the program ended now without a farewell."""
         if self.sessions or self.repeats or self.busy:

@@ -1,0 +1,89 @@
+"""Notices a ``with`` statement that has ended without its ``__exit__``.
+
+Python can run a signal handler at the end of ``__enter__`` and at the entry of ``__exit__``. If the handler raises,
+the statement ends, and no ``try`` inside those methods sees it. But the statement looks ``__exit__`` up before it calls
+``__enter__``, and drops the result when it ends in any way. So each statement gets a callable of its own, and a weak
+reference reports the end of that callable::
+
+    def __enter__(self):
+        self._block = watch_block(self, self._clean_up)
+
+    @watched
+    def __exit__(self, *error):
+        try:
+            self._block = None  # from here on this method cleans up
+            ...
+
+Only ``with`` statements are watched. ``ExitStack`` and programs that call the methods themselves may drop a reference
+to ``__exit__`` while they still rely on the block.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from functools import partial
+from opcode import opmap
+from sys import _getframe
+from typing import Final, TypeVar, cast
+
+Exit = TypeVar("Exit", bound=Callable[..., object])
+
+_WITH: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
+"""The instructions by which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
+
+_thread: Final = threading.local()
+"""Its ``block`` is that of the statement which is about to call ``__enter__`` in this thread."""
+
+
+class Block(weakref.ref["partial[object]"]):
+    """One run of a ``with`` statement. It is watched for as long as the context manager keeps this object."""
+
+    __slots__ = ("clean_up", "frame_id")
+
+    clean_up: Callable[[], object]
+    """Unset until ``__enter__`` has called :func:`watch_block`."""
+    frame_id: int
+
+
+class _WatchedExit:
+    __slots__ = ("_exit",)
+
+    def __init__(self, exit_: Callable[..., object]) -> None:
+        self._exit = exit_
+
+    def __get__(self, manager: object, owner: type | None = None) -> Callable[..., object]:
+        if manager is None:
+            return self._exit
+        # Not a bound method, which Python drops before the call. No frame refers to it, and so no traceback does.
+        bound = partial(self._exit, manager)
+        frame = _getframe(1)
+        if frame.f_code.co_code[frame.f_lasti] in _WITH:
+            block = Block(bound, _statement_ended)
+            block.frame_id = id(frame)
+            _thread.block = block
+        return bound
+
+
+def watched(exit_: Exit) -> Exit:
+    """Decorate the ``__exit__`` of a context manager that uses :func:`watch_block`."""
+    return cast(Exit, _WatchedExit(exit_))
+
+
+def watch_block(manager: object, clean_up: Callable[[], object]) -> Block | None:
+    """Call ``clean_up`` if the statement that is entering ``manager`` ends while the result is still kept.
+
+    Return None if no ``with`` statement has called ``__enter__``.
+    """
+    block: Block | None = _thread.__dict__.pop("block", None)
+    if block is None or (bound := block()) is None or bound.args[0] is not manager:
+        return None
+    block.clean_up = clean_up
+    return block
+
+
+def _statement_ended(block: Block) -> None:
+    # The garbage collector clears weak references before it closes a generator, whose block has yet to end.
+    if hasattr(block, "clean_up") and id(_getframe().f_back) == block.frame_id:
+        block.clean_up()

@@ -1,0 +1,106 @@
+"""The SDK in a Python from which everything that Windows lacks was removed. Windows itself is not run."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sdk.programs import UNTIL, output_at
+from tests.sdk.service import Service
+
+AS_ON_WINDOWS = """
+import _signal, asyncio, concurrent.futures.thread, mmap, os, random, select, selectors, signal, socket, ssl, stat
+import subprocess, sys, threading, time, unittest.mock
+
+def socketpair(*_):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return socket.create_connection(server.getsockname()), server.accept()[0]
+
+def select_sockets(readers, writers, errors, timeout=None, real=select.select):
+    for each in (*readers, *writers):
+        assert stat.S_ISSOCK(os.fstat(each).st_mode), "Windows can select only sockets"
+    return real(readers, writers, errors, timeout)
+
+def not_implemented(*_):
+    raise NotImplementedError
+
+socket.socketpair, select.select = socketpair, select_sockets
+for name in "add_reader add_writer add_signal_handler create_unix_connection".split():
+    setattr(asyncio.SelectorEventLoop, name, not_implemented)
+selectors.DefaultSelector = selectors.SelectSelector
+
+KEPT = "SIGABRT SIGFPE SIGILL SIGINT SIGSEGV SIGTERM SIG_DFL SIG_IGN".split()
+SIGNALS = [name for name in dir(signal) if name.startswith("SIG") and name not in KEPT]
+MISSING = {
+    os: "fork register_at_fork getuid geteuid getgid getpgid getpgrp killpg setsid uname fchmod fchown chown wait "
+        "WNOHANG O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK sysconf sched_getaffinity pidfd_open".split(),
+    select: "poll epoll POLLIN POLLOUT".split(),
+    socket: "AF_UNIX MSG_DONTWAIT MSG_NOSIGNAL SO_PEERCRED SO_REUSEPORT TCP_KEEPIDLE TCP_KEEPINTVL TCP_KEEPCNT "
+        "TCP_USER_TIMEOUT".split(),
+    time: [name for name in dir(time) if name.lower().startswith("clock_")],
+    mmap: "MAP_PRIVATE MAP_ANONYMOUS".split(),
+    signal: [*SIGNALS, "pthread_sigmask", "pthread_kill", "setitimer", "alarm", "sigwait"],
+    _signal: [*SIGNALS, "pthread_sigmask"],
+}
+for module, names in MISSING.items():
+    for name in names:
+        vars(module).pop(name, None)
+for name in "fcntl resource pwd grp termios uvloop".split():
+    sys.modules[name] = None
+"""
+
+
+async def test_public_modules_import(service: Service) -> None:
+    program = """
+import holdfast, holdfast.sync, holdfast.admin, holdfast.errors, holdfast.testing
+import holdfast.fencing.web, holdfast.fencing.postgresql, holdfast.fencing.redis, holdfast.fencing.s3
+
+with holdfast.testing.SyncSimulation(), holdfast.sync.connect() as client, client.lock("a") as lock:
+    print(lock.held)
+"""
+    assert await output_at(service.url, AS_ON_WINDOWS + program) == "True"
+
+
+async def test_asyncio_client_holds_locks_and_recipes(service: Service) -> None:
+    program = """
+import holdfast
+
+async def main():
+    async with holdfast.connect() as client, client.session() as session:
+        async with session.lock("a") as a, client.once("b", every=60) as b, client.lock_all(["c", "d"]) as c:
+            async with client.election("e").campaign() as e, client.claim_any(["f"]) as f:
+                print(all(lock.held for lock in (a, b, c, e, f)))
+
+asyncio.run(main())
+"""
+    assert await output_at(service.url, AS_ON_WINDOWS + program) == "True"
+
+
+@pytest.mark.parametrize("agent", ["", "holdfast+unix:///nonexistent/agent.sock,"], ids=["router", "agent and router"])
+async def test_thread_client_holds_locks_and_recipes_and_reports_losses(service: Service, agent: str) -> None:
+    program = """
+import holdfast.sync
+
+with holdfast.sync.connect() as client, holdfast.sync.connect() as other, client.session() as session:
+    with session.lock("a") as a, client.once("b", every=60) as b, client.lock_all(["c", "d"]) as c:
+        with client.election("e").campaign() as e, client.claim_any(["f"]) as f:
+            print(all(lock.held for lock in (a, b, c, e, f)))
+    lock = client.lock("g").acquire()
+    other.force_release("g")
+    print(lock.lost.wait(30))
+until(lambda: not any(thread.name == "holdfast" for thread in threading.enumerate()))
+"""
+    assert (await output_at(agent + service.url, UNTIL + AS_ON_WINDOWS + program)).split() == ["True", "True"]
+
+
+async def test_url_with_only_an_agent_is_refused_with_the_cause() -> None:
+    program = """
+import holdfast.sync
+
+for connect in (holdfast.connect, holdfast.sync.connect):
+    try:
+        connect()
+    except holdfast.InvalidArgument as error:
+        print("no Unix sockets" in str(error))
+"""
+    output = await output_at("holdfast+unix:///nonexistent/agent.sock", AS_ON_WINDOWS + program)
+    assert output.split() == ["True", "True"]
