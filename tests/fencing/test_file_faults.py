@@ -191,6 +191,20 @@ async def test_task_does_not_wait_for_the_disk_on_its_loop(path: Path, monkeypat
         assert threading.current_thread() not in threads
 
 
+def test_exception_at_the_entry_of_exit_releases_the_guard(path: Path) -> None:
+    def interrupt(frame, event, argument) -> None:
+        if frame.f_code is files.Guard.__exit__.__code__:
+            raise KeyboardInterrupt
+
+    tracer = sys.gettrace()
+    try:
+        with pytest.raises(KeyboardInterrupt), files.guard(path, 1):
+            sys.settrace(interrupt)
+    finally:
+        sys.settrace(tracer)
+    assert not is_locked(path)
+
+
 def test_forked_child_that_leaves_the_block_does_not_release_the_guard(path: Path) -> None:
     with ExitStack() as block:
         block.enter_context(files.guard(path, 1))

@@ -24,6 +24,7 @@ from holdfast.errors import (
     after_a_change,
 )
 from holdfast.fencing import TokenTooOld
+from holdfast.fencing.files import GuardTimeout
 from holdfast.protocol.errors import Code, error_of
 from holdfast.protocol.frames import Reason, Status
 from holdfast_router.operations import error_statuses
@@ -52,6 +53,7 @@ def as_made() -> list[HoldfastError]:
         refusal(Status.QUOTA_HELD, 100, "orders/7", None),
         refusal(Status.QUOTA_TTL, 1000, "orders/7", None),
         TokenTooOld("orders/7", 5, 6),
+        GuardTimeout("orders/7", 1.5),
         *(error_of(code, "why", 250, "rate", 100) for code in Code),
     ]
     known = {type(error) for error in made}
@@ -90,6 +92,6 @@ def test_an_error_after_a_change_still_says_what_happened() -> None:
 
 
 def test_every_error_that_a_caller_can_meet_is_a_name_of_the_package() -> None:
-    """But for that of a store, which is a name of the module that refuses for it."""
-    offered = {getattr(holdfast, name) for name in holdfast.__all__} | {TokenTooOld}
+    """The errors of stores are the exception: they are names of ``holdfast.fencing`` and its modules."""
+    offered = {getattr(holdfast, name) for name in holdfast.__all__} | {TokenTooOld, GuardTimeout}
     assert set(kinds()) - offered == BETWEEN_SERVERS | OF_AGENTS | {error_statuses.IdempotencyConflict}

@@ -25,6 +25,7 @@ from types import TracebackType
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.arguments import Seconds
 from holdfast.errors import InvalidArgument, Rejected
 from holdfast.fencing import check_token
@@ -74,13 +75,19 @@ class Guard:
         self._wait_s = seconds_of(wait, "wait")
         self._target = target
         self._is_synced = False
+        self._blocks: list[Block | None] = []
         self._entered: list[Admission] = []
 
     def __enter__(self) -> None:
+        block = watch_block(self, lambda: None)  # first, because other greenlets run during the wait
         self._enter(self._retry(self._admit_durably))
+        if block is not None:
+            block.clean_up = self._leave
+        self._blocks.append(block)
 
+    @watched
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._exit().leave()
+        self._leave()
 
     async def __aenter__(self) -> None:
         pauses = self._pauses()
@@ -148,6 +155,11 @@ class Guard:
             admission.leave()
             raise
         return admission
+
+    def _leave(self) -> None:
+        """End a ``with`` block, even one that an exception from a signal handler has left without ``__exit__``."""
+        self._blocks.pop()
+        self._exit().leave()
 
     def _enter(self, admission: Admission) -> None:
         self._entered.append(admission)
