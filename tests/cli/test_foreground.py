@@ -17,6 +17,7 @@ from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.foreground import Foreground
 from holdfast.cluster import Guardian
 
+from ..optional import needs
 from .processes import gone, wait_until
 from .terminal import Terminal
 
@@ -165,3 +166,20 @@ async def test_a_command_that_is_stopped_and_continued_at_once_is_waited_for(gua
         foreground.signal(signal.SIGCONT)
     async with asyncio.timeout(10):
         assert await running == 0
+
+
+@needs("/bin/ps", "timeout")
+async def test_descendant_is_awaited_where_orphans_cannot_be_adopted(
+    guardian: Guardian, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "worker").write_text(
+        "trap 'trap \"\" TERM; sleep 0.3; : > cleaned; exit' TERM; sleep 60 & : > ready; wait"
+    )
+    command = Foreground(["sh", "-c", "timeout 60 sh worker; true"], {}, guardian)
+    running = asyncio.create_task(command.run())
+    await asyncio.to_thread(wait_until, (tmp_path / "ready").exists, "the command to start")
+    os.kill(os.getpid(), signal.SIGTERM)
+    assert await running == 128 + signal.SIGTERM
+    assert (tmp_path / "cleaned").exists()
