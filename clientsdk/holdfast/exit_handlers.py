@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import os
-import signal
 import sys
 import threading
-import time
 from collections.abc import Callable
-from functools import partial
-from types import FrameType
 from typing import Final
-
-from holdfast.threads import start_thread
 
 SIGTERM_GRACE_S: Final = 10.0
 """How long a process may take to unwind after SIGTERM."""
 
 _farewells: Final[list[Callable[[], None]]] = []
+_reasons_to_skip: Final[list[Callable[[], bool]]] = []
 
 
 class _Noticed:
@@ -29,8 +23,20 @@ class _Noticed:
 
 def at_end(farewell: Callable[[], None]) -> Callable[[], None]:
     """Call it when the process ends, perhaps more than once."""
-    _farewells.append(farewell)
-    return atexit.register(farewell)
+
+    def unless_skipped() -> None:
+        if not any(applies() for applies in _reasons_to_skip):
+            farewell()
+
+    _farewells.append(unless_skipped)
+    atexit.register(unless_skipped)
+    return farewell
+
+
+def skip_farewells_if(applies: Callable[[], bool]) -> Callable[[], bool]:
+    """Release nothing at the end of the process if ``applies()`` is true then. The leases expire instead."""
+    _reasons_to_skip.append(applies)
+    return applies
 
 
 def notice_end() -> None:
@@ -61,33 +67,3 @@ def _say_farewell(waits_for_threads: bool) -> None:
         threading.Thread(target=say, name="holdfast farewell").start()
     else:
         say()
-
-
-def exit_on_sigterm() -> None:
-    """Make SIGTERM raise ``SystemExit``, so that blocks end and locks are given back. By default Python dies at once.
-
-    It does nothing if the program handles or ignores the signal, or outside the main thread.
-    """
-    handler = signal.getsignal(signal.SIGTERM)
-    is_ours = isinstance(handler, partial) and handler.func is _unwind  # perhaps that of the parent process
-    if threading.current_thread() is threading.main_thread() and (handler == signal.SIG_DFL or is_ours):
-        signal.signal(signal.SIGTERM, partial(_unwind, os.getpid()))
-
-
-def _unwind(pid: int, number: int, frame: FrameType | None) -> None:
-    # A second signal ends the process at once. The timer does if a thread never ends or SystemExit is swallowed.
-    signal.signal(number, signal.SIG_DFL)
-    if os.getpid() != pid:
-        os.kill(os.getpid(), number)  # a forked child did not ask for this
-    start_thread("holdfast sigterm", _terminate_later)
-    try:
-        # Between two callbacks, not in the middle of one of the client's.
-        asyncio.get_running_loop().call_soon_threadsafe(sys.exit, 128 + number)
-    except RuntimeError:
-        raise SystemExit(128 + number) from None
-
-
-def _terminate_later() -> None:
-    time.sleep(SIGTERM_GRACE_S)
-    # Not by the signal: a container's first process ignores it, and a later campaign may handle it again.
-    os._exit(128 + signal.SIGTERM)

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
 import signal
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,54 +19,12 @@ from tests.agent.conftest import RunningAgent
 from tests.cli.processes import wait_until
 from tests.integration.running import HOLDFAST
 
+from .programs import python
+
 pytestmark = pytest.mark.usefixtures("holdfast_tenant")
 
 PAGE = (Path(__file__).parents[2] / "docs" / "recipes.md").read_text()
 PROGRAMS = dict(re.findall(r"^## ([^\n]+).*?^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
-
-LEADERS = {
-    "asyncio": """
-import asyncio, holdfast
-async def main():
-    async with holdfast.connect() as client, client.election("e", ttl=600).campaign():
-        print(flush=True)
-        await asyncio.sleep(600)
-asyncio.run(main())
-""",
-    "threads": """
-import time, holdfast.sync
-with holdfast.sync.connect().election("e", ttl=600).campaign():
-    print(flush=True)
-    while True:  # Python does not handle a signal that arrives just as a sleep begins until that sleep ends
-        time.sleep(0.05)
-""",
-}
-LEADERS["a thread that never ends"] = """
-import threading, holdfast.exit_handlers
-holdfast.exit_handlers.SIGTERM_GRACE_S = 1
-threading.Thread(target=threading.Event().wait).start()
-""" + LEADERS["threads"]
-LEADERS["a loop that swallows everything"] = """
-import time, contextlib, holdfast.sync, holdfast.exit_handlers
-holdfast.exit_handlers.SIGTERM_GRACE_S = 1
-client = holdfast.sync.connect()
-with contextlib.suppress(SystemExit), client.election("e", ttl=600).campaign():
-    print(flush=True)
-    while True:  # in short sleeps, as above
-        time.sleep(0.05)
-while True:
-    with contextlib.suppress(SystemExit), client.election("another").campaign():
-        time.sleep(600)
-"""
-
-FORKED = """
-import os, signal, holdfast.sync
-campaign = holdfast.sync.connect().election("e", ttl=600).campaign()
-if os.fork() == 0:
-    with campaign:
-        signal.raise_signal(signal.SIGTERM)
-print(os.waitstatus_to_exitcode(os.wait()[1]))
-"""
 
 INTERRUPTED = """
 import holdfast.sync
@@ -94,16 +49,6 @@ print(claim.acquire().name)
 """
 
 
-@contextlib.contextmanager
-def python(program: str) -> Iterator[subprocess.Popen[bytes]]:
-    pipe = subprocess.PIPE
-    with subprocess.Popen([sys.executable, "-c", program], stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
 @pytest.mark.parametrize("title", PROGRAMS)
 def test_a_program_of_the_page_prints_what_it_says(title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(PROGRAMS) == PAGE.count("```python")
@@ -112,23 +57,6 @@ def test_a_program_of_the_page_prints_what_it_says(title: str, tmp_path: Path, m
         output, errors = process.communicate(timeout=60)
     assert errors == b""
     assert output.decode().splitlines() == re.findall(r"print\(.*\)  # (.*)", PROGRAMS[title])
-
-
-@pytest.mark.parametrize("kind", LEADERS)
-def test_a_leader_hands_over_on_sigterm(kind: str) -> None:
-    with python(LEADERS[kind]) as leader, holdfast.sync.connect() as client:
-        assert leader.stdout is not None
-        assert leader.stdout.readline() == b"\n"
-        leader.terminate()
-        with client.election("e").campaign(wait=30):
-            assert leader.communicate(timeout=30) == (b"", b"")
-            assert leader.returncode == 143
-
-
-def test_a_forked_leader_hands_over_too() -> None:
-    with python(FORKED) as parent, holdfast.sync.connect() as client:
-        assert parent.communicate(timeout=30)[0] == b"143\n"
-        assert client.election("e").leader() is None
 
 
 def test_ctrl_c_leaves_nothing_in_a_process_that_lives_on() -> None:

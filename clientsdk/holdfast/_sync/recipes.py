@@ -9,9 +9,9 @@ from typing import ParamSpec, TypeVar
 from holdfast.arguments import Seconds
 from holdfast.blocking import BlockingLink
 from holdfast.errors import NotDue
-from holdfast.exit_handlers import exit_on_sigterm
 from holdfast.process import ProcessClient
 from holdfast.recipes import election
+from holdfast.recipes._sigterm import exit_on_sigterm
 from holdfast.recipes.base import RecipeSteps
 from holdfast.recipes.claims import ClaimSteps
 from holdfast.recipes.election import Leader, LeadershipSteps

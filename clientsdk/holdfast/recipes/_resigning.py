@@ -1,0 +1,174 @@
+"""Keeps a leader from resigning while its threads can still work.
+
+A leader that leaves its block normally has waited for its threads. SIGTERM, Ctrl-C and ``sys.exit`` break that wait.
+After those, the lock stays held and renewed until no thread can work. If the client is closed or the process ends
+before that, the lock is not released and its lease expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from holdfast._util.working_threads import queued_jobs, working_threads
+from holdfast.clock import boottime_ms
+from holdfast.connector import Connector
+from holdfast.core.lock import HELD, Hold
+from holdfast.exit_handlers import skip_farewells_if
+from holdfast.protocol.frames import Reason
+
+POLL_S: Final = 0.05
+
+
+@dataclass
+class _Process:
+    """The leaders of this process."""
+
+    pid: int = field(default_factory=os.getpid)
+    holds: dict[Hold, int | None] = field(default_factory=dict)
+    """Their locks, each with the thread that has left its block, if any."""
+    got_sigterm: bool = False
+    unrenewed_until_ms: float = inf
+    """The earliest end of a lease that a closing client has left to expire after SIGTERM."""
+
+
+_process = _Process()
+
+
+def _this_process() -> _Process:
+    global _process  # noqa: PLW0603 - a forked child leads nothing and has not received its parent's signal
+    if _process.pid != os.getpid():
+        _process = _Process()
+    return _process
+
+
+def note_leader(hold: Hold) -> None:
+    holds = _this_process().holds
+    for earlier in list(holds):
+        if earlier.state is not HELD:
+            holds.pop(earlier, None)
+    holds[hold] = None
+
+
+def note_sigterm() -> None:
+    _this_process().got_sigterm = True
+
+
+def must_wait(hold: Hold, leaving_thread: int | None = None) -> bool:
+    """Return whether ``hold`` is the lock of an interrupted leader whose threads can still work."""
+    is_leader = hold.state is HELD and hold in _this_process().holds
+    return is_leader and _is_interrupted() and bool(working_threads([leaving_thread]))
+
+
+class LateResignation:
+    """Takes over a leader's lock, and releases it once no thread can work.
+
+    A program may catch Ctrl-C and go on, with threads that never end. Its lock is released one TTL later.
+    """
+
+    def __init__(self, leadership: object, hold: Hold, leaving_thread: int | None) -> None:
+        self._leadership = leadership
+        """Keeps the client from being collected, which the program may have dropped with the block."""
+        self._hold = hold
+        self._leaving_thread = _this_process().holds[hold] = leaving_thread
+        self._until_ms = hold.core.clock() + hold.ttl_ms
+        hold.listen(self)
+        hold.core.after(POLL_S * 1000, self._poll)
+
+    def hold_lost(self, reason: Reason, text: str) -> None:
+        """Leave a lost lock to expire, which gives the threads as much time as possible."""
+
+    def _poll(self) -> None:
+        hold, core = self._hold, self._hold.core
+        if hold.state is not HELD or core.closing:
+            return
+        if _is_interrupted() or _is_shutting_down():
+            self._until_ms = core.clock() + hold.ttl_ms
+        if core.clock() < self._until_ms and working_threads([self._leaving_thread]):
+            core.after(POLL_S * 1000, self._poll)
+        else:
+            hold.give_up()
+
+
+async def wait_for_threads(link: Connector, seconds: float) -> None:
+    """Delay the closing of a client while the threads of its interrupted leaders work.
+
+    The wait ends after ``seconds``, and at once if only daemon threads are left. If a thread can still work then, the
+    client is disconnected, so that closing it releases nothing. Without SIGTERM nothing ends the process before the
+    lease expires, so the wait also goes on while thread pools work through their queues.
+    """
+    if not (_leading(link) and (_is_interrupted() or any(_leading(link).values()))):
+        return
+    until_ms, jobs = link.core.clock() + seconds * 1000, queued_jobs()
+    try:
+        while link.core.clock() < until_ms and _threads_of(link).intersection(_awaited_at_exit()):
+            await link.pause(POLL_S)
+            earlier_jobs, jobs = jobs, queued_jobs()
+            if jobs < earlier_jobs and not _this_process().got_sigterm:
+                until_ms = link.core.clock() + seconds * 1000
+    finally:
+        if _threads_of(link):
+            process = _this_process()
+            process.unrenewed_until_ms = min(process.unrenewed_until_ms, boottime_ms() + _lease_left_ms(link))
+            link.core.stop("the client is closed while the threads of a leader can still work")
+
+
+def ms_until_succession() -> float:
+    """Return how soon another process may lead while this one still acts as the leader. Any thread may call this."""
+    process = _this_process()
+    unrenewed_ms = process.unrenewed_until_ms - boottime_ms()
+    return min(_lease_left_ms(), unrenewed_ms if unrenewed_ms < inf and working_threads() else inf)
+
+
+@skip_farewells_if
+def _threads_outlast_exit_handlers() -> bool:
+    """Return whether daemon threads would go on working under locks that the exit handlers release."""
+    return (_this_process().got_sigterm or bool(_leading())) and bool(working_threads())
+
+
+def _leading(link: Connector | None = None) -> dict[Hold, int | None]:
+    holds = _this_process().holds.copy()
+    return {hold: holds[hold] for hold in holds if hold.state is HELD and (link is None or hold.core is link.core)}
+
+
+def _threads_of(link: Connector) -> set[int]:
+    leading = _leading(link)
+    return working_threads(leading.values()) if leading else set()
+
+
+def _lease_left_ms(link: Connector | None = None) -> float:
+    return min((hold.until_ms - hold.core.clock() for hold in _leading(link)), default=inf)
+
+
+def _awaited_at_exit() -> set[int | None]:
+    return {thread.ident for thread in threading.enumerate() if not thread.daemon}
+
+
+def _is_interrupted() -> bool:
+    """Return whether the main thread is unwinding after SIGTERM, Ctrl-C or ``sys.exit``. Any thread may call this."""
+    if _this_process().got_sigterm:
+        return True
+    # ``asyncio.run`` turns Ctrl-C into the cancellation of the main task. Only its handler knows the difference.
+    runner = getattr(getattr(signal.getsignal(signal.SIGINT), "func", None), "__self__", None)
+    if isinstance(runner, asyncio.Runner) and getattr(runner, "_interrupt_count", 0) > 0:
+        return True
+    handled: object = sys._current_exceptions().get(threading.main_thread().ident or 0)
+    error = handled[1] if isinstance(handled, tuple) else handled  # Python 3.11 returns a tuple
+    seen = set()
+    while isinstance(error, BaseException) and id(error) not in seen:
+        if isinstance(error, SystemExit | KeyboardInterrupt):
+            return True
+        seen.add(id(error))
+        error = error.__context__
+    return False
+
+
+def _is_shutting_down() -> bool:
+    """Return whether the main thread has ended, and the interpreter waits for the other threads."""
+    return getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive()

@@ -1,0 +1,175 @@
+"""Turns SIGTERM into ``SystemExit``, so that a leader resigns, and makes sure that the process still ends.
+
+Python runs a signal handler only when the main thread executes Python code. So ``faulthandler``, whose handler is
+written in C, also reports the signal to a pipe. Unlike the wakeup file descriptor, that takes nothing away from an
+event loop. A thread reads the pipe and ends the process in time. A C call that holds the GIL stops that thread too, so
+a shell process reads the pipe as well and sends SIGKILL a little later. It ends when the pipe is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import faulthandler
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from functools import cache, partial
+from math import ceil
+from types import FrameType
+from typing import Final
+
+from holdfast import exit_handlers
+from holdfast.threads import start_thread
+
+from ._resigning import POLL_S, ms_until_succession, note_sigterm
+
+EXIT_CODE: Final = 128 + signal.SIGTERM
+REPEAT_S: Final = 0.5
+"""How often the signal is sent to the main thread again until the handler has run."""
+LEASE_MARGIN_MS: Final = 200.0
+"""The process ends this long before a leader's lease does."""
+
+_KILLER: Final = """
+trap '' HUP INT TERM
+exec 3<&0
+{
+    read -r line || exit
+    left=$2
+    while [ "$left" -gt 0 ]; do sleep 1 && kill -0 "$1" || exit; left=$((left - 1)); done
+    kill -KILL "$1"
+} <&3 &
+"""
+"""Arguments: a process id and seconds. It runs in the background, so that the program's ``os.wait`` never sees it."""
+
+_NEEDS: Final = (
+    (faulthandler, "register"), (os, "register_at_fork"), (signal, "pthread_kill"), (signal, "pthread_sigmask"),
+)  # fmt: skip
+
+_forking: Final = threading.local()
+
+
+class _Handler:
+    """The SIGTERM handler of one process."""
+
+    current: _Handler | None = None
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._has_run = False
+        self._running = threading.RLock()
+        """Keeps the signal from being repeated once the handler has restored the default action."""
+        self._reader, self._writer = os.pipe()
+        os.set_blocking(self._writer, False)
+        start_thread("holdfast sigterm", partial(self._wait_for_signal, threading.get_native_id()))
+        self._start_killer()
+
+    def install(self) -> None:
+        if not self._has_run:
+            faulthandler.unregister(signal.SIGTERM)  # else it would take its replaced handler for installed
+            signal.signal(signal.SIGTERM, self)
+            faulthandler.register(signal.SIGTERM, self._writer, all_threads=False, chain=True)
+
+    def remove_from_child(self) -> None:
+        if signal.getsignal(signal.SIGTERM) is self:
+            faulthandler.unregister(signal.SIGTERM)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        for descriptor in (self._reader, self._writer):
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._pid:  # a forked child has restored the handler that its parent had saved
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        with self._running:
+            if self._has_run:
+                return
+            self._has_run = True
+        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
+        note_sigterm()
+        start_thread("holdfast sigterm", self._end_in_time)  # in case nothing has reported the signal to the pipe
+        try:
+            # Between two callbacks, not in the middle of one of the client's.
+            asyncio.get_running_loop().call_soon_threadsafe(sys.exit, EXIT_CODE)
+        except RuntimeError:
+            raise SystemExit(EXIT_CODE) from None
+
+    def _start_killer(self) -> None:
+        if self._pid == 1:
+            return  # the first process of a container cannot be killed from within
+        seconds = ceil(exit_handlers.SIGTERM_GRACE_S) + 1
+        with contextlib.suppress(OSError, subprocess.SubprocessError):  # without a shell, there is only the thread
+            subprocess.run(
+                ["/bin/sh", "-c", _KILLER, "holdfast-sigterm", str(self._pid), str(seconds)],
+                stdin=self._reader, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+                cwd="/", env={"PATH": os.defpath}, start_new_session=True, check=False,
+            )  # fmt: skip
+
+    def _wait_for_signal(self, main_native_id: int) -> None:
+        if threading.get_native_id() == main_native_id:
+            return  # this is one of gevent's threads, whose read would block all others
+        with contextlib.suppress(OSError):
+            # The report has several lines. The shell takes one of them, and this thread one byte.
+            if os.read(self._reader, 1):
+                note_sigterm()
+                self._end_in_time()
+
+    def _end_in_time(self) -> None:
+        """End the process after the grace period, or earlier if a leader's lease is about to end."""
+        began = repeated = time.monotonic()
+        while time.monotonic() < began + exit_handlers.SIGTERM_GRACE_S and ms_until_succession() > LEASE_MARGIN_MS:
+            time.sleep(POLL_S)
+            if time.monotonic() >= repeated + REPEAT_S:
+                repeated = time.monotonic()
+                self._repeat_signal()
+        if os.getpid() == self._pid:  # gevent's threads survive a fork
+            # Not by the signal: only the main thread can restore its default action, and process 1 ignores that.
+            os._exit(EXIT_CODE)
+
+    def _repeat_signal(self) -> None:
+        """Wake the main thread, which misses a signal that arrives just as it begins a blocking call."""
+        with self._running:
+            if not self._has_run and signal.getsignal(signal.SIGTERM) is self:
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+
+def exit_on_sigterm() -> None:
+    """Make SIGTERM raise ``SystemExit``, so that blocks end and locks are released. By default Python dies at once.
+
+    It does nothing if the program handles or ignores the signal, outside the main thread, or without Unix signals.
+    """
+    if threading.current_thread() is not threading.main_thread() or not all(hasattr(*need) for need in _NEEDS):
+        return
+    handler = signal.getsignal(signal.SIGTERM)
+    if handler == signal.SIG_DFL or isinstance(handler, _Handler):
+        _watch_forks()
+        _Handler.current = _Handler.current or _Handler()
+        _Handler.current.install()
+
+
+@cache
+def _watch_forks() -> None:
+    os.register_at_fork(before=_block_signal, after_in_parent=_restore_mask, after_in_child=_reset_child)
+
+
+def _block_signal() -> None:
+    """Delay a SIGTERM for the new child. The inherited handler would swallow it, and report it as the parent's."""
+    _forking.was_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _restore_mask() -> None:
+    if not getattr(_forking, "was_blocked", False):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
+def _reset_child() -> None:
+    handler, _Handler.current = _Handler.current, None
+    try:
+        if handler is not None:
+            handler.remove_from_child()
+    finally:
+        _restore_mask()

@@ -1,0 +1,379 @@
+"""A leader in a process of its own gets SIGTERM or Ctrl-C."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import holdfast.sync
+from tests.cli.processes import wait_until
+
+from .programs import python
+
+pytestmark = pytest.mark.usefixtures("holdfast_tenant")
+
+PRELUDE = """
+import asyncio, contextlib, gc, os, signal, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+import holdfast.exit_handlers, holdfast.sync
+signal.signal(signal.SIGINT, signal.default_int_handler)
+def ready():
+    print(flush=True)
+def idle():
+    while True:  # Python misses a Ctrl-C that arrives just as a sleep begins until that sleep ends
+        time.sleep(0.05)
+def work(steps=1):
+    for _ in range(steps):
+        with open("work", "a") as file:
+            file.write("x")
+        time.sleep(0.02)
+"""
+FOR_EVER = 10**9
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("work").touch()
+
+
+def program(source: str, grace: float = 600) -> str:
+    return f"{PRELUDE}holdfast.exit_handlers.SIGTERM_GRACE_S = {grace}\n{textwrap.dedent(source)}"
+
+
+@contextlib.contextmanager
+def leader(source: str, grace: float = 600) -> Iterator[subprocess.Popen[bytes]]:
+    with python(program(source, grace)) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"\n", process.communicate()
+        yield process
+
+
+def output_of(source: str) -> list[str]:
+    with python(program(source)) as process:
+        output, errors = process.communicate(timeout=60)
+    assert process.returncode == 0, errors
+    return output.decode().split()
+
+
+def steps_under_successor(process: subprocess.Popen[bytes], number: int) -> int:
+    """Send the signal, acquire the leader's lock, and count the steps that the process still takes."""
+    with holdfast.sync.connect() as client:
+        process.send_signal(number)
+        with client.lock("e", wait=30):
+            before = os.path.getsize("work")
+            process.wait(30)
+            return os.path.getsize("work") - before
+
+
+# With a TTL of ten minutes, a successor leads within a test only if the leader has resigned.
+
+QUIET = {
+    "threads": """
+        with holdfast.sync.connect().election("e", ttl=600).campaign():
+            ready()
+            time.sleep(600)
+    """,
+    "an idle pool": """
+        pool = ThreadPoolExecutor()
+        with holdfast.sync.connect() as client, client.election("e", ttl=600).campaign():
+            pool.submit(work).result()
+            ready()
+            time.sleep(600)
+    """,
+    "asyncio": """
+        async def main():
+            async with holdfast.connect() as client, client.election("e", ttl=600).campaign():
+                await asyncio.to_thread(work)
+                ready()
+                await asyncio.sleep(600)
+        asyncio.run(main())
+    """,
+    "a signal that does not wake the main thread": """
+        def take_the_signal():
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+            time.sleep(0.2)
+            signal.raise_signal(signal.SIGTERM)
+            ready()
+        with holdfast.sync.connect().election("e", ttl=600).campaign():
+            threading.Thread(target=take_the_signal).start()
+            time.sleep(600)
+    """,
+}
+
+
+@pytest.mark.parametrize("kind", QUIET)
+def test_leader_without_working_threads_resigns_on_sigterm(kind: str) -> None:
+    with leader(QUIET[kind]) as process, holdfast.sync.connect() as client:
+        if "raise_signal" not in QUIET[kind]:
+            process.terminate()
+        with client.election("e").campaign(wait=30):
+            assert process.communicate(timeout=30) == (b"", b"")
+            assert process.returncode == 143
+
+
+POOL = """
+    pool = ThreadPoolExecutor(1)
+    with holdfast.sync.connect() as client, client.election("e", ttl={ttl}).campaign():
+        jobs = [pool.submit(work) for _ in range({steps})]
+        ready()
+        idle()
+"""
+FINITE = {
+    "a pool": POOL.format(ttl=600, steps=25),
+    "a pool and resign()": """
+        leadership = holdfast.sync.connect().election("e", ttl=600).campaign().acquire()
+        try:
+            ThreadPoolExecutor().submit(work, 25)
+            ready()
+            idle()
+        finally:
+            leadership.resign()
+    """,
+    "a thread that is stopped after the block": """
+        stop = threading.Event()
+        try:
+            with holdfast.sync.connect().election("e", ttl=600).campaign():
+                threading.Thread(target=lambda: (stop.wait(), work(25))).start()
+                ready()
+                idle()
+        finally:
+            gc.collect()
+            stop.set()
+    """,
+    "a leader in another thread": """
+        def lead(campaign):
+            with campaign:
+                ready()
+                stop.wait()
+                work(25)
+        stop = threading.Event()
+        with holdfast.sync.connect() as client:
+            try:
+                threading.Thread(target=lead, args=[client.election("e", ttl=600).campaign()]).start()
+                idle()
+            finally:
+                stop.set()
+    """,
+    "asyncio.to_thread": """
+        async def main():
+            async with holdfast.connect() as client, client.election("e", ttl=600).campaign():
+                await asyncio.to_thread(lambda: (ready(), work(25)))
+                await asyncio.sleep(600)
+        asyncio.run(main())
+    """,
+    "asyncio.to_thread in another task": """
+        async def lead(client):
+            async with client.election("e", ttl=600).campaign():
+                await asyncio.to_thread(lambda: (ready(), work(25)))
+                await asyncio.sleep(600)
+        async def main():
+            async with holdfast.connect() as client:
+                task = asyncio.create_task(lead(client))
+                await asyncio.sleep(600)
+        asyncio.run(main())
+    """,
+}
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", FINITE)
+def test_interrupted_leader_resigns_after_its_threads_have_finished(kind: str, number: int) -> None:
+    with leader(FINITE[kind]) as process:
+        assert steps_under_successor(process, number) == 0
+    assert os.path.getsize("work") == 25
+
+
+@pytest.mark.long
+def test_leader_whose_own_handler_exits_resigns_after_its_threads_have_finished() -> None:
+    with leader("    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))" + FINITE["a pool"]) as process:
+        assert steps_under_successor(process, signal.SIGTERM) == 0
+        assert process.returncode == 0
+
+
+@pytest.mark.long
+def test_leader_after_ctrl_c_leads_while_its_pool_works_through_a_long_queue() -> None:
+    with leader(POOL.format(ttl=3, steps=500)) as process:
+        assert steps_under_successor(process, signal.SIGINT) == 0
+
+
+@pytest.mark.long
+def test_program_that_survives_ctrl_c_resigns_although_a_thread_never_ends() -> None:
+    source = """
+        threading.Thread(target=threading.Event().wait).start()
+        client = holdfast.sync.connect()
+        with contextlib.suppress(KeyboardInterrupt), client.election("e", ttl=2).campaign():
+            ready()
+            idle()
+        time.sleep(600)
+    """
+    with leader(source) as process, holdfast.sync.connect() as client:
+        process.send_signal(signal.SIGINT)
+        with client.election("e").campaign(wait=30):
+            assert process.poll() is None
+
+
+ENDLESS = {
+    "a pool": POOL.format(ttl=3, steps=10_000),
+    "a daemon thread and a slow exit": f"""
+        with holdfast.sync.connect() as client, contextlib.suppress(SystemExit), client.election("e", ttl=3).campaign():
+            threading.Thread(target=work, args=[{FOR_EVER}], daemon=True).start()
+            ready()
+            try:
+                time.sleep(600)
+            finally:
+                client.close()
+        time.sleep(600)
+    """,
+    "asyncio with a client that is not closed": f"""
+        async def main():
+            client = await holdfast.connect()
+            async with client.election("e", ttl=3).campaign():
+                threading.Thread(target=work, args=[{FOR_EVER}]).start()
+                ready()
+                await asyncio.sleep(600)
+        asyncio.run(main())
+    """,
+    "a blocked event loop": f"""
+        async def main():
+            async with holdfast.connect() as client, client.election("e", ttl=3).campaign():
+                ready()
+                work({FOR_EVER})
+        asyncio.run(main())
+    """,
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ENDLESS)
+def test_leader_whose_work_never_ends_dies_before_its_lease_ends(kind: str) -> None:
+    with leader(ENDLESS[kind]) as process:
+        assert steps_under_successor(process, signal.SIGTERM) == 0
+        assert process.returncode == 143
+
+
+@pytest.mark.parametrize("holds", ['election("e", ttl=600).campaign()', 'lock("e", ttl=600)'])
+def test_exit_handlers_release_nothing_while_a_daemon_thread_works(holds: str) -> None:
+    source = f"""
+        def hold():
+            with client.{holds}:
+                ready()
+                work({FOR_EVER})
+        client = holdfast.sync.connect()
+        client.election("another").campaign()
+        threading.Thread(target=hold, daemon=True).start()
+        time.sleep(600)
+    """
+    with leader(source) as process, holdfast.sync.connect() as client:
+        process.terminate()
+        assert process.wait(30) == 143
+        assert client.get("e").holders
+
+
+STUCK = {
+    "a thread that never ends": ("threading.Thread(target=idle).start(); ready(); idle()", {143}),
+    "a C call": ("ready(); waiting.execute('BEGIN EXCLUSIVE')", {143}),
+    "a C call that holds the GIL": ("ready(); sum(range(10**15))", {-signal.SIGKILL, 143}),  # 143: not begun yet
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", STUCK)
+def test_leader_that_cannot_unwind_ends_after_the_grace_period(kind: str) -> None:
+    statement, codes = STUCK[kind]
+    source = f"""
+        import sqlite3
+        busy, waiting = (sqlite3.connect("db", timeout=600) for _ in range(2))
+        busy.execute("BEGIN EXCLUSIVE")
+        with holdfast.sync.connect().election("e", ttl=600).campaign():
+            {statement}
+    """
+    with leader(source, grace=1) as process:
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(0.5)  # which also lets the call begin
+        process.terminate()
+        assert process.wait(30) in codes
+
+
+@pytest.mark.long
+def test_program_that_swallows_system_exit_ends_after_the_grace_period() -> None:
+    source = """
+        client = holdfast.sync.connect()
+        while True:
+            with contextlib.suppress(SystemExit), client.election("e", ttl=600).campaign():
+                ready()
+                time.sleep(600)
+    """
+    with leader(source, grace=0.5) as process:
+        process.terminate()
+        assert process.wait(30) == 143
+
+
+def test_forked_children_die_of_sigterm_and_leave_their_parent_alone() -> None:
+    source = """
+        import multiprocessing
+        holdfast.exit_handlers.SIGTERM_GRACE_S = 0
+        with holdfast.sync.connect().election("e").campaign() as leadership:
+            for _ in range(10):
+                child = multiprocessing.get_context("fork").Process(target=sum, args=[range(10**10)])
+                child.start()
+                child.terminate()
+                child.join()
+                print(child.exitcode)
+            if os.fork() == 0:
+                os._exit(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
+            print(os.waitstatus_to_exitcode(os.wait()[1]), leadership.held)
+    """
+    assert output_of(source) == ["-15"] * 10 + ["1", "True"]
+
+
+def test_forked_child_that_campaigns_resigns_on_sigterm() -> None:
+    source = """
+        campaign = holdfast.sync.connect().election("e", ttl=600).campaign()
+        if os.fork() == 0:
+            with campaign:
+                signal.raise_signal(signal.SIGTERM)
+        print(os.waitstatus_to_exitcode(os.wait()[1]))
+    """
+    assert output_of(source) == ["143"]
+    with holdfast.sync.connect() as client:
+        assert client.election("e").leader() is None
+
+
+def test_handler_that_is_installed_after_the_campaign_replaces_the_deadline() -> None:
+    source = """
+        holdfast.exit_handlers.SIGTERM_GRACE_S = 0
+        async def main():
+            loop, got = asyncio.get_running_loop(), asyncio.Queue()
+            loop.add_signal_handler(signal.SIGUSR1, got.put_nowait, "USR1")
+            async with holdfast.connect() as client, client.election("e").campaign():
+                signal.raise_signal(signal.SIGUSR1)
+                print(await got.get())
+                loop.add_signal_handler(signal.SIGTERM, got.put_nowait, "TERM")
+                signal.raise_signal(signal.SIGTERM)
+                print(await got.get())
+                await asyncio.sleep(0.2)  # time for a deadline to strike
+        asyncio.run(main())
+    """
+    assert output_of(source) == ["USR1", "TERM"]
+
+
+@pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="needs /proc")
+def test_shell_that_watches_a_leader_ends_with_it() -> None:
+    def shell_exists() -> bool:
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with contextlib.suppress(OSError):
+                if f"holdfast-sigterm\0{process.pid}\0".encode() in path.read_bytes():
+                    return True
+        return False
+
+    with leader(QUIET["threads"]) as process:
+        assert shell_exists()
+    wait_until(lambda: not shell_exists(), "the shell has ended")
