@@ -15,8 +15,9 @@ class Program {
                 System.out.println("held " + lock.token());
                 if (i < arguments.length - 1) {
                     lock.lost().join();
-                    System.out.println("lost");
                 }
+            } catch (Holdfast.LockLost lost) {
+                System.out.println("lost");
             }
         }
         System.out.println("released");

@@ -2,7 +2,7 @@
 
 Each has a small program here. Its arguments are a TTL in seconds and names of locks. It takes them one after the other,
 waiting for up to ten minutes, and prints ``held TOKEN`` when it has one. It keeps it until it is lost, and then
-prints ``lost``: except in Java, it swallows the loss and relies on the end of the block to report it. It releases
+prints ``lost``: it swallows the loss and relies on the end of the block to report it. It releases
 the last lock at once, and prints ``released``.
 """
 
@@ -156,6 +156,9 @@ class Scripted(BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path == "/v1/get" and self.server.refusals:
+            self._answer(*self.server.refusals.pop(0))
+            return
         if self.path != "/v1/hold":
             self._answer(200, '{"ok": true}')
             return
@@ -194,3 +197,33 @@ def test_client_retries_when_it_was_told_to_and_waits_longer_than_one_request(co
     assert times[1] - times[0] >= 0.39
     assert keys[0] == keys[1] == keys[2] != keys[3]
     assert {body["wait_ms"] for body in bodies} == {240_000}
+
+
+JAVASCRIPT_READ = f"""
+import {{ Holdfast }} from '{CLIENTS}/javascript/holdfast.mjs'
+console.log(JSON.stringify(await new Holdfast().get('x')))
+"""
+PHP_READ = f"""
+require '{CLIENTS}/php/Holdfast.php';
+echo json_encode((new Holdfast\\Client())->call('/v1/get', ['name' => 'x']));
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "reader",
+    [
+        pytest.param(["node", "--input-type=module", "-e", JAVASCRIPT_READ], marks=needs("node"), id="javascript"),
+        pytest.param(["php", "-r", PHP_READ], marks=needs("php", php_curl), id="php"),
+    ],
+)
+def test_read_is_retried_after_errors_of_a_proxy(reader, cluster):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
+        server.refusals = [(status, "<html>Try again</html>") for status in (502, 503, 504)]
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            with Program(reader, cluster, f"http://127.0.0.1:{server.server_port}") as program:
+                assert program.said() == '{"ok":true}'
+        finally:
+            server.shutdown()
+    assert not server.refusals

@@ -22,6 +22,8 @@ class Main {
         try (var lock = holdfast.hold("noticed", ttl, ttl)) {
             System.out.println("held " + lock.token());
             while (lock.held()) Thread.sleep(20);
+        } catch (Holdfast.LockLost lost) {
+            System.out.println(lost.reason());
         }
         try (var lock = holdfast.hold("unnoticed", ttl, ttl)) {
             System.out.println("held " + lock.token());
@@ -37,7 +39,7 @@ class Main {
 """
 
 
-def test_close_throws_only_for_a_loss_that_the_program_has_not_noticed(cluster, tmp_path):
+def test_close_throws_for_a_loss_whether_or_not_the_program_has_noticed_it(cluster, tmp_path):
     (tmp_path / "Main.java").write_text(PROGRAM)
     subprocess.run(["javac", "-d", tmp_path, CLIENTS / "java/Holdfast.java", tmp_path / "Main.java"], check=True)
     with Program(["java", "-cp", tmp_path, "Main"], cluster) as running:
@@ -45,4 +47,4 @@ def test_close_throws_only_for_a_loss_that_the_program_has_not_noticed(cluster, 
             running.token()
             break_lock(cluster, name)
             await_free(cluster, name)
-        assert running.said() == "forced"
+            assert running.said() == "forced"

@@ -50,9 +50,15 @@ def test_synchronous_step_longer_than_the_ttl_keeps_the_lock_and_unknown_options
 import {{ Holdfast }} from '{CLIENT}'
 import {{ execSync }} from 'node:child_process'
 
-const holdfast = new Holdfast({{ logLevel: 'debug' }}) // Programs pass their whole configuration.
+const holdfast = new Holdfast()
 console.log(await holdfast.withLock('busy', {{ ttlMs: 2000 }}, () => execSync('sleep 3; printf built').toString()))
 await holdfast.lock('busy', {{ ttl: 5 }}).catch((error) => console.log(error.message))
+try {{
+  new Holdfast({{ apiKey: 'other' }})
+}} catch (error) {{
+  console.log(error.message)
+}}
 """
     with Program(["node", "--input-type=module", "-e", program], cluster) as running:
         assert [running.said(), running.said()] == ["built", "an option must be ttlMs, waitMs or patienceMs, got ttl"]
+        assert running.said() == "an option must be url or key, got apiKey"

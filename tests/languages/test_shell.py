@@ -145,8 +145,10 @@ echo $?
 
 
 @needs("curl")
-def test_job_is_killed_with_its_supervisor(cluster):
-    with Program(job_of("killed", "echo $$; exec sleep 600"), cluster) as program:
+@pytest.mark.parametrize("wrapper", ["exec", "timeout 600"])
+def test_job_is_killed_with_its_supervisor(cluster, wrapper):
+    command = f"{wrapper} sh -c 'echo $$; exec sleep 600'; echo finished"
+    with Program(job_of(f"killed-{len(wrapper)}", command), cluster) as program:
         pid = program.said()
         os.killpg(program.process.pid, signal.SIGKILL)
         wait_until(lambda: not is_running(pid), "the job to end", PATIENCE_S)

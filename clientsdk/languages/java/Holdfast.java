@@ -60,7 +60,7 @@ public final class Holdfast {
         }
     }
 
-    /** Thrown by {@link Lock#close} for a loss that the program does not know of. */
+    /** Thrown by {@link Lock#close} if the lock was lost. */
     public static final class LockLost extends RuntimeException {
         private static final long serialVersionUID = 1;
         private final String reason;
@@ -155,8 +155,6 @@ public final class Holdfast {
         private final long ttl, token;
         private volatile long until;
         private volatile Stream stream;
-        /** Whether the program learns of a loss without {@link #close}. */
-        private volatile boolean isInformed;
 
         private Lock(String name, long ttl, Stream stream, String grant) {
             this.name = name;
@@ -174,12 +172,6 @@ public final class Holdfast {
         }
 
         public boolean held() {
-            if (isValid()) return true;
-            isInformed = true;
-            return false;
-        }
-
-        private boolean isValid() {
             if (now() >= until) ended.compareAndSet(null, "silent");
             return ended.get() == null;
         }
@@ -190,23 +182,22 @@ public final class Holdfast {
          * disconnected.
          */
         public CompletableFuture<String> lost() {
-            isInformed = true;
             return lost.copy();
         }
 
         /**
          * Releases the lock. Call it after a loss, too: the next in line gets the lock when you have stopped.
          *
-         * @throws LockLost if the lock was lost, unless {@link #held} has said so or {@link #lost} was called
+         * @throws LockLost if the lock was lost, even if the program has noticed that
          */
         @Override
         public void close() {
             if (closed.getAndSet(true)) return;
-            if (isValid()) ended.compareAndSet(null, "");
+            if (held()) ended.compareAndSet(null, "");
             stream.close();
             String reason = ended.get();
             if (!secret.isEmpty() || reason.isEmpty() || reason.equals("left")) release();
-            if (!reason.isEmpty() && !isInformed) throw new LockLost(name, reason);
+            if (!reason.isEmpty()) throw new LockLost(name, reason);
         }
 
         /** If no attempt succeeds, the lock expires. */
@@ -252,7 +243,7 @@ public final class Holdfast {
         /** Follows the events while the lock is held. Resumes the hold when a stream ends or falls behind. */
         private void follow() throws InterruptedException {
             long due = (now() + until) / 2; // when to replace the stream
-            while (isValid()) {
+            while (held()) {
                 if (!secret.isEmpty() && now() >= due) {
                     stream.close();
                     stream = new Stream("/v1/hold/resume", "{" + grant() + ", \"ttl_ms\": " + ttl + "}", null);
@@ -260,7 +251,7 @@ public final class Holdfast {
                 }
                 long wait = (secret.isEmpty() ? until : Math.min(due, until)) - now();
                 Event event = stream.next(Math.min(wait, 1_000)); // Timers stand still while the machine sleeps.
-                if (event == null || !isValid()) continue;
+                if (event == null || !held()) continue;
                 String reason = field(event.data, "reason", field(event.data, "code", "disconnected"));
                 if (event.kind.equals("kept")) {
                     extend(event.data);

@@ -40,7 +40,8 @@ export class Holdfast {
   #url
   #headers
 
-  constructor({ url, key } = {}) {
+  constructor({ url, key, ...unknown } = {}) {
+    for (const option of Object.keys(unknown)) throw new TypeError(`an option must be url or key, got ${option}`)
     const { HOLDFAST_HTTP_URL, HOLDFAST_API_KEY } = globalThis.process?.env ?? {}
     url ??= HOLDFAST_HTTP_URL
     key ??= HOLDFAST_API_KEY
@@ -115,9 +116,16 @@ export class Holdfast {
     }
   }
 
-  /** Who holds a name, and how many wait. */
+  /** Who holds a name, and how many wait. It retries for up to 5 s while the service is unavailable. */
   async get(name) {
-    return (await this.#send('/v1/get', { name }, AbortSignal.timeout(UNHEARD_MS))).json()
+    const signal = AbortSignal.timeout(UNHEARD_MS)
+    for (const retries = new Retries(now() + UNHEARD_MS); ; ) {
+      try {
+        return await (await this.#send('/v1/get', { name }, signal)).json()
+      } catch (error) {
+        await retries.pause(error)
+      }
+    }
   }
 
   #unheard() {

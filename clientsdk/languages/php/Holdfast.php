@@ -18,6 +18,12 @@ class HoldfastError extends \RuntimeException
         parent::__construct($message);
         $this->code = $code;
     }
+
+    /** @internal */
+    public function isTemporary(): bool
+    {
+        return in_array($this->status, [0, 429, 502, 503, 504], true);
+    }
 }
 
 /**
@@ -30,6 +36,8 @@ final class LockLost extends HoldfastError
 
 final class Client
 {
+    private const READS = ['/v1/get', '/v1/check'];
+
     private readonly string $url;
     private readonly string $key;
 
@@ -77,8 +85,27 @@ final class Client
         return new Lock($name, $keeper ?? new Hold($this, ...$options));
     }
 
-    /** Sends any other request, such as `call('/v1/get', ['name' => 'nightly'])`. */
+    /**
+     * Sends any other request, such as `call('/v1/get', ['name' => 'nightly'])`. While the service is unavailable, it
+     * retries a read for up to `$timeoutMs`. Other requests are sent once, because they may have had an effect.
+     */
     public function call(string $path, array $body, int $timeoutMs = Hold::UNHEARD_MS): array
+    {
+        for ($end = now() + $timeoutMs, $pause = 100;; $pause = min(2 * $pause, 5000)) {
+            try {
+                return $this->send($path, $body, $timeoutMs);
+            } catch (HoldfastError $error) {
+                $after = $error->retryAfterMs + random_int($pause, 2 * $pause);
+                $timeoutMs = (int) ($end - now() - $after);
+                if (!in_array($path, self::READS, true) || !$error->isTemporary() || $timeoutMs <= 0) {
+                    throw $error;
+                }
+                usleep($after * 1000);
+            }
+        }
+    }
+
+    private function send(string $path, array $body, int $timeoutMs): array
     {
         $http = $this->request($path, $body);
         curl_setopt_array($http, [CURLOPT_RETURNTRANSFER => true, CURLOPT_TIMEOUT_MS => $timeoutMs]);
@@ -236,8 +263,7 @@ final class Hold implements Keeper
             if ($error->status === 400 && isset($body['resumable']) && str_contains($error->getMessage(), 'resumable')) {
                 unset($body['resumable']); // a router of release 0.4.0
             } elseif ($error->getCode() !== 'lock-timeout' || $wait < self::ROUND_MS) {
-                $isTemporary = in_array($error->status, [0, 429, 502, 503, 504], true)
-                    || in_array($error->getCode(), ['not-held', 'lock-lost'], true);
+                $isTemporary = $error->isTemporary() || in_array($error->getCode(), ['not-held', 'lock-lost'], true);
                 $after = $error->retryAfterMs + random_int($pause, 2 * $pause);
                 if (!$isTemporary || now() + $after >= $end) {
                     throw $error;

@@ -100,9 +100,14 @@ _holdfast_acquire() {
 # Starts the command in a session of its own, and a watchdog that kills it if the supervisor dies.
 _holdfast_start() {
   exec 8<>"$directory/lifeline" # It carries the job's process id, and a second line when all is well.
-  setsid sh -c '{ read -r job && ! read -r _ && kill -s KILL -- "-$job"; rm -rf "$1"; } <&7 &' holdfast "$directory" \
-    >/dev/null 2>&1 7<"$directory/lifeline" 8>&- 9<&-
   mark=HOLDFAST_JOB_${key##*-}
+  setsid sh -c '{
+    if read -r job && ! read -r _; then
+      kill -s KILL -- "-$job"
+      kill -s KILL $(grep -lsF "$2=" /proc/[0-9]*/environ | tr -c 0-9 " ")
+    fi
+    rm -rf "$1"
+  } <&7 &' holdfast "$directory" "$mark" >/dev/null 2>&1 7<"$directory/lifeline" 8>&- 9<&-
   _holdfast_exec env "$mark=1" "HOLDFAST_TOKEN=$token" setsid sh -c '
     echo $$ >&8
     exec 8>&-
