@@ -15,8 +15,9 @@ from holdfast.core.call import Call
 from holdfast.core.lock import HELD, LOST
 from holdfast.errors import LockLost, Unavailable
 from holdfast.protocol.agent import AgentMsg, Claim, decode_claim, decode_lock_refusal, decode_lost
+from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, encode
-from holdfast.protocol.messages import Msg, Welcome
+from holdfast.protocol.messages import Msg, Refusal, Welcome
 from tests.sdk.world import Promise, World, name_in
 
 NAME = name_in(1, "job")
@@ -47,6 +48,10 @@ class Socket:
         program.requests.append(kind)
         self.process.message(self, kind, 1, body)
         program.world.settle()
+        while self.response is None:
+            if program.world.now_ms >= until_ms:
+                raise TimeoutError(errno.ETIMEDOUT, "no answer in time")
+            program.pass_time(TICK_MS)
         kind, body = self.response
         return error_of(decode_lock_refusal(body)) if kind == Msg.REFUSED else body
 
@@ -276,6 +281,23 @@ def test_old_lock_is_reclaimed_from_the_next_agent_without_a_call(program, is_st
     program.pass_time(3 * TTL_MS)
     assert hold.state is HELD
     assert program.is_held(hold)
+
+
+@pytest.mark.parametrize("outage_ms", [TTL_MS // 2, 2 * TTL_MS])
+def test_unconfirmed_lock_of_a_group_that_is_down_does_not_cost_other_locks(program, outage_ms):
+    hold, unconfirmed = program.acquire(listens=True), program.acquire(name_in(2, "other"), listens=True)
+    deadline_ms = unconfirmed.deadline_ms
+    program.end_agent()
+    program.start_agent("second")
+    up_ms = program.world.now_ms + outage_ms
+    down = Refusal(Code.UNAVAILABLE, "no leader", 100)
+    program.world.refuse = lambda group, kinds: down if group == 2 and program.world.now_ms < up_ms else None
+    program.pass_time(outage_ms - TICK_MS)
+    assert unconfirmed.deadline_ms == deadline_ms
+    program.pass_time(2 * TTL_MS)
+    assert hold.state is HELD
+    assert program.is_held(hold)
+    assert unconfirmed.state is (HELD if outage_ms < TTL_MS else LOST)
 
 
 @pytest.mark.parametrize("has_new_agent", [False, True])

@@ -21,6 +21,7 @@ from holdfast.protocol.agent import (
     Claimed,
     ClaimedHold,
     Held,
+    Listen,
     Look,
     Lost,
     Release,
@@ -250,6 +251,51 @@ def test_a_process_without_connections_keeps_its_locks_for_a_while(machine: Mach
         with pytest.raises(LockLost, match="silent for too long"):
             again.answer()
     assert machine.world.counts()["held"] == 0
+
+
+@pytest.mark.parametrize("hides_exec", [False, True])
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_closed_connection_stops_renewal_only_if_it_may_hide_an_exec_and_the_client_reconnects(
+    machine, hides_exec, reconnects
+):
+    wire = machine.process()
+    wire.process.hides_exec = hides_exec
+    wire.ask(AgentMsg.LISTEN, Listen(reconnects=reconnects))
+    held(wire)
+    wire.process.disconnected(wire)
+    machine.pass_time(5_000)
+    wire = machine.process()
+    machine.pass_time(20_000)
+    wire.process.disconnected(wire)
+    machine.pass_time(5_000)
+    assert machine.world.counts()["held"] == 1
+    machine.pass_time(6_000)
+    assert machine.world.counts()["held"] == int(not (hides_exec and reconnects))
+
+
+def test_successor_of_a_replaced_program_frees_only_the_renewed_locks_that_it_requests(machine):
+    old, new = machine.process("old"), machine.process("new")
+    held(old, A), held(old, B, renews=False), held(old, C)
+    new.process.predecessors = [old.process]
+    old.process.replaced()
+    held(new, A)
+    with pytest.raises(LockTimeout):
+        held(new, B)
+    assert machine.world.counts()["held"] == 3
+    machine.pass_time(11_000)
+    assert machine.world.counts()["held"] == 1
+
+
+@pytest.mark.parametrize("hides_exec", [False, True])
+def test_later_client_of_a_process_waits_for_the_lease_unless_an_exec_is_proven(machine, hides_exec):
+    old, new = machine.process("old"), machine.process("new")
+    held(old)
+    old.process.hides_exec, new.process.predecessors = hides_exec, [old.process]
+    old.process.disconnected(old)
+    with pytest.raises(LockTimeout):
+        held(new)
+    machine.pass_time(11_000)
+    assert machine.world.counts()["held"] == int(not hides_exec)
 
 
 def test_a_lock_that_its_process_may_not_know_of_is_not_kept_for_long(machine: Machine) -> None:

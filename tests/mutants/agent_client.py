@@ -57,7 +57,7 @@ MUTANTS = (
     Mutant(
         "an agent's client whose timer restarts max_hold", Promise.NOTHING_LEFT,
         lambda monkeypatch: monkeypatch.setattr(
-            "holdfast.core.agent.Claim", lambda instance, holds, passive: Claim(instance, holds)
+            "holdfast.core.agent.Claim", lambda instance, holds, passive, partial: Claim(instance, holds)
         ),
         (_RULES,),
     ),

@@ -64,6 +64,8 @@ REQUESTS_MAX: Final = 10_000
 """Locks that one process awaits at a time."""
 CANCELLED_MAX: Final = 1_000
 """Ids that a process cancelled before their ACQUIRE came, and that are remembered."""
+CLAIM_WAIT_MS: Final = 250.0
+"""How long a partial CLAIM waits for the service."""
 SWEEP_MS: Final = 1_000.0
 """How often :meth:`Agent.sweep` wants to be called."""
 
@@ -96,13 +98,31 @@ class _Gathering(Nobody):
 
 
 class _Claiming(_Gathering):
-    """Answers a CLAIM when the service has said something of each lock."""
+    """Answers a CLAIM when the service has said something of each lock.
 
-    def __init__(self, reply: Reply, locks: list[HeldLock | None]) -> None:
+    A partial CLAIM is answered after ``CLAIM_WAIT_MS`` at the latest, so that a shard group that is down does not
+    delay the locks of other groups."""
+
+    def __init__(self, reply: Reply, locks: list[HeldLock | None], *, is_partial: bool) -> None:
         super().__init__(reply, 1)
         self._locks = locks
+        self._is_partial = is_partial
+        self._is_answered = False
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        if self._is_partial:
+            self.set_result(None)
+        else:
+            super().set_exception(exception)
+
+    def limit_wait(self) -> None:
+        if self._is_partial and self.left:
+            self._reply.upstream.core.after(CLAIM_WAIT_MS, self._succeed)
 
     def _succeed(self) -> None:
+        if self._is_answered:
+            return
+        self._is_answered = True
         told = [self._told(lock) for lock in self._locks]
         self._reply.outlet.send(AgentMsg.CLAIMED, 0, self._reply.number, encode(told))
 
@@ -115,9 +135,11 @@ class _Claiming(_Gathering):
         if not until_ms:
             loss = lock.loss()
             return Claimed(0, int(loss.reason), loss.text)
+        if self._is_partial and lock.in_doubt:
+            return Claimed(0)
         remaining_ms = max(int(until_ms - self._reply.arrived_ms), 0)
         lock.told_ms = self._reply.arrived_ms + remaining_ms
-        return Claimed(remaining_ms)
+        return Claimed(remaining_ms, Reason.NONE if remaining_ms else Reason.EXPIRED)
 
 
 class Process(Holder):
@@ -400,7 +422,7 @@ class Process(Holder):
             _check_range("max_hold_ms", claimed.max_hold_ms, 0, MAX_HOLD_MS_MAX)
             _check_range("lock_delay_ms", claimed.lock_delay_ms, 0, LOCK_DELAY_MS_MAX)
         locks = [self._claimed(claim, claimed) for claimed in claim.holds]
-        claiming = _Claiming(reply, locks)
+        claiming = _Claiming(reply, locks, is_partial=claim.partial)
         for lock in locks:
             if lock is not None:
                 if not claim.passive:
@@ -409,6 +431,7 @@ class Process(Holder):
                     claiming.left += 1
                     lock.renew(claiming, 0)
         claiming.set_result(None)
+        claiming.limit_wait()
 
     def _claimed(self, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
         key = (claimed.name, claimed.token)

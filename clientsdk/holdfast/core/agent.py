@@ -349,6 +349,7 @@ class AgentCore:
     async def _refresh(self) -> None:
         """Ask for later deadlines. Holds that are halfway to their turn join in, so that few requests serve all."""
         pause_ms = RETRY_MS_MAX
+        again_ms = 0.0
         try:
             now_ms = self.clock()
             holds = [hold for hold in [*self.held.values()] if hold.wants_refresh(now_ms)]
@@ -364,8 +365,9 @@ class AgentCore:
                     elif isinstance(answer, Unauthenticated | Forbidden):
                         pause_ms = REFUSED_MS
                     return
-                claim.answered(answer)
-            pause_ms = 0.0
+                if not claim.answered(answer):
+                    again_ms = now_ms + RETRY_MS_MAX
+            pause_ms = max(again_ms - self.clock(), 0.0)
         finally:
             self._refresh_ms = self.clock() + pause_ms
             self._wake(self._refresh_ms)
@@ -466,14 +468,19 @@ class _Claim:
         pairs = [(hold, claimed) for hold, claimed in pairs if (claimed.name, claimed.token) in hold.core.held]
         self._holds, self._tokens = [hold for hold, _ in pairs], [claimed.token for _, claimed in pairs]
         self._asked_ms = self._clock()
-        return encode(Claim(instance, [claimed for _, claimed in pairs], passive))
+        return encode(Claim(instance, [claimed for _, claimed in pairs], passive, partial=True))
 
-    def answered(self, body: bytes) -> None:
+    def answered(self, body: bytes) -> bool:
+        """Record the response, and return whether it is complete. An unconfirmed hold keeps its deadline."""
+        is_complete = True
         for hold, token, told in zip(self._holds, self._tokens, decode_claimed(body), strict=True):
             if told.remaining_ms:
                 hold.confirmed(token, self._asked_ms, told.remaining_ms)
+            elif not told.reason:
+                is_complete = False
             elif hold.token == token:
-                hold.lose(Reason(told.reason) or Reason.EXPIRED, told.text)
+                hold.lose(Reason(told.reason), told.text)
+        return is_complete
 
 
 async def _call(callback: Callable[[], object]) -> None:

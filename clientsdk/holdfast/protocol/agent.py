@@ -148,11 +148,13 @@ class Claim(Struct, array_like=True, gc=False):
     """At most ``CLAIMS_MAX``."""
     passive: bool = False
     """Whether a timer sent this and not the program. It is no sign of life then."""
+    partial: bool = False
+    """Whether the agent may answer before the service has confirmed every hold."""
 
 
 class Claimed(Struct, array_like=True, gc=False):
     remaining_ms: int
-    """As in :class:`Held`; 0: it is lost."""
+    """As in :class:`Held`; 0 with a reason: it is lost. 0 without one: it is not confirmed yet."""
     reason: int = 0
     """Why; a :class:`holdfast.protocol.frames.Reason`."""
     text: str = ""
