@@ -1,0 +1,21 @@
+"""The file by which ``holdfast up`` announces its cluster to other terminals."""
+
+from __future__ import annotations
+
+import os
+from types import SimpleNamespace
+
+from holdfast.cli.up import _announced
+from holdfast.local import Credentials, announce, clusters_here
+
+
+def test_up_removes_its_own_announcement_and_not_that_of_a_successor(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    cluster = SimpleNamespace(url="holdfast://127.0.0.1:1", api_key="first", operator_key="", authority=None)
+    with _announced(cluster):
+        assert len(clusters_here()) == 1
+    assert clusters_here() == []
+    successor = Credentials(cluster.url, "second", os.getppid())
+    with _announced(cluster):
+        announce(successor, "127.0.0.1:1")
+    assert clusters_here() == [successor]
