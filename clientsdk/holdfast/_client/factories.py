@@ -73,7 +73,7 @@ def new_steal(
 
 def new_once(
     kind: type[AnyOnce], link: Connector, name: str, every: Seconds, retry: bool, ttl: Seconds, wait: Seconds | None,
-    metadata: bytes | str, timezone: str | tzinfo | None = None, offset: Seconds = 0, tolerance: Seconds = 0,
+    metadata: bytes | str, timezone: str | tzinfo | None, offset: Seconds, tolerance: Seconds,
 ) -> AnyOnce:  # fmt: skip
     check_name(name)
     options = options_of(metadata=metadata)
