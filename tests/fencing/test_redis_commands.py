@@ -72,7 +72,7 @@ def test_cluster_runs_commands_whose_second_word_is_no_key(cluster):
 def test_cluster_refuses_a_foreign_second_key_before_anything_runs(cluster):
     with pytest.raises(redis.exceptions.RedisClusterException, match="same key slot"):
         execute(cluster, "order", 5, ("SET", "order", "x"), ("RENAME", "order", "elsewhere"))
-    assert not cluster.exists("order")
+    assert cluster.get("order") is None
 
 
 def test_malformed_command_gets_the_error_of_redis(store):
