@@ -126,6 +126,8 @@ class SimulatedLink:
     has_routers = False
     hold = AgentHold
     reporter = None
+    successor = None
+    owner = staticmethod(lambda: None)
 
     def __init__(self, machine: Machine, identity: str) -> None:
         self._machine = machine
