@@ -66,6 +66,16 @@ async def test_lock_object_is_acquired_again_after_its_release_was_cancelled(cli
         assert lock.token > token
 
 
+async def test_lock_object_is_acquired_again_while_its_release_is_under_way(client: holdfast.Client) -> None:
+    lock = await client.lock("a").acquire()
+    token, release = lock.token, asyncio.create_task(lock.release())
+    await asyncio.sleep(0)
+    await lock.acquire()
+    await release
+    assert lock.token > token
+    assert await lock.owned()
+
+
 async def test_block_whose_end_a_signal_handler_interrupts_holds_nothing(service: Service) -> None:
     program = """
 import asyncio, sys

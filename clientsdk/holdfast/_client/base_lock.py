@@ -273,8 +273,8 @@ class BaseLock(Shared[Taker]):
             hold.check_clock()
             if hold.state is LOST:
                 self.let_go()
-            elif hold.state is RELEASING and (hold.releasing is None or hold.releasing.done()):
-                # The call that released it was interrupted or has failed. The release goes on in the old hold.
+            elif hold.state is RELEASING:
+                # The caller no longer waits for its release, which goes on in the old hold.
                 hold = self._hold = self._unused_hold()
             elif self._hold.state is not IDLE:  # an agent may just have reported that it was released
                 raise AlreadyHeld(f"this lock object of {hold.name!r} is in use; make another with client.lock()")
