@@ -37,7 +37,6 @@ from .base_lock import BaseLock, LostCallback, without_steal
 
 if TYPE_CHECKING:
     from holdfast.connector import Connector
-    from holdfast.session import Session
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -111,7 +110,8 @@ class Lock(BaseLock[_Task]):
         blocks = [place._task for place in self._places if place._task is not None and not place._task.done()]
         if link is self._link or any(not task.get_loop().is_closed() for task in blocks):
             return
-        session = None if old.session is None else cast("Session", cast(SessionCore, old.session).listener).core
+        # The listener is the ``Session``, whose module imports this one.
+        session = None if old.session is None else cast(Any, cast(SessionCore, old.session).listener).core
         options = without_steal(old.options) if old.token else old.options
         self._link, self._task, self._behind, self._cancelled = link, None, None, False
         self._hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, options, session, old.renews)
