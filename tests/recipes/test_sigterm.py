@@ -119,6 +119,16 @@ def test_leader_without_working_threads_resigns_on_sigterm(kind: str) -> None:
             assert process.returncode == 143
 
 
+@pytest.mark.long
+def test_leader_under_gevent_resigns_on_sigterm() -> None:
+    pytest.importorskip("gevent")
+    with python("import gevent.monkey; gevent.monkey.patch_all()" + program(QUIET["threads"])) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"\n"
+        assert steps_under_successor(process, signal.SIGTERM) == 0
+        assert process.returncode == 143
+
+
 POOL = """
     pool = ThreadPoolExecutor(1)
     with holdfast.sync.connect() as client, client.election("e", ttl={ttl}).campaign():

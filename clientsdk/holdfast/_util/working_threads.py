@@ -34,7 +34,8 @@ def _look() -> set[int]:
     # The frames include threads that ``threading`` did not start, and ``threading`` knows gevent's, which have none.
     threads, frames = threading.enumerate(), sys._current_frames()
     found = {thread.ident or 0 for thread in threads if thread.name.partition(" ")[0] != "holdfast"}
-    found |= {ident for ident, frame in frames.items() if _is_raw(frame)}
+    if threading.get_ident() in frames:  # else gevent numbers the threads, and the main thread would look raw
+        found |= {ident for ident, frame in frames.items() if _is_raw(frame)}
     idle = {
         thread.ident
         for thread, queue in _pool_queues().items()
@@ -47,7 +48,7 @@ def _is_raw(frame: FrameType) -> bool:
     """Return whether the frame's thread was started neither by ``threading`` nor by the SDK."""
     while frame.f_back is not None:
         frame = frame.f_back
-    return frame.f_globals.get("__name__") not in ("threading", "holdfast.threads")
+    return frame.f_globals.get("__name__", "").partition(".")[0] not in ("threading", "holdfast")
 
 
 def _is_pool_loop(frame: FrameType) -> bool:

@@ -8,6 +8,7 @@ a shell process reads the pipe as well and sends SIGKILL a little later. It ends
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import contextlib
 import faulthandler
@@ -91,7 +92,9 @@ class _Handler:
             self._has_run = True
         signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
         note_sigterm()
-        start_thread("holdfast sigterm", self._end_in_time)  # in case nothing has reported the signal to the pipe
+        # In case nobody reads the pipe. ``Thread.start`` would block, which gevent does not allow in a handler.
+        with contextlib.suppress(RuntimeError):
+            _thread.start_new_thread(self._end_in_time, ())
         try:
             # Between two callbacks, not in the middle of one of the client's.
             asyncio.get_running_loop().call_soon_threadsafe(sys.exit, EXIT_CODE)
