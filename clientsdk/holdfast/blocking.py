@@ -424,13 +424,7 @@ class BlockingLink(Connector):
             self.end()
 
     def end(self) -> None:
-        """Send the releases that are left and disconnect at once. A lock whose release does not arrive expires."""
-        if self._connection is not None and self.core.connected:
-            if not self.core.closing:
-                self.core.let_go()
-            self.core.flush()
-            with contextlib.suppress(OSError, HoldfastError):
-                self._connection.flush()
+        """Disconnect at once. A lock that was not released expires."""
         self.core.close()
         if self._connection is not None:
             self._connection.close()

@@ -76,6 +76,11 @@ class AgentProcess(ProcessClient):
         if self._agent is not None:
             self._agent.run(self._agent.close())
 
+    def close_in_background(self) -> None:
+        self._return_ms = inf
+        if self._agent is not None:
+            self._agent.surely(self._agent.end)
+
     def forked(self) -> None:
         if self._agent is not None:  # Its core counts as closed in a child, but its sockets are still open.
             self._agent.forked()

@@ -60,8 +60,8 @@ class Client:
     def _end(self) -> None:
         """Close without waiting, after an interruption: the program will not call :meth:`close` again."""
         self._block = None
-        self._holder.end()
-        self._process.end()
+        for process in {self._holder: None, self._process: None}:
+            process.close_in_background()
 
     @property
     def connected(self) -> bool:
