@@ -1,0 +1,234 @@
+"""The kit reaches clients that were made before a test, and keeps tests away from real clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.testing import Simulation, SyncSimulation, fresh_tenant, local_cluster
+
+PROJECT = Path(__file__).parent / "project"
+INI = "[pytest]\nfilterwarnings=error\nasyncio_default_fixture_loop_scope=function\n"
+KEY = "hf_real"
+
+
+class Trap:
+    """Listens in the place of a real router and a real agent."""
+
+    def __init__(self, router: socket.socket, agent: socket.socket) -> None:
+        self._listening = [router, agent]
+        self.url = f"holdfast://127.0.0.1:{router.getsockname()[1]}"
+        self.http_url = self.url.replace("holdfast", "http")
+        self.agent = f"holdfast+unix://{agent.getsockname()}"
+
+    @property
+    def was_reached(self) -> bool:
+        return bool(select.select(self._listening, [], [], 0)[0])
+
+
+@pytest.fixture
+def trap() -> Iterator[Trap]:
+    with (
+        tempfile.TemporaryDirectory() as folder,  # tmp_path can be too long for a socket
+        socket.create_server(("127.0.0.1", 0)) as router,
+        socket.create_server(f"{folder}/agent", family=socket.AF_UNIX) as agent,
+    ):
+        os.utime(f"{folder}/agent", (0, 0))  # an agent that ran before the tests
+        yield Trap(router, agent)
+
+
+def run_pytest(folder: Path, variables: dict[str, str], *arguments: str) -> str:
+    (folder / "pytest.ini").write_text(INI)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "HOLDFAST_"))}
+    environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "XDG_STATE_HOME": str(folder), **variables}
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "asyncio", *arguments]
+    result = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=110, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.parametrize(
+    ("fixture", "is_configured", "arguments"),
+    [
+        ("holdfast_sync_sim", True, []),
+        pytest.param("holdfast_sim", False, [], marks=pytest.mark.long),
+        pytest.param("holdfast_tenant", True, [], marks=pytest.mark.long),
+        pytest.param("holdfast_tenant", False, ["-p", "xdist", "-n", "1"], marks=pytest.mark.long),
+    ],
+)
+def test_application_with_clients_in_a_module_begins_anew_and_reaches_nothing_real(
+    tmp_path: Path, trap: Trap, fixture: str, is_configured: bool, arguments: list[str]
+) -> None:
+    shutil.copytree(PROJECT, tmp_path, dirs_exist_ok=True)
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["holdfast.testing"]')
+    variables = {"REAL_URL": trap.url, "REAL_KEY": KEY, "REAL_AGENT": trap.agent, "KIT_FIXTURE": fixture}
+    variables |= {"REAL_HTTP_URL": trap.http_url, "HOLDFAST_HTTP_URL": trap.http_url}
+    if is_configured:
+        variables |= {"HOLDFAST_URL": trap.url, "HOLDFAST_API_KEY": KEY}
+    assert "33 passed" in run_pytest(tmp_path, variables, "cases.py", *arguments)
+    assert not trap.was_reached
+
+
+FORGETFUL = """
+import pytest, holdfast
+from conftest import client
+
+def test_without_a_fixture():
+    with pytest.raises(holdfast.Forbidden, match="holdfast_sync_sim"):
+        client.try_lock("a")
+"""
+
+
+def test_isolation_of_all_tests_refuses_a_test_without_a_fixture(tmp_path: Path, trap: Trap) -> None:
+    (tmp_path / "conftest.py").write_text("import holdfast.sync\nclient = holdfast.sync.connect()")
+    (tmp_path / "test_it.py").write_text(FORGETFUL)
+    variables = {"HOLDFAST_URL": trap.url, "HOLDFAST_API_KEY": KEY}
+    assert "1 passed" in run_pytest(tmp_path, variables, "-p", "holdfast.testing", "-o", "holdfast_isolation=all")
+    assert not trap.was_reached
+
+
+def test_fault_reaches_a_client_of_an_earlier_simulation_before_its_first_call() -> None:
+    with SyncSimulation():
+        client = holdfast.sync.connect()
+    with SyncSimulation() as sim:
+        sim.cut_off()
+        with sim.skipping(), pytest.raises(holdfast.Unavailable):
+            client.try_lock("a")
+        sim.heal(client)
+        with pytest.raises(holdfast.LockLost), client.lock("a"):
+            sim.expire("a")
+
+
+async def test_fault_reaches_an_asyncio_client_of_an_earlier_simulation_before_its_first_call() -> None:
+    with Simulation():
+        client = await holdfast.connect()
+    assert client.closed
+    with Simulation() as sim:
+        await sim.cut_off()
+        async with sim.skipping():
+            with pytest.raises(holdfast.Unavailable):
+                await client.try_lock("a")
+        await sim.heal(client)
+        async with client.lock("a") as lock:
+            await sim.advance(100)
+            assert lock.held
+
+
+def test_client_of_an_earlier_simulation_leaves_the_session_ids_as_they_are() -> None:
+    kept = []
+    for _ in range(2):
+        with SyncSimulation():
+            client = holdfast.sync.connect()
+            kept.append((client, client.session().id))
+    assert kept[0][1] == kept[1][1]
+
+
+def test_client_of_an_outer_simulation_stays_there() -> None:
+    with SyncSimulation(), holdfast.sync.connect().lock("a") as lock, SyncSimulation():
+        assert lock.held
+        assert holdfast.sync.connect().try_lock("a", renew=False)
+
+
+@pytest.fixture(scope="module")
+def real() -> Iterator[LocalCluster]:
+    with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+        yield cluster
+
+
+def connections_to(cluster: LocalCluster) -> int:
+    return sum(each.raddr == cluster.address and each.status == "ESTABLISHED" for each in psutil.Process().net_connections())
+
+
+@pytest.mark.long
+def test_connected_client_is_cut_off_for_the_simulation_and_returns_afterwards(real: LocalCluster) -> None:
+    with holdfast.sync.connect(real.url, real.api_key) as client:
+        job = client.once("invoices", every=86400)(lambda: "sent")
+        with pytest.raises(holdfast.LockLost), client.lock("held"), SyncSimulation():  # noqa: PT012 - the block's end
+            assert connections_to(real) == 0
+            assert not client.get("held").held
+            assert job() == "sent"
+        assert client.get("held").held  # the block still ran when the kit cut it off, so nothing was released
+        assert job() == "sent"
+
+
+@pytest.mark.long
+async def test_connected_asyncio_client_and_admin_are_cut_off_and_return_afterwards(real: LocalCluster) -> None:
+    async with (
+        holdfast.connect(real.url, real.api_key) as client,
+        holdfast.admin.connect(real.url, real.api_key) as admin,
+    ):
+        lock = await client.lock("task").acquire()
+        with Simulation():
+            await asyncio.sleep(0)
+            assert connections_to(real) == 1  # the admin's
+            assert await lock.acquire(blocking=False)
+            with pytest.raises(holdfast.Forbidden, match="the test kit"):
+                await admin.tenant()
+        assert await lock.locked()
+        assert not lock.held
+        assert await admin.tenant()
+
+
+@pytest.mark.long
+def test_client_that_was_closed_before_the_simulation_is_closed_afterwards(real: LocalCluster) -> None:
+    client = holdfast.sync.connect(real.url, real.api_key)
+    client.close()
+    with SyncSimulation():
+        assert client.try_lock("a", renew=False)
+    with pytest.raises(holdfast.ClientClosed):
+        client.try_lock("a")
+
+
+@pytest.mark.long
+def test_tenant_takes_clients_of_a_real_cluster_and_leaves_those_of_its_own(real: LocalCluster) -> None:
+    with (
+        holdfast.sync.connect(real.url, real.api_key) as outsider,
+        local_cluster() as cluster,
+        holdfast.sync.connect(cluster.url, cluster.api_key) as neighbour,
+    ):
+        with fresh_tenant(cluster), holdfast.sync.connect() as client, client.lock("mine"):
+            assert outsider.get("mine").held
+            assert not neighbour.get("mine").held
+            # Another name for the router, as with a proxy.
+            with holdfast.sync.connect(f"holdfast://localhost:{cluster.address[1]}", cluster.api_key) as relayed:
+                assert not relayed.get("mine").held
+        assert not outsider.get("mine").held
+
+
+MIXED = """
+import holdfast.sync
+client = holdfast.sync.connect(lazy=True)
+job = client.once("mixed", every=86400)(lambda: "sent")
+
+def test_real():
+    assert job() == "sent"
+
+def test_simulated(holdfast_sync_sim):
+    assert job() == "sent"
+
+def test_real_again():
+    assert job() is None
+"""
+
+
+@pytest.mark.long
+def test_tests_without_a_fixture_use_the_cluster_of_the_environment(tmp_path: Path, real: LocalCluster) -> None:
+    (tmp_path / "test_it.py").write_text(MIXED)
+    assert "3 passed" in run_pytest(tmp_path, real.environment, "-p", "holdfast.testing")
