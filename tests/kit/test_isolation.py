@@ -153,14 +153,16 @@ def real() -> Iterator[LocalCluster]:
 
 
 def connections_to(cluster: LocalCluster) -> int:
-    return sum(each.raddr == cluster.address and each.status == "ESTABLISHED" for each in psutil.Process().net_connections())
+    return sum(
+        each.raddr == cluster.address and each.status == "ESTABLISHED" for each in psutil.Process().net_connections()
+    )
 
 
 @pytest.mark.long
 def test_connected_client_is_cut_off_for_the_simulation_and_returns_afterwards(real: LocalCluster) -> None:
     with holdfast.sync.connect(real.url, real.api_key) as client:
         job = client.once("invoices", every=86400)(lambda: "sent")
-        with pytest.raises(holdfast.LockLost), client.lock("held"), SyncSimulation():  # noqa: PT012 - the block's end
+        with pytest.raises(holdfast.LockLost), client.lock("held"), SyncSimulation():
             assert connections_to(real) == 0
             assert not client.get("held").held
             assert job() == "sent"

@@ -64,7 +64,7 @@ def test_the_programs_pass_and_leave_no_process(tmp_path: Path, workers: int) ->
     spread = ["-p", "xdist", "-n", str(workers), "--dist", "each"] if workers else []
     result = python(tmp_path, "-m", "pytest", "-p", "asyncio", "--basetemp", "temporary", *spread)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert f" {12 * (workers or 1)} passed" in result.stdout
+    assert f" {14 * (workers or 1)} passed" in result.stdout
     pids = set((tmp_path / "pids").read_text().split())
     assert len(pids) == 2 * (workers or 1)  # a node and a router
     assert not any(psutil.pid_exists(int(pid)) for pid in pids)

@@ -212,8 +212,11 @@ class Isolation:
             restarter.restart(None, is_guarded=any(thread in self._test_threads for thread in threading.enumerate()))
         elif destination is _CLOSED:
             restarter.close()
+        elif destination.simulated_links is not None:
+            restarter.restart(destination.simulated_links)
         else:
-            restarter.restart(destination.simulated_links or real_links(way_within(destination.rule, origin.way[2])))
+            way = way_within(destination.rule, origin.way[2])
+            restarter.restart(real_links(way), connects=destination is not _SEALED)
 
     def _destination(self, origin: Origin, placement: _Placement) -> Scope | None:
         scope, home = self._current(), placement.home

@@ -45,9 +45,11 @@ class Restarter:
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
         self._make: LinkMaker | None = None
-        self._is_guarded = False
+        self._is_guarded = self._connects = False
         self._histories: weakref.WeakSet[History] = weakref.WeakSet()
         """What the client's claims have learned. A claim that was made at import keeps its first history."""
+        self._listeners: list[Callable[[bool], object]] = []
+        """The ``on_connection`` callbacks of a client for threads."""
         self._link = next(iter(self._parts(Link)), None)
         """The current link of an asyncio client."""
 
@@ -71,13 +73,16 @@ class Restarter:
         for link in self._links():
             _end(link)
 
-    def restart(self, make: LinkMaker | None, *, is_guarded: bool = False) -> None:
+    def restart(self, make: LinkMaker | None, *, is_guarded: bool = False, connects: bool = False) -> None:
         """Begin anew on the links of ``make``, or at the client's own address.
 
         ``is_guarded``: threads of an earlier test still run, so each call checks which thread makes it.
+        ``connects``: a client for threads waits for its connection on first use, so that ``connected`` is true.
         """
-        links, self._make, self._is_guarded = self._links(), make, is_guarded
+        links, self._make, self._is_guarded, self._connects = self._links(), make, is_guarded, connects
         processes = self._parts(ProcessClient)
+        if processes and (holder := processes[-1]._link) is not None:
+            self._listeners = _callbacks_of(holder)
         clients = self._parts(Client) + [process._client for process in processes if process._client is not None]
         self._histories.update(client._claimed for client in clients)
         links += [process.restart(self._new_thread_link) for process in processes]
@@ -99,13 +104,20 @@ class Restarter:
 
     def _new_thread_link(self, process: ProcessClient) -> ThreadLink:
         origin, make = self._origin, self._make
+        service, holder = (part() for part in origin.parts)
+        link: ThreadLink
         if make is None:
-            return _guarded(process._make(), origin.way) if self._is_guarded else process._make()
-        service = self._parts(ProcessClient)[0]
-        if process is not service:
-            return service.link  # instead of the agent
-        link: BlockingLink = make(BlockingLink, origin)
-        add_reporter(link, origin.telemetry, defers=True)
+            link = _guarded(process._make(), origin.way) if self._is_guarded else process._make()
+        elif process is holder and service is not None and service is not holder:
+            link = service.link  # instead of the agent
+        else:
+            link = router = make(BlockingLink, origin)
+            add_reporter(router, origin.telemetry, defers=True)
+        while process is holder and self._listeners:
+            link.listen(self._listeners.pop(0))
+        if self._connects:
+            with contextlib.suppress(HoldfastError):  # the program's own call reports it
+                link.run(link.open(lazy=False))
         return link
 
     # asyncio.
@@ -128,6 +140,11 @@ class Restarter:
     def _current_link(self) -> Link:
         assert self._link is not None
         return self._link
+
+
+def _callbacks_of(link: Any) -> list[Callable[[bool], object]]:
+    """Return the program's callbacks. A link to a router keeps them wrapped in its ``call_back``."""
+    return [each.args[0] for each in link._listeners] if isinstance(link, BlockingLink) else list(link._listeners)
 
 
 def _first_waiter(link: Link) -> Any:

@@ -50,7 +50,7 @@ def test_clients_of_the_module_share_the_service_of_the_test():
 def test_objects_of_the_module_hold_nothing_of_the_last_test():
     assert not app.session.lost.is_set()
     for lock in (app.lock, app.agent_lock, app.session_lock, app.claim):
-        assert not (lock.held or lock.loss or lock.lost.is_set())
+        assert not any([lock.held, lock.loss, lock.lost.is_set()])
         assert lock.acquire(blocking=False)
         assert is_held(lock.name)
     assert app.election.leader() is None
@@ -107,7 +107,7 @@ def test_cached_asyncio_client_and_its_objects_begin_anew_in_another_loop():
         service = await app.service.start()
         assert not service.session.lost.is_set()
         for lock in (service.lock, service.session_lock):
-            assert not (lock.held or lock.loss)
+            assert not any([lock.held, lock.loss])
             assert await lock.acquire(blocking=False)
             assert await asyncio.to_thread(is_held, lock.name)
         assert [await service.report(), await service.report()] == ["sent", None]
