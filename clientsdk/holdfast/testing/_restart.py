@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -91,8 +90,8 @@ class Restarter:
                 _end(link)
         for history in self._histories:
             History.__init__(history)
-        if self._link is not None:
-            self._replace_task_link(self._link)
+        for client in self._parts(Client):
+            self._replace_task_link(client)
 
     # Threads.
 
@@ -122,8 +121,8 @@ class Restarter:
 
     # asyncio.
 
-    def _replace_task_link(self, old: Link) -> None:
-        origin = self._origin
+    def _replace_task_link(self, client: Client) -> None:
+        origin, old = self._origin, self._current_link()
         link: Link = Link(*origin.way) if self._make is None else self._make(Link, origin)
         add_reporter(link, origin.telemetry)
         link.origin, link._listeners = origin, old._listeners
@@ -131,11 +130,11 @@ class Restarter:
         self._link = link
         old.successor = self._current_link
         old.core.ready = False  # which sends its locks to the slow path, where they look for a successor
-        for client in self._parts(Client):
-            terms = client._terms  # its elections share them
-            terms.clear()
-            Client.__init__(client, link)
-            client._terms = terms
+        terms = client._terms  # its elections share them
+        terms.clear()
+        Client.__init__(client, link)
+        client._terms = terms
+        link.end_with(client)
 
     def _current_link(self) -> Link:
         assert self._link is not None
@@ -144,7 +143,8 @@ class Restarter:
 
 def _callbacks_of(link: Any) -> list[Callable[[bool], object]]:
     """Return the program's callbacks. A link to a router keeps them wrapped in its ``call_back``."""
-    return [each.args[0] for each in link._listeners] if isinstance(link, BlockingLink) else list(link._listeners)
+    listeners: list[Any] = link._listeners
+    return [each.args[0] for each in listeners] if isinstance(link, BlockingLink) else list(listeners)
 
 
 def _first_waiter(link: Link) -> Any:
@@ -196,36 +196,31 @@ def _end(link: Any) -> None:
 
 def _end_task_link(link: Link) -> None:
     def end() -> None:
-        link._end_core()
-        if link._connection is not None:
-            link._connection.abort()
-        if link._task is not None:
-            link._task.cancel()
+        link._end()
         ended.set()
 
     ended = threading.Event()
     loop: asyncio.AbstractEventLoop | None = getattr(link, "loop", None)
-    if loop is not None and loop.is_closed():
-        link.forked()  # nobody is left to tell
-        _close_socket(link)
-    elif loop is not None and loop.is_running() and loop is not running_loop():
+    if loop is None or loop is running_loop():
+        link._end()
+    elif loop.is_running():
         loop.call_soon_threadsafe(end)
         ended.wait(LOOP_WAIT_S)
     else:
-        if loop is not None and not loop.is_running():
-            _close_socket(link)
-        end()
+        transport = link._connection.transport if link._connection is not None else None
+        link._hang_up()  # the loop may never run again
+        if loop.is_closed():
+            link.forked()  # nobody is left to tell
+        else:
+            link._end()
+        _close_without_loop(transport)
 
 
-def _close_socket(link: Link) -> None:
-    """Disconnect without the help of the event loop, which may never run again."""
-    transport = link._connection.transport if link._connection is not None else None
-    if transport is None:
-        return
-    with contextlib.suppress(OSError, AttributeError):  # it is closed already
-        transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
-    if link.loop.is_closed():
-        # asyncio has no public way to close the transport of a closed loop, and warns of one that stays open.
-        transport = getattr(getattr(transport, "_ssl_protocol", None), "_transport", transport)
-        with contextlib.suppress(RuntimeError, AttributeError):
-            transport._call_connection_lost(None)  # type: ignore[union-attr]
+def _close_without_loop(transport: Any) -> None:
+    """Close the descriptor. asyncio has no public way to do that without the loop, and warns if it stays open."""
+    transport = getattr(getattr(transport, "_ssl_protocol", None), "_transport", transport)
+    with contextlib.suppress(RuntimeError, AttributeError):
+        transport.abort()
+    with contextlib.suppress(RuntimeError, AttributeError):
+        if transport._loop.is_closed():
+            transport._call_connection_lost(None)

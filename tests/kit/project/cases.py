@@ -58,11 +58,11 @@ def test_objects_of_the_module_hold_nothing_of_the_last_test():
 
 
 @in_the_kit
-def test_claim_of_the_module_forgets_that_it_found_nothing():
+def test_claim_of_the_module_forgets_earlier_failures():
     app.client.offer("jobs/a")
     with pytest.raises(ZeroDivisionError), app.job:
         raise ZeroDivisionError
-    assert not app.job.acquire(blocking=False)
+    assert app.job.acquire(blocking=False)  # only a second failure in a row backs off
 
 
 @in_the_kit
