@@ -246,6 +246,7 @@ class Admin:
     async def close(self) -> None:
         if self._connection is not None:
             self._connection.close()
+            self._connection.abort()  # TLS would wait for the router's response, and the event loop may end first
             self._connection = None
 
     def __del__(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import select
 import shutil
@@ -10,7 +11,9 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -19,6 +22,7 @@ import pytest
 import holdfast
 import holdfast.admin
 import holdfast.sync
+from holdfast._transport.agent_threads import AgentLink
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.testing import Simulation, SyncSimulation, fresh_tenant, local_cluster
 
@@ -212,6 +216,54 @@ def test_tenant_takes_clients_of_a_real_cluster_and_leaves_those_of_its_own(real
             with holdfast.sync.connect(f"holdfast://localhost:{cluster.address[1]}", cluster.api_key) as relayed:
                 assert not relayed.get("mine").held
         assert not outsider.get("mine").held
+
+
+@contextmanager
+def agent_of(url: str) -> Iterator[str]:
+    with tempfile.TemporaryDirectory() as folder:
+        command = [Path(sys.executable).with_name("holdfast"), "agent", "--listen", f"{folder}/agent"]
+        with subprocess.Popen(command, env={**os.environ, "HOLDFAST_URL": url}) as agent:
+            try:
+                deadline = time.monotonic() + 60
+                while not Path(folder, "agent").exists():
+                    assert time.monotonic() < deadline
+                    with pytest.raises(subprocess.TimeoutExpired):
+                        agent.wait(0.05)
+                yield f"holdfast+unix://{folder}/agent"
+            finally:
+                agent.terminate()
+
+
+@pytest.mark.long
+def test_client_of_an_agent_is_cut_off_for_the_simulation_and_returns_afterwards(real: LocalCluster) -> None:
+    with agent_of(real.url) as url, holdfast.sync.connect(url, real.api_key) as client:
+        lock = client.lock("through the agent")
+        with lock:
+            token = lock.token
+        with SyncSimulation() as sim, pytest.raises(holdfast.LockLost), lock:
+            sim.expire(lock.name)
+        with lock:
+            assert lock.token > token
+            assert client.check(lock.name, lock.token)
+
+
+@pytest.mark.long
+def test_agent_that_the_test_has_started_is_used_and_a_cached_client_follows_over_tls() -> None:
+    async def take(client: holdfast.Client) -> holdfast.Lock | None:
+        return await client.try_lock("a", renew=False)
+
+    async def connect() -> holdfast.Client:
+        return await holdfast.connect()
+
+    with LocalCluster(shape=Shape(1, 1, 1), tls=True) as cluster:
+        with fresh_tenant(cluster), agent_of(cluster.url) as url, holdfast.sync.connect(url) as client:
+            assert isinstance(client.lock("a").link, AgentLink)
+            cached = asyncio.run(connect())
+        for _ in range(2):
+            with fresh_tenant(cluster):
+                assert asyncio.run(take(cached))
+        assert connections_to(cluster) == 0
+    gc.collect()  # an open transport would warn
 
 
 MIXED = """

@@ -209,7 +209,8 @@ class Isolation:
             return
         placement.destination, origin.is_deferred = destination, destination is _SEALED
         if destination is None:
-            restarter.restart(None, is_guarded=any(thread in self._test_threads for thread in threading.enumerate()))
+            has_test_threads = any(thread in self._test_threads for thread in threading.enumerate())
+            restarter.restart(None, is_guarded=has_test_threads and origin.way[0] != NOWHERE)
         elif destination is _CLOSED:
             restarter.close()
         elif destination.simulated_links is not None:

@@ -1,6 +1,7 @@
 """A user's tests of ``app.py``. Each runs twice and leaves things behind, which the second run must not find."""
 
 import asyncio
+import functools
 import os
 import queue
 import subprocess
@@ -191,7 +192,8 @@ def test_thread_is_left_behind():
 
 
 def test_thread_that_was_left_behind_is_refused_in_a_test_without_the_kit():
-    for order in (app.send_invoices, app.lock.acquire, app.agent_lock.acquire, holdfast.sync.connect):
+    connect = functools.partial(holdfast.sync.connect, app.REAL_URL, app.REAL_KEY)
+    for order in (app.send_invoices, app.lock.acquire, app.agent_lock.acquire, connect):
         orders.put(order)
         assert isinstance(results.get(timeout=60), holdfast.Forbidden)
     with pytest.raises(holdfast.ClientClosed):
