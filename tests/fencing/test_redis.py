@@ -53,7 +53,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.RedisClu
             node.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
             while node.execute_command("CLUSTER INFO")["cluster_state"] != "ok":
                 time.sleep(0.05)
-        with redis.RedisCluster.from_url(server.url) as cluster:
+        host, _, node_port = server.address.partition(":")
+        with redis.RedisCluster(host, int(node_port)) as cluster:  # one from from_url() does not close its sockets
             yield cluster
     finally:
         server.kill()

@@ -6,7 +6,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from holdfast import InvalidArgument
+from holdfast import InvalidArgument, OutcomeUnknown
 from holdfast.fencing._redis_commands import is_read_only, keys_of
 from holdfast.fencing.redis import execute
 from tests.fencing.test_redis import cluster, server, store  # noqa: F401 - fixtures
@@ -104,9 +104,11 @@ def test_wide_bit_fields_are_exact(store):
 def test_other_large_integers_are_refused_instead_of_rounded(store):
     store.set("a", "x", pxat=2**53 - 1)
     assert execute(store, "cart", 5, ("PEXPIRETIME", "a")) == [2**53 - 1]
-    with pytest.raises(InvalidArgument, match=r"PEXPIRETIME must be below 2\*\*53") as refusal:
+    with pytest.raises(OutcomeUnknown, match=r"PEXPIRETIME must be below 2\*\*53") as refusal:
         execute(store, "cart", 5, ("PEXPIREAT", "a", 2**53 + 1), ("PEXPIRETIME", "a"))
     assert not refusal.value.definite
+    with pytest.raises(InvalidArgument, match=r"PEXPIRETIME must be below 2\*\*53"):
+        execute(store, "cart", 5, ("PEXPIRETIME", "a"))
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

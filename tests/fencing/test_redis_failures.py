@@ -16,7 +16,7 @@ from redis.backoff import NoBackoff
 
 from holdfast import OutcomeUnknown
 from holdfast.fencing import TokenTooOld
-from holdfast.fencing.redis import execute
+from holdfast.fencing.redis import _SCRIPT, execute
 from tests.fencing.cutting_proxy import Cut, CuttingProxy, every_cut
 from tests.fencing.released import released_helper
 from tests.fencing.test_redis import cluster, server, store  # noqa: F401 - fixtures
@@ -139,6 +139,15 @@ def test_large_replies_are_not_kept_and_their_commands_do_not_run_again(resent, 
     assert resent(("LRANGE", "list", 0, -1)) == [[b"z" * 20000]]
 
 
+def test_server_without_cmsgpack_runs_commands_once(resent, store, monkeypatch):
+    script = f"local cmsgpack = nil\n{_SCRIPT}"
+    monkeypatch.setattr("holdfast.fencing.redis._SHA", store.script_load(script))
+    assert execute(store, "total", 6, ("INCR", "total")) == [1]
+    with pytest.raises(OutcomeUnknown):
+        resent(("INCR", "total"))
+    assert store.get("total") == b"2"
+
+
 def test_commands_in_another_database_do_not_run_again(resent, store):
     with pytest.raises(OutcomeUnknown):
         resent(("SELECT", 1), ("INCR", "total"))
@@ -181,6 +190,23 @@ async def test_concurrent_tasks_each_get_their_own_reply(server, store):
     async with redis.asyncio.Redis.from_url(server.url) as client:
         replies = await asyncio.gather(*(execute(client, "total", 6, ("INCR", "total")) for _ in range(20)))
     assert sorted(replies) == [[number] for number in range(1, 21)]
+
+
+async def test_tasks_that_take_turns_leave_one_receipt_per_resource(server, store):
+    names = [f"cart/{number}" for number in range(10)]
+    async with redis.asyncio.Redis.from_url(server.url) as client:
+        for turn in range(10):
+            await asyncio.gather(*(execute(client, name, 6, ("INCR", name)) for name in names[turn:] + names[:turn]))
+    assert store.mget(names) == [b"10"] * 10
+    assert len(store.keys("*:receipt:*")) == 10
+
+
+def test_user_with_permissions_for_release_0_4_0_can_write(server, store):
+    rules = ("on", ">secret", "~holdfast:fence*", "~total", "+eval", "+evalsha", "+get", "+set", "+incr")
+    store.execute_command("ACL", "SETUSER", "limited", *rules)
+    with redis.Redis.from_url(server.url, username="limited", password="secret") as client:
+        assert execute(client, "total", 6, ("INCR", "total")) == [1]
+    assert len(store.keys("*:receipt:*")) == 1
 
 
 @pytest.mark.long

@@ -16,10 +16,13 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from functools import lru_cache
 from hashlib import sha1
+from itertools import count
 from typing import Any, Final, TypeAlias, overload
 
 import redis
@@ -53,25 +56,29 @@ _REFUSED, _RAN, _REPLIES_LOST = range(3)
 # KEYS: the newest token, the receipt if the call writes, the keys of the commands.
 # ARGV: the token, the number of the call or 0 if it only reads, then the length and the words of each command.
 # Tokens are compared as strings, because numbers in Lua are exact only up to 2^53.
+# A receipt is the number of the call, a space, and the result if it is small. fakeredis has no cmsgpack to pack it.
 _SCRIPT: Final = f"""\
 local token, call = ARGV[1], tonumber(ARGV[2])
 
 local function keep(result)
   if call > 0 then
-    local receipt = cmsgpack.pack(call, result)
-    if #receipt > {_RECEIPT_BYTES_MAX} then
-      receipt = cmsgpack.pack(call, {{{_REPLIES_LOST}}})
+    local packed = cmsgpack and cmsgpack.pack(result) or ''
+    if #packed > {_RECEIPT_BYTES_MAX} then
+      packed = ''
     end
-    redis.pcall('SET', KEYS[2], receipt, 'EX', {_RECEIPT_TTL_S})
+    redis.pcall('SET', KEYS[2], ARGV[2] .. ' ' .. packed, 'EX', {_RECEIPT_TTL_S})
   end
   return result
 end
 
 local receipt = call > 0 and redis.call('GET', KEYS[2])
 if receipt then
-  local last_call, result = cmsgpack.unpack(receipt)
-  if call <= last_call then
-    return call == last_call and result or {{{_REPLIES_LOST}}}
+  local space = string.find(receipt, ' ', 1, true)
+  local last_call = tonumber(string.sub(receipt, 1, space - 1))
+  if call == last_call and space < #receipt then
+    return cmsgpack.unpack(string.sub(receipt, space + 1))
+  elseif call <= last_call then
+    return {{{_REPLIES_LOST}}}
   end
 end
 
@@ -108,10 +115,6 @@ end
 return keep(result)
 """
 _SHA: Final = sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest()
-
-_idle_senders: Final[list[tuple[str, int]]] = []
-"""The ID and the last call number of each sender that is not in use. A sender makes one call at a time, so it needs one
-receipt per resource however many calls it makes."""
 
 
 @overload
@@ -190,17 +193,8 @@ class _Call:
         if not self._writes:
             yield [1 + len(self._keys), guard, *self._keys, self._token, 0, *self._words]
             return
-        try:
-            sender, number = _idle_senders.pop()
-        except IndexError:
-            sender, number = secrets.token_hex(8), 0
-        # Copies of a process inherit its senders. The process ID tells forks apart, and the time restored snapshots.
-        number = max(number + 1, time.time_ns() // 1000)
-        receipt = f"{guard}:receipt:{sender}-{os.getpid()}"
-        try:
+        with _receipts_of(os.getpid()).reserve(guard) as (receipt, number):
             yield [2 + len(self._keys), guard, receipt, *self._keys, self._token, number, *self._words]
-        finally:
-            _idle_senders.append((sender, number))
 
     def replies(self, result: list[Any]) -> list[Any]:
         status, *replies = result
@@ -221,12 +215,41 @@ class _Call:
         try:
             return exact_reply(command, reply)
         except OverflowError:
-            error = InvalidArgument(
+            error = OutcomeUnknown if self._writes else InvalidArgument
+            raise error(
                 f"integers in the reply to {keyword(command[0])} must be below 2**53, got {reply!r}, which Lua may "
                 "have rounded. All commands have run; read this value without execute()"
-            )
-            error.definite = not self._writes
-            raise error from None
+            ) from None
+
+
+class _Receipts:
+    """The receipt keys of one process. Calls for a resource share one key unless they overlap."""
+
+    def __init__(self) -> None:
+        self._id = secrets.token_hex(8)
+        self._lock = threading.RLock()
+        self._reserved: set[str] = set()
+        self._last_number = 0
+
+    @contextmanager
+    def reserve(self, guard: str) -> Iterator[tuple[str, int]]:
+        """Yield a key that no other call is using, and a call number above all earlier ones."""
+        keys = (f"{guard}:receipt:{self._id}-{index}" for index in count())
+        with self._lock:
+            key = next(key for key in keys if key not in self._reserved)
+            self._reserved.add(key)
+            # Processes that are restored from one snapshot have the same ID. The time tells their calls apart.
+            number = self._last_number = max(self._last_number + 1, time.time_ns() // 1000)
+        try:
+            yield key, number
+        finally:
+            self._reserved.remove(key)
+
+
+@lru_cache(maxsize=1)
+def _receipts_of(pid: int) -> _Receipts:
+    """Return the receipts of the process ``pid``, so that a forked child does not use its parent's."""
+    return _Receipts()
 
 
 def _guard_of(resource: str) -> str:
