@@ -35,8 +35,8 @@ class Client:
     rollback: Callable[[], Any]
     wait: Callable[[Any], Any] = lambda result: result
 
-    def claim(self, token: int) -> None:
-        self.wait(postgresql.claim(self.connection, "total", token))
+    def commit_token(self, token: int) -> None:
+        self.wait(postgresql.commit_token(self.connection, "total", token))
 
     def fence(self, token: int) -> None:
         self.wait(postgresql.fence(self.connection, "total", token))

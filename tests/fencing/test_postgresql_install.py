@@ -69,7 +69,7 @@ def assert_fences(connection: psycopg.Connection, token: int, level: str = "READ
         connection.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
         postgresql.fence(connection, "total", token)
     with pytest.raises(TokenTooOld):
-        postgresql.claim(connection, "total", token - 1)
+        postgresql.commit_token(connection, "total", token - 1)
 
 
 def psql(url: str, script: str) -> None:
@@ -85,7 +85,7 @@ def dump(url: str, *options: str) -> str:
 @pytest.mark.parametrize("empty", ["TRUNCATE holdfast_fences CASCADE", "DELETE FROM holdfast_fences"])
 def test_emptied_table_admits_any_token(owner, empty, level):
     postgresql.create(owner)
-    postgresql.claim(owner, "total", 100)
+    postgresql.commit_token(owner, "total", 100)
     owner.execute(empty)
     assert_fences(owner, 5, level)
 
@@ -94,7 +94,7 @@ def test_emptied_table_admits_any_token(owner, empty, level):
 def test_cleaning_after_truncate_lets_no_old_token_in(connect, owner, level):
     postgresql.create(owner)
     owner.execute("TRUNCATE holdfast_fences")
-    postgresql.claim(owner, "total", 6)
+    postgresql.commit_token(owner, "total", 6)
     late = connect()
     late.execute(f"BEGIN ISOLATION LEVEL {level}; SELECT FROM holdfast_fences")
     assert owner.execute("SELECT holdfast_fence_clean('2021-01-01')").fetchone() == (1,)
@@ -115,7 +115,7 @@ def test_resources_do_not_wait_for_each_other_after_truncate(connect, owner):
 @pytest.mark.parametrize("with_data", [False, True], ids=["schema only", "with data"])
 def test_restored_dump_works_without_create(url, owner, new_database, with_data):
     postgresql.create(owner)
-    postgresql.claim(owner, "total", 100)
+    postgresql.commit_token(owner, "total", 100)
     restored = new_database()
     psql(restored, dump(url, "--schema-only"))
     if with_data:
@@ -126,11 +126,11 @@ def test_restored_dump_works_without_create(url, owner, new_database, with_data)
 
 def test_create_repairs_renamed_schema(owner):
     postgresql.create(owner)
-    postgresql.claim(owner, "total", 6)
+    postgresql.commit_token(owner, "total", 6)
     owner.execute('ALTER SCHEMA public RENAME TO "New Name"; SET search_path = "New Name"')
     postgresql.create(owner)
     with pytest.raises(TokenTooOld):
-        postgresql.claim(owner, "total", 5)
+        postgresql.commit_token(owner, "total", 5)
 
 
 def test_temporary_table_does_not_hide_tokens(owner):
@@ -156,7 +156,7 @@ def test_create_without_permanent_schema_is_refused(owner, path):
 def test_second_role_is_refused_a_second_table_and_told_how_to_share(connect, owner):
     web, worker = connect("web"), connect("worker")
     postgresql.create(web)
-    postgresql.claim(web, "total", 6)
+    postgresql.commit_token(web, "total", 6)
     with pytest.raises(psycopg.Error, match="already in the schema web") as refused:
         postgresql.create(worker)
     assert refused.value.sqlstate == "HF002"
@@ -164,20 +164,20 @@ def test_second_role_is_refused_a_second_table_and_told_how_to_share(connect, ow
     worker.execute('SET search_path = "$user", public, web')
     postgresql.create(worker)
     with pytest.raises(TokenTooOld):
-        postgresql.claim(worker, "total", 5)
+        postgresql.commit_token(worker, "total", 5)
     assert schemas_with_table(owner) == ["web"]
 
 
 def test_role_with_own_schema_uses_table_in_public(url, connect, owner, capsys):
     postgresql.create(owner)
     owner.execute(GRANT)
-    postgresql.claim(owner, "total", 6)
+    postgresql.commit_token(owner, "total", 6)
     worker = connect("worker")
     postgresql.create(worker)
     main(["postgresql"])
     psql(url_of("worker", url), capsys.readouterr().out)
     with pytest.raises(TokenTooOld):
-        postgresql.claim(worker, "total", 5)
+        postgresql.commit_token(worker, "total", 5)
     assert schemas_with_table(owner) == ["public"]
 
 
@@ -234,7 +234,7 @@ def test_documented_command_fails_if_it_cannot_install(url, owner):
 OLD_CLIENT = """
 import sys, psycopg
 from holdfast.fencing import TokenTooOld, postgresql
-assert not hasattr(postgresql, "claim")
+assert not hasattr(postgresql, "commit_token")
 with psycopg.connect(sys.argv[1]) as connection:
     postgresql.create(connection)
     try:
@@ -262,7 +262,7 @@ def test_upgrade_keeps_tokens_and_old_clients_do_not_undo_it(connect, owner, old
     owner.execute(GRANT)
     postgresql.create(owner)
     with pytest.raises(TokenTooOld):
-        postgresql.claim(owner, "total", 5)
+        postgresql.commit_token(owner, "total", 5)
     assert_fences(connect("worker"), 8)
     for role in ("holdfast", "worker"):
         assert not old_client(role, 7)
@@ -293,4 +293,4 @@ def test_tables_of_two_roles_are_reported_and_can_be_merged(connect, owner, old_
         postgresql.create(connect(role))
     for role in ("web", "worker"):
         with pytest.raises(TokenTooOld):
-            postgresql.claim(connect(role), "total", 6)
+            postgresql.commit_token(connect(role), "total", 6)

@@ -57,9 +57,9 @@ def is_locked(control: psycopg.Connection, resource: str = "total") -> bool:
 
 
 @each_client()
-def test_claim_keeps_earlier_holder_out_after_read_only_rollback(library, url, control):
+def test_commit_token_keeps_earlier_holder_out_after_read_only_rollback(library, url, control):
     with CLIENTS[library](url) as client:
-        client.claim(6)
+        client.commit_token(6)
         assert committed_token(control) == 6
         with client.transaction(commit=False):
             client.run("SET TRANSACTION READ ONLY")
@@ -67,17 +67,17 @@ def test_claim_keeps_earlier_holder_out_after_read_only_rollback(library, url, c
         with pytest.raises(TokenTooOld), client.transaction(commit=True):
             client.fence(5)
         with pytest.raises(TokenTooOld):
-            client.claim(5)
-        client.claim(7)  # the refused claim left no failed transaction behind
+            client.commit_token(5)
+        client.commit_token(7)  # the refused call left no failed transaction behind
         assert committed_token(control) == 7
 
 
 @each_client()
-def test_claim_in_open_transaction_is_refused_and_commits_nothing(library, url, control):
+def test_commit_token_in_open_transaction_is_refused_and_commits_nothing(library, url, control):
     with CLIENTS[library](url) as client, client.transaction(commit=False):
         client.run("UPDATE totals SET value = 1")
         with pytest.raises(holdfast.InvalidArgument, match="outside a transaction"):
-            client.claim(6)
+            client.commit_token(6)
     assert control.execute("SELECT value FROM totals").fetchone() == (0,)
 
 
@@ -111,7 +111,7 @@ def test_first_fence_takes_any_resource_name(url):
         postgresql.fence(connection, name, 2**63 - 1)
         connection.rollback()
         with pytest.raises(TokenTooOld) as refused:
-            postgresql.claim(connection, name, 5)
+            postgresql.commit_token(connection, name, 5)
     assert (refused.value.resource, refused.value.newest) == (name, 2**63 - 1)
 
 
@@ -138,9 +138,9 @@ async def test_gathered_fences_both_lock_their_resource(url, control):
         assert is_locked(control, "b")
 
 
-def test_claim_survives_rollback_to_savepoint(engine, control):
+def test_commit_token_survives_rollback_to_savepoint(engine, control):
     with Session(engine) as session:
-        postgresql.claim(session, "total", 6)
+        postgresql.commit_token(session, "total", 6)
         with session.begin():
             savepoint = session.begin_nested()
             postgresql.fence(session, "total", 6)
@@ -150,34 +150,56 @@ def test_claim_survives_rollback_to_savepoint(engine, control):
     assert control.execute("SELECT value FROM totals").fetchone() == (0,)
 
 
-def test_claim_works_with_autocommit(engine, control):
-    postgresql.claim(control, "total", 5)
+def test_commit_token_works_with_autocommit(engine, control):
+    postgresql.commit_token(control, "total", 5)
     assert committed_token(control) == 5
     with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
-        postgresql.claim(connection, "total", 6)
+        postgresql.commit_token(connection, "total", 6)
     assert committed_token(control) == 6
 
 
 def test_session_in_transaction_of_test_suite_commits_nothing(engine, control):
     with engine.connect() as connection, connection.begin() as outer, Session(connection) as session:
         with pytest.raises(holdfast.InvalidArgument, match="outside a transaction"):
-            postgresql.claim(session, "total", 6)
+            postgresql.commit_token(session, "total", 6)
         postgresql.fence(session, "total", 6)
         session.commit()
         outer.rollback()
     assert committed_token(control) is None
 
 
-def test_claim_in_django_test_case_is_rolled_back_with_the_test(url, control):
+def test_session_that_chooses_its_bind_commits_nothing_in_transaction_of_test_suite(engine, control):
+    class Routing(Session):  # as in Flask-SQLAlchemy
+        def get_bind(self, *arguments, **options):
+            return connection
+
+    with engine.connect() as connection, connection.begin() as outer, Routing() as session:
+        postgresql.fence(session, "total", 6)
+        outer.rollback()
+    assert committed_token(control) is None
+
+
+def test_fence_as_first_statement_of_django_test_is_rolled_back_with_the_test(url, control):
+    class Case(DjangoTestCase):
+        databases = frozenset({"default"})
+
+    with django_connection(url) as connection:
+        blocks = Case._enter_atomics()  # as pytest-django does, without a block around the class
+        postgresql.fence(connection, "total", 6)
+        Case._rollback_atomics(blocks)
+    assert committed_token(control) is None
+
+
+def test_commit_token_in_django_test_case_is_rolled_back_with_the_test(url, control):
     class Case(DjangoTestCase):
         databases = frozenset({"default"})
 
     with django_connection(url) as connection:
         blocks = Case._enter_atomics()
-        postgresql.claim(connection, "total", 6)
+        postgresql.commit_token(connection, "total", 6)
         with pytest.raises(TokenTooOld):
-            postgresql.claim(connection, "total", 5)
-        postgresql.claim(connection, "total", 7)
+            postgresql.commit_token(connection, "total", 5)
+        postgresql.commit_token(connection, "total", 7)
         Case._rollback_atomics(blocks)
     assert committed_token(control) is None
 
@@ -192,9 +214,9 @@ def test_cut_connection_leaves_old_or_new_content(library, url, control):
             token, acknowledged = 10 * number, False
             control.execute("UPDATE totals SET value = 0, copy = 0")
             with CLIENTS[library](url.replace(server, proxy.address)) as client:
-                client.claim(token - 1)  # some libraries connect only now
+                client.commit_token(token - 1)  # some libraries connect only now
                 with proxy.cutting(cut), suppress(Exception):
-                    client.claim(token)
+                    client.commit_token(token)
                     with client.transaction(commit=True):
                         client.fence(token)
                         client.run("UPDATE totals SET value = 1")

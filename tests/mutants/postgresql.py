@@ -19,7 +19,7 @@ def _in_script(old: str, new: str) -> Apply:
 
 MUTANTS = (
     Mutant(
-        "a claim in PostgreSQL not committed", Promise.GATE, patch(Driver, "commit", Driver.rollback), _TRANSACTIONS,
+        "a token in PostgreSQL not committed", Promise.GATE, patch(Driver, "commit", Driver.rollback), _TRANSACTIONS,
     ),
     Mutant(
         "a fence in PostgreSQL commits earlier writes", Promise.REJECTED,

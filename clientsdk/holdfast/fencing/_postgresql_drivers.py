@@ -89,12 +89,14 @@ class _Django(Driver):
 
     def is_idle(self) -> bool:
         self.connection.ensure_connection()
-        return _is_idle(self.connection.connection)
+        # pytest-django begins a test with one block, which sends nothing. Its rollback has to remove the token.
+        blocks = getattr(self.connection, "atomic_blocks", ())  # since Django 4.1
+        return not any(map(_is_around_test, blocks)) and _is_idle(self.connection.connection)
 
     def in_transaction(self) -> bool:
-        if blocks := self.connection.atomic_blocks:
+        if blocks := getattr(self.connection, "atomic_blocks", ()):
             # The blocks that TestCase puts around a test do not count, as for atomic(durable=True).
-            return not getattr(blocks[-1], "_from_testcase", False)
+            return not _is_around_test(blocks[-1])
         return not self.is_idle()
 
     def begin(self) -> None:
@@ -143,7 +145,8 @@ class _SQLAlchemySession(_SQLAlchemy):
     def __init__(self, session: Any) -> None:
         super().__init__(session)
         # Test suites bind a session to a connection whose transaction they roll back. The session may not commit it.
-        self._joined = hasattr(session.bind, "in_transaction") and session.bind.in_transaction()
+        bind = session.get_bind()
+        self._joined = hasattr(bind, "in_transaction") and bind.in_transaction()
 
     def core(self) -> Any:
         return self.connection.connection()
@@ -206,6 +209,10 @@ def _is_idle(connection: Any) -> bool:
         return not connection.is_in_transaction()
     info = getattr(connection, "info", None)
     return getattr(info, "transaction_status", None) == 0 and not getattr(info, "pipeline_status", 0)
+
+
+def _is_around_test(atomic_block: Any) -> bool:
+    return getattr(atomic_block, "_from_testcase", False)
 
 
 def _numbered(statement: str, values: Values) -> str:

@@ -3,7 +3,7 @@
     from holdfast.fencing import postgresql
 
     with client.lock("accounts/7") as lock:
-        postgresql.claim(connection, "accounts/7", lock.token)
+        postgresql.commit_token(connection, "accounts/7", lock.token)
         (balance,) = connection.execute("SELECT balance FROM accounts WHERE id = 7").fetchone()
         with connection.transaction():
             postgresql.fence(connection, "accounts/7", lock.token)
@@ -24,7 +24,7 @@ from holdfast.fencing import TokenTooOld, check_token
 from holdfast.fencing._postgresql_drivers import Driver, Steps, run
 from holdfast.fencing._postgresql_script import install_script
 
-__all__ = ["claim", "create", "fence"]
+__all__ = ["commit_token", "create", "fence"]
 
 _UNDEFINED_FUNCTION: Final = "42883"
 _UNDEFINED_TABLE: Final = "42P01"
@@ -57,13 +57,13 @@ class AsyncConnection(Protocol):
 
 
 @overload
-def claim(connection: AsyncConnection, resource: str, token: int) -> Coroutine[Any, Any, None]: ...
+def commit_token(connection: AsyncConnection, resource: str, token: int) -> Coroutine[Any, Any, None]: ...
 @overload
-def claim(connection: Any, resource: str, token: int) -> None: ...
-def claim(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, None] | None:
+def commit_token(connection: Any, resource: str, token: int) -> None: ...
+def commit_token(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, None] | None:
     """Commit ``token``, so that no earlier holder can change what you read afterwards::
 
-        postgresql.claim(session, "accounts/7", lock.token)
+        postgresql.commit_token(session, "accounts/7", lock.token)
         balance = session.scalar(select(Account.balance).where(Account.id == 7))
 
     Call it after acquiring the lock, outside a transaction. Later reads need no :func:`fence`, and their transactions
@@ -76,9 +76,7 @@ def claim(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
 
     def steps(driver: Driver) -> Steps:
         if driver.in_transaction():
-            raise InvalidArgument(
-                "claim must be called outside a transaction, because it commits the token: commit or roll back first"
-            )
+            raise InvalidArgument("commit_token must be called outside a transaction: commit or roll back first")
         driver.begin()
         try:
             with _translated_errors():
@@ -108,15 +106,15 @@ def fence(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
     that is an error of psycopg's own when the pipeline ends.
 
     If the library has not sent BEGIN yet, as in a new session of SQLAlchemy, the token is committed first, and stays
-    even if the transaction is rolled back. Otherwise it is committed with the transaction: call :func:`claim` before a
-    transaction whose reads you use after a rollback.
+    even if the transaction is rolled back. Otherwise it is committed with the transaction: call :func:`commit_token`
+    before a transaction whose reads you use after a rollback.
     """
     check_token(token)
 
     def steps(driver: Driver) -> Steps:
         if driver.autocommits():
             raise InvalidArgument(
-                "begin a transaction first: a fence lasts until the one that it is in has ended. To read, call claim"
+                "begin a transaction first: a fence lasts until its transaction ends. To read, call commit_token"
             )
         check = (_FENCE, (resource, token))
         with _translated_errors():
@@ -134,7 +132,7 @@ def create(connection: AsyncConnection, *, schema: str | None = None) -> Corouti
 @overload
 def create(connection: Any, *, schema: str | None = None) -> None: ...
 def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any, None] | None:
-    """Install or upgrade what :func:`claim` and :func:`fence` need, unless it is up to date::
+    """Install or upgrade what :func:`commit_token` and :func:`fence` need, unless it is up to date::
 
         with psycopg.connect(url) as connection:
             postgresql.create(connection)
@@ -150,6 +148,9 @@ def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any,
         yield driver.execute(_CREATE.replace("SCRIPT", script) if schema is None else script)
 
     return run(connection, steps)
+
+
+claim = commit_token  # until docs/fencing.md has the new name
 
 
 @contextmanager
