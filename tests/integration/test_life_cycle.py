@@ -30,7 +30,7 @@ def agent(cluster: LocalCluster) -> Iterator[RunningAgent]:
         yield agent
 
 
-@pytest.fixture(params=["router", "agent"])
+@pytest.fixture(params=["router", pytest.param("agent", marks=pytest.mark.long)])
 def run(request: pytest.FixtureRequest, cluster: LocalCluster) -> Run:
     url = cluster.environment["HOLDFAST_URL"]
     if request.param == "agent":
@@ -108,6 +108,7 @@ async def test_block_that_a_signal_handler_ends_at_any_step_holds_nothing(run: R
     await run(INTERRUPTING + program)
 
 
+@pytest.mark.long
 async def test_session_and_client_that_a_signal_handler_leaves_hold_nothing(run: Run) -> None:
     program = """
 def holding(manager, name, **ttl):
@@ -136,6 +137,7 @@ for step in range(6):
     await run(INTERRUPTING + program)
 
 
+@pytest.mark.long
 async def test_interruption_does_not_release_the_grant_of_another_thread(run: Run) -> None:
     program = """
 lock, entered, leave = client.lock(next(names), shared=True), threading.Event(), threading.Event()
@@ -228,6 +230,7 @@ def nothing_is_left():
 """
 
 
+@pytest.mark.long
 async def test_forgotten_client_warns_and_leaves_no_thread_or_descriptor(run: Run) -> None:
     program = """
 def request(use):
@@ -255,6 +258,7 @@ assert not heard, heard
     await run(FORGETTING + program)
 
 
+@pytest.mark.long
 async def test_locks_of_dropped_clients_stay_held_while_their_thread_lives(run: Run) -> None:
     program = """
 def hold():

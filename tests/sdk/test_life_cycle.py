@@ -143,6 +143,7 @@ os._exit(0)
     assert not (await other.get("a")).held
 
 
+@pytest.mark.long
 async def test_program_exits_although_the_timer_of_its_ended_event_loop_is_overdue(service: Service) -> None:
     program = """
 import asyncio, time
@@ -180,6 +181,7 @@ async def test_forgotten_client_warns_and_leaves_no_connection_or_task(service: 
     await until(lambda: asyncio.all_tasks() == before, PATIENCE_S)
 
 
+@pytest.mark.long
 async def test_objects_of_a_dropped_client_keep_it_connected(service: Service) -> None:
     async def client() -> holdfast.Client:
         return await holdfast.connect(service.url, KEY, timeout=2)
@@ -223,6 +225,7 @@ async def test_lock_stays_held_for_its_task_after_object_and_client_were_dropped
         await work_and_end()
 
 
+@pytest.mark.long
 async def test_clients_of_ended_event_loops_leave_no_descriptors(service: Service) -> None:
     program = """
 import asyncio, gc, os
