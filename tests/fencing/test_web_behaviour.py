@@ -6,10 +6,11 @@ import asyncio
 import gc
 import hashlib
 import io
+import itertools
 import json
 import sys
 import tracemalloc
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
 from wsgiref.util import FileWrapper, setup_testing_defaults
 
@@ -283,6 +284,48 @@ async def test_asgi_transaction_ends_before_the_response_and_sees_errors(fence) 
     assert (call.status, ends) == (500, [("commit", None)] * 4 + ["rollback"])
 
 
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+async def test_asgi_transaction_covers_background_tasks_and_does_not_wait_for_the_client(guards, method: str) -> None:
+    events = []
+
+    @asynccontextmanager
+    async def transaction(resource, token):
+        yield
+        events.append("commit")
+
+    response = StreamingResponse([b"x" * 1_000_000] * 3, background=BackgroundTask(events.append, "mail"))
+    call = Call(FencedASGI(response, transaction), 1, method=method, reads=False)
+    await call.has_body.wait()
+    assert events == ["mail", "commit"]
+    call.reads.set()
+    assert await call.result() == (200, b"x" * 3_000_000)
+    call = Call(FencedASGI(Response(background=BackgroundTask(lambda: 1 / 0)), transaction), 1, method=method)
+    with pytest.raises(ZeroDivisionError):
+        await call.task
+    assert (call.status, events) == (None, ["mail", "commit"])
+
+
+async def test_asgi_event_stream_flows_inside_a_transaction_until_the_client_stalls() -> None:
+    response = StreamingResponse(itertools.repeat(b"tick"), media_type="text/event-stream")
+    call = Call(FencedASGI(response, lambda resource, token: nullcontext(), client_timeout=0.01), 1, reads=False)
+    with pytest.raises(TimeoutError):
+        await call.task
+    assert call.has_body.is_set()
+
+
+async def test_asgi_application_that_awaits_the_disconnect_does_not_wait_for_a_paused_client(guards) -> None:
+    async def app(scope, receive, send):
+        await Response("done")(scope, receive, send)
+        while (await receive())["type"] != "http.disconnect":
+            pass
+
+    old = Call(FencedASGI(app, guards), 1, reads=False)
+    await old.has_body.wait()
+    assert await Call(FencedASGI(app, guards), 2).result() == (200, b"done")
+    old.reads.set()
+    assert await old.result() == (200, b"done")
+
+
 async def test_asgi_websocket_is_passed_on_untouched(guards) -> None:
     seen = []
 
@@ -468,14 +511,57 @@ def test_wsgi_exc_info_replaces_only_a_response_that_has_not_begun(guards, impat
     assert is_admitted(impatient, 2)
 
 
-def test_wsgi_file_wrapper_reaches_the_server(guards, impatient) -> None:
+def test_wsgi_file_wrapper_reaches_the_server_and_is_closed_inside_the_guard(guards, impatient) -> None:
+    admitted = []
+
     def app(environ, start_response):
         start_response("200 OK", [])
-        return FileWrapper(io.BytesIO(b"file"))
+        wrapper = FileWrapper(io.BytesIO(b"file"))
+        wrapper.close = lambda: admitted.append(is_admitted(impatient, 2))
+        return wrapper
 
     request = Request(FencedWSGI(app, guards), 1, **{"wsgi.file_wrapper": FileWrapper})
     assert isinstance(request.response, FileWrapper)
-    assert is_admitted(impatient, 2)
+    assert request.result() == (200, b"file")
+    assert (admitted, is_admitted(impatient, 2)) == ([False], True)
+
+
+def test_wsgi_response_of_a_stalled_server_is_closed_before_a_newer_token_is_admitted(guards, impatient) -> None:
+    admitted = []
+    response = flask.Response("done")
+    response.call_on_close(lambda: admitted.append(is_admitted(impatient, 2)))
+    request = Request(FencedWSGI(response, guards), 1)
+    assert is_admitted(guards, 2)
+    assert admitted == [False]
+    assert (request.result(), admitted) == ((200, b"done"), [False])
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+def test_wsgi_transaction_covers_close_and_does_not_wait_for_the_client(method: str) -> None:
+    events = []
+
+    @contextmanager
+    def transaction(resource, token):
+        yield
+        events.append("commit")
+
+    response = flask.Response(b"x" * 100_000 for _ in range(30))
+    response.call_on_close(lambda: events.append("mail"))
+    request = Request(FencedWSGI(response, transaction), 1, REQUEST_METHOD=method)
+    assert events == ["mail", "commit"]
+    assert request.result() == (200, b"x" * 3_000_000)
+    response = flask.Response("done")
+    response.call_on_close(lambda: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        Request(FencedWSGI(response, transaction), 1, REQUEST_METHOD=method)
+    assert events == ["mail", "commit"]
+
+
+def test_wsgi_event_stream_flows_inside_a_transaction() -> None:
+    response = flask.Response(itertools.repeat(b"tick"), content_type="text/event-stream")
+    request = Request(FencedWSGI(response, lambda resource, token: nullcontext()), 1)
+    assert next(request.response) == b"tick"
+    request.response.close()
 
 
 def test_wsgi_transaction_spans_a_streamed_change() -> None:

@@ -17,9 +17,9 @@ from holdfast.fencing import TokenTooOld
 from holdfast.fencing._blocking import current_task, in_thread
 from holdfast.fencing._http import (
     MEMORY_BYTES_MAX,
-    READS,
     Refusal,
     SharableGuard,
+    bytes_to_hold,
     check_body_size,
     number_in,
     refusing_if_busy,
@@ -31,6 +31,8 @@ Send: TypeAlias = Callable[[Message], Awaitable[None]]
 ASGIApplication: TypeAlias = Callable[[Message, Receive, Send], Awaitable[None]]
 T = TypeVar("T")
 
+_MESSAGE_BYTES: Final = 256
+"""The memory that a message takes besides its body."""
 _CHECK_EVERY_S: Final = 0.25
 _GRACE_S: Final = 1.0
 """How long an unfinished response may continue once a newer token waits for it."""
@@ -94,9 +96,9 @@ class _Body:
 class ASGIExchange:
     """Runs the application inside its guard, and passes its response on.
 
-    A sharable guard lasts until the application returns, so it covers background tasks. From the start of the response
-    it admits requests with the same token, and a newer token ends every wait for the client. Any other guard may be a
-    transaction, so it ends before the response to a change is sent.
+    The guard lasts until the application returns, so it covers background tasks. From the start of the response, a
+    sharable guard admits requests with the same token, and a newer token ends every wait for the client. Any other
+    guard may be a transaction, so the response waits for its end.
     """
 
     def __init__(
@@ -107,11 +109,8 @@ class ASGIExchange:
         self._server_receive = receive
         self._server_send = send
         self._timeout_s = timeout_s
-        self._task = current_task()
         self._body = _Body()
-        self._guarded = AsyncExitStack()
         self._sharable: SharableGuard | None = None
-        self._is_released = False
         self._failure: Exception | None = None
         """The error that has ended the response early. Each further ``send`` raises it."""
         self._watcher: asyncio.Task[None] | None = None
@@ -119,12 +118,13 @@ class ASGIExchange:
         self._last_send: asyncio.Task[None] | None = None
         self._unsent: deque[Message] = deque()
         self._hold_bytes = 0
+        self._status = 0
         self._is_error_page = False
         self._bytes_left: int | None = None
         self._is_complete = False
+        self._has_last_message = False
 
     async def run(self, app: ASGIApplication, scope: Message, body_bytes_max: int) -> None:
-        self._hold_bytes = 0 if scope["method"] in READS else MEMORY_BYTES_MAX
         try:
             check_body_size(number_in(header_of(scope, b"content-length")) or 0, body_bytes_max)
             if (header_of(scope, b"expect") or "").lower() == "100-continue":
@@ -152,24 +152,27 @@ class ASGIExchange:
         if isinstance(guard, SharableGuard):
             self._sharable = guard
         try:
-            async with self._guarded:
+            async with AsyncExitStack() as guarded:
                 with refusing_if_busy():
-                    await self._guarded.enter_async_context(guard)
+                    await guarded.enter_async_context(guard)
                 try:
                     await app(scope, self._receive, self._send)
                 except Exception as error:
                     app_error = error
-                    if self._is_error_page or not self._is_complete:
+                    if self._sharable is None or self._is_error_page or not self._is_complete:
                         raise  # a transaction must roll back
+                    return error
         except Exception as error:
-            if error is not app_error or isinstance(error, TokenTooOld):
+            may_be_undone = self._sharable is None and self._status < HTTPStatus.BAD_REQUEST
+            if error is not app_error or isinstance(error, TokenTooOld) or may_be_undone:
                 raise
-        return app_error
+            return error
+        return None
 
     async def _receive(self) -> Message:
         if not self._body.is_replayed:
             return await self._body.replay()
-        if self._failure is None:
+        if self._failure is None and not self._has_last_message:
             async with self._until_superseded():
                 return await self._server_receive()
         return {"type": "http.disconnect"}
@@ -180,39 +183,31 @@ class ASGIExchange:
         self._track(message)
         self._unsent.append(message)
         is_start = message["type"] == "http.response.start"
-        if self._is_released:
-            await self._flush()
-        elif self._is_error_page and (is_start or self._is_complete):
+        if self._is_error_page and (is_start or self._is_complete):
             pass  # Starlette raises the error after its page: a transaction must see it, and TokenTooOld becomes 409
         elif self._sharable is not None:
             if is_start:
                 await in_thread(self._sharable.share)
                 self._watcher = asyncio.create_task(self._watch(self._sharable))
             await self._flush_until_superseded()
-        elif not self._is_complete:
-            if self._hold_bytes <= 0 and not is_start:
-                async with _deadline(self._timeout_s):
-                    await self._flush()
-        elif self._task is not None and current_task() is self._task:  # a guard may depend on the task that entered it
-            try:
-                await self._guarded.aclose()
-            except Exception as error:
-                self._failure = error
-                raise
-            self._is_released = True
-            await self._flush()
+        elif not self._is_complete and self._hold_bytes <= 0 and not is_start:
+            async with _deadline(self._timeout_s):
+                await self._flush()
 
     def _track(self, message: Message) -> None:
         kind, size = message["type"], len(message.get("body", b""))
-        self._hold_bytes -= size + 1
+        self._hold_bytes -= size + _MESSAGE_BYTES
         if kind == "http.response.start":
             may_be_replaced = self._sharable is None or isinstance(sys.exception(), TokenTooOld)
-            self._is_error_page = may_be_replaced and message["status"] == HTTPStatus.INTERNAL_SERVER_ERROR
+            self._status = message["status"]
+            self._is_error_page = may_be_replaced and self._status == HTTPStatus.INTERNAL_SERVER_ERROR
             self._bytes_left = number_in(header_of(message, b"content-length"))
+            self._hold_bytes = bytes_to_hold(header_of(message, b"content-type"))
         elif kind in ("http.response.body", "http.response.pathsend", "http.response.zerocopysend"):
             if self._bytes_left is not None:
                 self._bytes_left -= size
-            self._is_complete = self._is_complete or not message.get("more_body") or self._bytes_left == 0
+            self._has_last_message = not message.get("more_body")
+            self._is_complete = self._is_complete or self._has_last_message or self._bytes_left == 0
 
     async def _flush(self, after: Awaitable[None] | None = None) -> None:
         if after is not None:

@@ -13,9 +13,10 @@ from holdfast.fencing import TokenTooOld, check_token
 
 CHUNK_BYTES: Final = 1 << 16
 MEMORY_BYTES_MAX: Final = 1 << 20
-"""How much of a request body, or of a response that waits for a transaction, is kept in memory."""
+"""How much of a request body is kept in memory."""
+_HELD_BYTES_MAX: Final = 1 << 26
 
-READS: Final = {"GET", "HEAD", "OPTIONS"}
+_READS: Final = {"GET", "HEAD", "OPTIONS"}
 
 
 @runtime_checkable
@@ -61,6 +62,11 @@ def check_body_size(size: int, size_max: int) -> None:
         raise Refusal(HTTPStatus(413), "too-large", f"the request body must be at most {size_max} bytes, got {size}")
 
 
+def bytes_to_hold(content_type: str | None) -> int:
+    """Return how much of a response waits for the end of a guard that may be a transaction."""
+    return 0 if (content_type or "").lower().startswith("text/event-stream") else _HELD_BYTES_MAX
+
+
 def number_in(header: str | None) -> int | None:
     """Return the value of a header that consists of digits."""
     return int(header) if header and header.isascii() and header.isdigit() and len(header) < 20 else None
@@ -68,7 +74,7 @@ def number_in(header: str | None) -> int | None:
 
 def token_of(method: str, header: str | None) -> int | None:
     """Return the request's token, or None for a request that only reads and has none."""
-    if header is None and method in READS:
+    if header is None and method in _READS:
         return None
     token = number_in(header) or 0
     try:

@@ -17,9 +17,9 @@ from holdfast.fencing import TokenTooOld
 from holdfast.fencing._http import (
     CHUNK_BYTES,
     MEMORY_BYTES_MAX,
-    READS,
     Refusal,
     SharableGuard,
+    bytes_to_hold,
     check_body_size,
     number_in,
     refusing_if_busy,
@@ -32,16 +32,17 @@ if TYPE_CHECKING:
 _SOCKET_BYTES: Final = 1 << 16
 """The size of a response that fits into the buffers of a connection, so the server does not wait for the client."""
 _IDLE_S: Final = 0.25
-"""How long a sharable guard is kept while the server has control. The server may wait for a paused client, and some
-test clients never call ``close``."""
+"""How long the server may keep control, perhaps to wait for a paused client, while a newer token waits."""
+_CLOSE_S: Final = 10.0
+"""How long a finished response waits for ``close`` if no newer token arrives. Some test clients never call it."""
 
 
 class WSGIExchange:
     """Runs the application inside its guard, and is the iterable that the server sends.
 
     A watchdog releases a sharable guard if the server keeps control for long. The guard is checked, or entered again,
-    before the application continues. Any other guard may be a transaction, so it is entered once, and ends before the
-    response to a change is sent.
+    before the application continues. Any other guard may be a transaction, so it is entered once, and the response
+    waits for its end. ``close`` runs the application's callbacks, so a finished response is closed inside the guard.
     """
 
     def __init__(self, guard: Callable[[], AbstractContextManager[object]], start_response: StartResponse) -> None:
@@ -63,6 +64,7 @@ class WSGIExchange:
         self._hold_bytes = 0
         self._close: Callable[[], object] | None = None
         self._chunks: Iterator[bytes] | None = None
+        self._is_finished = False
         self._ready: deque[bytes] = deque()
         self._late_error: Exception | None = None
 
@@ -74,15 +76,11 @@ class WSGIExchange:
                 self._exit()
             self._read_body(environ, body_bytes_max)
             self._enter()
-            if self._sharable is None and environ["REQUEST_METHOD"] not in READS:
-                self._hold_bytes = MEMORY_BYTES_MAX
             result = app(environ, self._start_response)
             self._close = getattr(result, "close", None)
-            wrapper = environ.get("wsgi.file_wrapper")
-            if isinstance(wrapper, type) and isinstance(result, wrapper) and not self._ready:
-                self._exit()  # the server sends the file itself, perhaps with sendfile
+            if self._adopt_file(result, environ.get("wsgi.file_wrapper")):
+                self._pause()
                 self._send_head()
-                self._body.close()
                 return result
             self._chunks = iter(result)
             self._advance(whole=isinstance(result, list | tuple) or getattr(result, "streaming", None) is False)
@@ -107,7 +105,7 @@ class WSGIExchange:
         except BaseException as error:
             self._chunks = None
             if self._sharable is None:
-                self._exit(error)
+                self._end(error)
             self._pause()
             raise
         if not self._ready:
@@ -122,13 +120,25 @@ class WSGIExchange:
 
     def _end(self, error: BaseException | None) -> None:
         """Close the application's iterable, as WSGI requires even if the guard can no longer be entered."""
-        close, self._close, self._chunks = self._close, None, None
+        with self._mutex:
+            self._idle_since = None
+            close, self._close, self._chunks = self._close, None, None
         with self._body, ExitStack() as stack:
             stack.callback(self._exit, error)
             if close is not None:
                 stack.callback(close)
                 with suppress(TokenTooOld, TimeoutError):
                     self._resume()
+
+    def _adopt_file(self, result: Any, wrapper: object) -> bool:
+        """Return whether the server may send ``result`` itself, as with sendfile. If so, take over its ``close``."""
+        if self._sharable is None or self._ready or not (isinstance(wrapper, type) and isinstance(result, wrapper)):
+            return False
+        try:
+            result.close = self.close  # type: ignore[attr-defined]
+        except AttributeError:
+            return False
+        return True
 
     def _read_body(self, environ: WSGIEnvironment, size_max: int) -> None:
         length = number_in(str(environ.get("CONTENT_LENGTH") or "").strip())
@@ -182,8 +192,21 @@ class WSGIExchange:
     def _watch(self, stop: threading.Event) -> None:
         while not stop.wait(_IDLE_S / 2):
             with self._mutex:
-                if not stop.is_set() and self._idle_since is not None and time.monotonic() - self._idle_since > _IDLE_S:
+                idle_s = 0 if self._idle_since is None else time.monotonic() - self._idle_since
+                if stop.is_set() or idle_s <= _IDLE_S:
+                    continue
+                if not self._is_finished:
+                    self._exit()  # only the server's thread may close a generator that is still running
+                elif idle_s > _CLOSE_S or self._is_superseded():
+                    self._close_early()
                     self._exit()
+
+    def _is_superseded(self) -> bool:
+        try:
+            self._sharable.check()
+        except (TokenTooOld, OSError, ValueError):
+            return True
+        return False
 
     def _resume(self) -> None:
         """Prepare to give control to the application. Raise ``TokenTooOld`` if a newer token has arrived."""
@@ -215,17 +238,24 @@ class WSGIExchange:
 
     def _finish(self) -> None:
         """End the guard after the last chunk, or keep it for ``close``, which runs the application's callbacks."""
-        if self._close is None or self._sharable is None:
-            self._exit()
-        elif self._ready and self._size > _SOCKET_BYTES:
-            close, self._close = self._close, None
-            try:
-                close()  # early, because the server may wait for the client before it gets to that
-            except Exception as error:  # noqa: BLE001 - close() raises it
-                self._late_error = error
+        self._is_finished = True
+        may_stall = self._ready and self._size > _SOCKET_BYTES
+        if self._close is None or self._sharable is None or may_stall:
+            self._close_early()
             self._exit()
         else:
             self._pause()
+
+    def _close_early(self) -> None:
+        """Close the application's iterable while the guard lasts, and keep any error for the server's ``close``."""
+        close, self._close = self._close, None
+        try:
+            if close is not None:
+                close()
+        except Exception as error:
+            if self._sharable is None:
+                raise  # a transaction must roll back
+            self._late_error = error
 
     @property
     def _may_send(self) -> bool:
@@ -247,6 +277,8 @@ class WSGIExchange:
         self._size = 0
         lengths = (number_in(str(value)) for name, value in headers if name.lower() == "content-length")
         self._length = next(lengths, None)
+        if self._sharable is None:
+            self._hold_bytes = bytes_to_hold({name.lower(): value for name, value in headers}.get("content-type"))
         return self._write
 
     def _send_head(self) -> None:

@@ -11,7 +11,7 @@ that you trust: a token above all others keeps everybody else out.
 
 ``guards`` is :func:`holdfast.fencing.files.guards_in`, :func:`holdfast.fencing.redis.guards`, or a function of your own
 that takes a resource and a token and returns a context manager. The application runs in its block. A guard of your own
-may be a transaction: it ends before the response is completed. ``resource`` names what a request is about, by default
+may be a transaction, so the response waits for its end. ``resource`` names what a request is about, by default
 its path. If it returns None, the request is passed on.
 
 The request body is received before the guard is entered, so a client that is paused in its upload holds nothing. A body
