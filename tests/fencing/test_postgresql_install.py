@@ -277,6 +277,8 @@ def test_role_that_may_not_upgrade_uses_old_functions(connect, owner, old_client
     assert old_client("holdfast", 6)
     owner.execute(f"{GRANT}; TRUNCATE holdfast_fences")
     worker = connect("worker")
+    with pytest.raises(psycopg.Error, match="Upgrade holdfast_fence with"):
+        postgresql.commit_token(worker, "total", 5)
     postgresql.create(worker)
     assert_fences(worker, 5)
     assert schemas_with_table(owner) == ["public"]

@@ -163,4 +163,6 @@ def _translated_errors() -> Iterator[None]:
             raise TokenTooOld(late[2], int(late[1]), int(late[3])) from None
         if getattr(cause, "sqlstate", getattr(cause, "pgcode", None)) in (_UNDEFINED_FUNCTION, _UNDEFINED_TABLE):
             error.add_note("Install it with holdfast.fencing.postgresql.create(connection)")
+        elif "which has seen <NULL>" in str(cause):  # the functions of release 0.4.0, after TRUNCATE
+            error.add_note("Upgrade holdfast_fence with holdfast.fencing.postgresql.create(connection)")
         raise
