@@ -150,9 +150,6 @@ def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any,
     return run(connection, steps)
 
 
-claim = commit_token  # until docs/fencing.md has the new name
-
-
 @contextmanager
 def _translated_errors() -> Iterator[None]:
     try:
