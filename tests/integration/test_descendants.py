@@ -47,7 +47,7 @@ class Scene:
         (folder / "worker").write_text(WORKER)
 
     def start(self, script, *options, prefix=()):
-        command = [*prefix, HOLDFAST, "lock", self.name, *options, "--", "sh", "-c", script]
+        command = [*prefix, HOLDFAST, "lock", self.name, "--kill-after", "1m", *options, "--", "sh", "-c", script]
         self.process = subprocess.Popen(command, env=self.settings, cwd=self.folder, start_new_session=True)
         return self.worker()
 
@@ -88,6 +88,36 @@ def test_term_reaches_every_descendant_and_the_lock_waits_for_it(scene, shape):
     scene.process.terminate()
     scene.check_held_until_the_worker_ends(worker)
     assert scene.process.wait(20) == -signal.SIGTERM
+
+
+def test_descendant_that_outlasts_term_is_killed_in_the_end(scene):
+    worker = scene.start(SHAPES["double_fork"], "--kill-after", "200ms")
+    scene.process.terminate()
+    scene.check_next_holder_is_alone(worker)
+    assert scene.process.wait(20) == -signal.SIGTERM
+
+
+@pytest.mark.long
+def test_loss_kills_a_descendant_that_is_awaited_after_term(scene):
+    worker = scene.start(SHAPES["double_fork"], "--ttl", "3s", "--kill-after", "1h")
+    scene.process.terminate()
+    scene.wait_for("asked")
+    scene.client.force_release(scene.name)
+    scene.check_next_holder_is_alone(worker)
+    assert scene.process.wait(20) == 70
+
+
+def test_descendant_is_awaited_if_the_command_obeys_term_before_the_wrapper_sees_it(scene):
+    # A service manager signals all processes at once, and the wrapper may be the last to run.
+    worker = scene.start("trap 'exit 0' TERM; echo $$ > shell; " + SHAPES["new_session"], "--ttl", "60s")
+    shell = int((scene.folder / "shell").read_text())
+    scene.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, scene.process.pid, os.WSTOPPED)
+    scene.process.terminate()
+    os.kill(shell, signal.SIGTERM)
+    wait_until(lambda: not os.path.exists(f"/proc/{shell}"), "the command to be reaped")
+    scene.process.send_signal(signal.SIGCONT)
+    scene.check_held_until_the_worker_ends(worker)
 
 
 def test_stopped_descendant_is_continued_to_handle_term(scene):

@@ -136,6 +136,59 @@ while (info := sigwaitinfo([SIGINT, SIGQUIT])).si_signo == SIGINT:
         assert shell.shown.count("interrupt") == 1
 
 
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
+def test_signal_to_the_group_on_a_terminal_arrives_once(wrappers, settings, number):
+    program = f"""
+from signal import *
+pthread_sigmask(SIG_BLOCK, [{number:d}, SIGALRM])
+print("ready")
+for count in range(1, 100):
+    info = sigwaitinfo([{number:d}, SIGALRM])
+    print(count, "alarm" if info.si_signo == SIGALRM else "direct" if info.si_pid == {os.getpid()} else "forwarded")
+"""
+    with Terminal(f"exec $W {PYTHON} -c '{program}'", {**settings, "W": wrappers["lock"]}) as shell:
+        shell.expect("ready")
+        shell.process.send_signal(signal.SIGALRM)
+        shell.expect("1 alarm")
+        for count in (2, 4):
+            os.killpg(shell.process.pid, number)
+            shell.expect(f"{count} direct")
+            shell.process.send_signal(signal.SIGALRM)  # a second copy would come before this
+            shell.expect(f"{count + 1} alarm")
+        shell.process.send_signal(number)
+        shell.expect("6 forwarded")
+
+
+@pytest.mark.parametrize("prefix", ["", "setsid"])
+def test_term_passes_through_nested_wrappers_once(wrappers, settings, prefix):
+    program = """
+import os
+from signal import *
+pthread_sigmask(SIG_BLOCK, [SIGTERM])
+with open(f"/proc/{os.getppid()}/stat") as file:
+    wrapper = int(file.read().rpartition(")")[2].split()[1])
+print("ready")
+print("from the inner wrapper:", sigwaitinfo([SIGTERM]).si_pid == wrapper)
+print("again:", sigtimedwait([SIGTERM], 0.3))
+"""
+    script = f"exec $W {prefix} {HOLDFAST} lock test/{secrets.token_hex(4)} -- {PYTHON} -c '{program}'"
+    with Terminal(script, {**settings, "W": wrappers["lock"]}) as shell:
+        shell.expect("ready")
+        shell.process.terminate()
+        assert shell.finish() == 0
+        assert "from the inner wrapper: True" in shell.shown
+        assert "again: None" in shell.shown
+
+
+def test_term_to_the_wrappers_children_stops_the_command(terminal):
+    with terminal("exec $W sh -c 'echo ready; exec sleep 60'") as shell:
+        shell.expect("ready")
+        with open(f"/proc/{shell.process.pid}/task/{shell.process.pid}/children") as children:
+            for child in children.read().split():
+                os.kill(int(child), signal.SIGTERM)
+        assert shell.finish() in (-signal.SIGTERM, 128 + signal.SIGTERM)
+
+
 def test_command_prompts_on_the_terminal_while_stdin_is_a_pipe(terminal):
     with terminal("echo data | $W sh -c 'echo prompt; read word < /dev/tty; echo got $word $(cat)'") as shell:
         shell.expect("prompt")

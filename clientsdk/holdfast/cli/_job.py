@@ -12,7 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from holdfast.cluster import Guardian
@@ -25,6 +25,21 @@ _PR_SET_CHILD_SUBREAPER = 36
 _POLL_S = 0.05
 
 
+def _is_reaper(process: Process) -> bool:
+    try:
+        words = Path(f"/proc/{process.pid}/cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return False
+    return len(words) > 3 and words[3].endswith(b"/holdfast/cli/_reaper.py")
+
+
+def _without_nested_jobs(members: list[Process]) -> list[Process]:
+    """Leave out the descendants of a ``holdfast`` that runs a command within the job. It forwards signals itself."""
+    nested = {process.parent for process in members if _is_reaper(process)} & {process.pid for process in members}
+    theirs = {process.pid for process in with_descendants(members, lambda process: process.parent in nested)}
+    return [process for process in members if process.pid not in theirs]
+
+
 class Job:
     """The processes of one command, which runs as a child of :mod:`holdfast.cli._reaper`.
 
@@ -32,7 +47,14 @@ class Job:
     the command's process group, the processes that were seen in the job before, and the descendants of both.
     """
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], guardian: Guardian) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        guardian: Guardian,
+        on_signal: Callable[[int], None],
+    ) -> None:
+        self._on_signal = on_signal
         self._command = command
         self._environment = environment
         self._guardian = guardian
@@ -51,7 +73,7 @@ class Job:
     async def start(self, *, own_group: bool, mask: Iterable[int], relayed: Sequence[int]) -> None:
         """Start the command with the signal mask ``mask``. Raises :class:`Stop` if it cannot be run.
 
-        The signals ``relayed`` reach this process when they are sent to the command's parent.
+        The signals ``relayed`` are passed to ``on_signal`` when they are sent to the command's parent.
         """
         try:
             channel = self._start_reaper(own_group)
@@ -63,7 +85,7 @@ class Job:
         self._transport = transport
         command = [os.fsencode(word) for word in self._command]
         environment = {os.fsencode(name): os.fsencode(value) for name, value in self._environment.items() if name}
-        transport.write(marshal.dumps((command, environment, [*map(int, mask)], [*map(int, relayed)], os.getpid())))
+        transport.write(marshal.dumps((command, environment, [*map(int, mask)], [*map(int, relayed)])))
         self._pid = await self._read_report()
 
     def _start_reaper(self, own_group: bool) -> socket.socket:
@@ -104,9 +126,11 @@ class Job:
     async def _read_report(self) -> int | None:
         """Return the number in the reaper's next report, or None if the reaper has ended."""
         try:
-            word, _, value = (await self._reports.readline()).partition(b" ")
+            while (line := await self._reports.readline()).startswith(b"signal "):
+                self._on_signal(int(line.split()[1]))
         except ConnectionError:
             return None
+        word, _, value = line.partition(b" ")
         if word == b"failed":
             raise self._failure(int(value))
         return int(value) if word else None
@@ -141,23 +165,24 @@ class Job:
         """Return the ids of the processes that have not ended."""
         return [process.pid for process in self._find() if not process.zombie]
 
-    def notify(self, number: int) -> None:
-        """Send a signal to the processes of the job that are in the command's process group."""
+    def notify(self, number: int, informed: int | None = None) -> None:
+        """Send a signal to the job's processes in the command's group, unless that is the group ``informed``."""
         table = read_processes()
-        members = self._find(table)
-        groups = {process.group for process in members if process.pid == self._pid}
-        self._send(number, [process for process in members if process.group in groups], table)
+        members = _without_nested_jobs(self._find(table))
+        groups = {process.group for process in members if process.pid == self._pid} - {informed}
+        if table or informed is None:
+            self._send(number, [process for process in members if process.group in groups], table)
 
-    def ask_to_end(self, number: int, *, from_terminal: bool = False) -> None:
-        """Send a signal to all processes. If it came from the terminal, our own process group has it already."""
+    def ask_to_end(self, number: int, informed: int | None = None) -> None:
+        """Send a signal to all processes, except those of the group ``informed``, which has it already."""
         table = read_processes()
         members = self._find(table)
-        for process in members:
+        recipients = _without_nested_jobs(members)
+        for process in recipients:
             if self._asked_to_end.get(process.identity) != signal.SIGTERM:
                 self._asked_to_end[process.identity] = number
-        if table or not from_terminal:
-            informed = os.getpgrp() if from_terminal else None
-            self._send(number, [process for process in members if process.group != informed], table)
+        if table or informed is None:
+            self._send(number, [process for process in recipients if process.group != informed], table)
         self._send(signal.SIGCONT, members, table)  # a stopped process cannot act on the signal
 
     def terminate_rest(self, *, patient: bool) -> None:

@@ -2,7 +2,8 @@
 
 It is a program of its own, because the ``holdfast`` process may have other children and may be killed. Its argument is
 the descriptor of a socket, from which it reads the command. It reports there in lines: ``started PID``, ``failed
-ERRNO`` and ``ended RETURNCODE``. It starts with all signals blocked, and exits when it has no children left.
+ERRNO``, ``signal NUMBER`` and ``ended RETURNCODE``. It starts with all signals blocked, and exits when it has no
+children left.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import marshal
 import os
 import signal
 import sys
+from collections.abc import Callable
 
 
 def _execute(command: list[bytes], environment: dict[bytes, bytes]) -> int:
@@ -45,16 +47,11 @@ def _restore_signals(mask: list[int]) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _relay(numbers: list[int], parent: int) -> None:
+def _relay(numbers: list[int], report: Callable[[bytes, int], None]) -> None:
     """Pass signals on to the ``holdfast`` process, for a command that signals its parent."""
-
-    def relay(number: int, frame: object) -> None:
-        if os.getppid() == parent:
-            os.kill(parent, number)
-
     for number in numbers:
         if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, relay)
+            signal.signal(number, lambda received, frame: report(b"signal", received))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
 
 
@@ -65,7 +62,7 @@ def main(channel: int) -> None:
 
     os.set_inheritable(channel, False)
     with open(channel, "rb", closefd=False) as source:
-        command, environment, mask, relayed, parent = marshal.load(source)  # noqa: S302 - written by the parent
+        command, environment, mask, relayed = marshal.load(source)  # noqa: S302 - written by the parent
     try:
         child = os.fork()
     except OSError as error:
@@ -77,8 +74,8 @@ def main(channel: int) -> None:
         return
     # The command stays in the process group and session. This process must survive signals that are sent to them.
     os.setsid()
-    _relay(relayed, parent)
     report(b"started", child)
+    _relay(relayed, report)
     with contextlib.suppress(ChildProcessError):
         while True:
             pid, status = os.wait()

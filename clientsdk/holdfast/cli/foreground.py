@@ -10,13 +10,12 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 from collections.abc import Callable, Mapping, Sequence
 
 from holdfast.cluster import Guardian
 
 from ._job import Job
-from ._keyboard import Keyboard, foreground_group, probably_typed
+from ._terminal import GroupSignals, foreground_group
 from .exits import Signalled, exit_of_status
 from .output import note
 
@@ -26,6 +25,8 @@ FORWARDED = tuple(getattr(signal, f"SIG{name}") for name in _ENDING if hasattr(s
 _REQUESTS_TO_END = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 LINGER_S = 5.0
 """How long a process that outlives a stopped command may handle INT, HUP or QUIT before it gets TERM."""
+KILL_AFTER_S = 10.0
+_SETTLE_S = 0.001
 
 
 class Foreground:
@@ -34,6 +35,7 @@ class Foreground:
 
     ``may_resume`` is called when this process continues after it was stopped. If it returns false, the job is killed.
     ``grace_s``: how long the job may take to end after TERM or HUP was forwarded to it; None for ever.
+    ``kill_after_s``: how long other processes of the job may outlive a command that was stopped.
     """
 
     def __init__(
@@ -44,10 +46,13 @@ class Foreground:
         *,
         may_resume: Callable[[], bool] = lambda: True,
         grace_s: float | None = None,
+        kill_after_s: float = KILL_AFTER_S,
     ) -> None:
-        self._job = Job(command, {**os.environ, **environment}, guardian)
+        self._job = Job(command, {**os.environ, **environment}, guardian, self._forward)
         self._may_resume = may_resume
         self._grace_s = grace_s
+        self._kill_after_s = kill_after_s
+        self._group_signals: GroupSignals | None = None
         self._loop = asyncio.get_running_loop()
         self._running = False
         self._doomed = False
@@ -56,7 +61,7 @@ class Foreground:
         self._received: set[int] = set()
         self._early: list[int] = []
         """Signals that came before the command ran."""
-        handle(self._loop, FORWARDED, lambda number: self._forward(number, probably_typed(number)))
+        handle(self._loop, FORWARDED, self._on_signal)
         handle(self._loop, [signal.SIGCONT], self._continued)
 
     async def run(self) -> int:
@@ -66,15 +71,15 @@ class Foreground:
         """
         has_terminal = foreground_group() is not None
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
-        keyboard = Keyboard(self._forward) if has_terminal and sys.platform == "linux" else None
+        self._group_signals = GroupSignals() if has_terminal else None
         try:
             await self._job.start(own_group=not has_terminal, mask=mask, relayed=FORWARDED)
             self._running = True
             for number in self._early:
                 self.signal(number)
             status = await self._job.wait_for_command()
-            if keyboard is not None:
-                keyboard.poll()
+            # A signal may have reached both the command and this process. The loop calls its handler before a timer.
+            await asyncio.sleep(_SETTLE_S)
             if self._was_stopped(status):
                 await self._end_descendants()
         except BaseException:
@@ -83,41 +88,40 @@ class Foreground:
         finally:
             self._running = False
             self._job.close()
-            if keyboard is not None:
-                keyboard.close()
+            if self._group_signals is not None:
+                self._group_signals.close()
         if self._interrupted and status != 0:
             return Signalled(signal.SIGINT)
         return Signalled(-status) if -status in self._received else exit_of_status(status)
 
-    def signal(self, number: int) -> None:
-        """Send KILL or a request to end to the whole job, and any other signal to the command's process group."""
+    def signal(self, number: int, informed: int | None = None) -> None:
+        """Send KILL or a request to end to the whole job, and any other signal to the command's process group.
+
+        ``informed`` is a process group that has got the signal already.
+        """
         if not self._running:
             self._early.append(number)
         elif number == signal.SIGKILL:
             self._job.kill()
         elif number in _REQUESTS_TO_END:
-            self._job.ask_to_end(number)
+            self._job.ask_to_end(number, informed)
         else:
-            self._job.notify(number)
+            self._job.notify(number, informed)
 
     def doomed(self) -> None:
         """Make :meth:`run` end and await the command's descendants, however the command ends."""
         self._doomed = True
 
-    def _forward(self, number: int, typed: bool) -> None:
+    def _on_signal(self, number: int) -> None:
+        self._forward(number, to_group=self._group_signals is not None and self._group_signals.take(number))
+
+    def _forward(self, number: int, *, to_group: bool = False) -> None:
         self._received.add(number)
-        self._interrupted |= typed and number == signal.SIGINT
+        self._interrupted |= to_group and number == signal.SIGINT
         if number in _REQUESTS_TO_END:
             self.doomed()
-        if typed and self._running:
-            self._job.ask_to_end(number, from_terminal=True)
-        else:
-            self.signal(number)
-        if number in (signal.SIGTERM, signal.SIGHUP):
-            self._kill_after_grace()
-
-    def _kill_after_grace(self) -> None:
-        if self._grace_s is not None:
+        self.signal(number, os.getpgrp() if to_group else None)
+        if number in (signal.SIGTERM, signal.SIGHUP) and self._grace_s is not None:
             self._loop.call_later(self._grace_s, self.signal, signal.SIGKILL)
 
     def _continued(self, number: int) -> None:
@@ -129,7 +133,7 @@ class Foreground:
         return self._doomed or (bool(self._received) and status != 0) or -status in (signal.SIGKILL, *FORWARDED)
 
     async def _end_descendants(self) -> None:
-        self._kill_after_grace()
+        self._loop.call_later(self._kill_after_s, self._kill_descendants)
         self._job.terminate_rest(patient=True)
         explained = False
         while not await self._job.wait_for_all(LINGER_S):
@@ -137,6 +141,11 @@ class Foreground:
                 explained = True
                 note(f"waiting for processes that the command started: {' '.join(map(str, self._job.running()))}")
             self._job.terminate_rest(patient=False)
+
+    def _kill_descendants(self) -> None:
+        if self._running and (pids := self._job.running()):
+            self._job.kill()
+            note(f"killed processes that outlived the command by {self._kill_after_s:g} s: {' '.join(map(str, pids))}")
 
 
 def handle(loop: asyncio.AbstractEventLoop, numbers: Sequence[int], action: Callable[[int], None]) -> None:

@@ -18,7 +18,7 @@ from . import credentials
 from .admin import Reason, Tenant, ask, collect
 from .durations import seconds
 from .exits import Exit, Stop
-from .lock import hold
+from .lock import KILL_AFTER, KillAfter, hold
 from .output import Json, note, print_json, print_rows, printable
 
 T = TypeVar("T")
@@ -72,6 +72,7 @@ def steal(
     wait: Annotated[str, typer.Option(help="How long to wait until the holder has stopped.")] = "30s",
     reason: Reason = "",
     now: Now = False,
+    kill_after: KillAfter = KILL_AFTER,
 ) -> int:
     """Take the lock NAME from its holder, and run CMD under it.
 
@@ -86,6 +87,7 @@ def steal(
             ),
             command,
             ttl_s,
+            seconds(kill_after),
         )
     )
 

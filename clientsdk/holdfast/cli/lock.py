@@ -22,7 +22,7 @@ from holdfast.recipes.once import Once
 from . import credentials
 from .durations import seconds
 from .exits import Exit, Signalled, Stop
-from .foreground import FORWARDED, Foreground, handle
+from .foreground import FORWARDED, KILL_AFTER_S, Foreground, handle
 from .lease_watch import LeaseWatch
 from .output import note, printable
 
@@ -30,6 +30,10 @@ T = TypeVar("T")
 RELEASE_TIMEOUT_S = 1.0
 SILENT_S = 1.0
 """How long a command waits for its lock before it says for whom."""
+KILL_AFTER = f"{KILL_AFTER_S:g}s"
+KillAfter = Annotated[
+    str, typer.Option(help="After a signal has ended CMD: how long the processes that it started may take to end.")
+]
 
 
 def lock(
@@ -56,6 +60,7 @@ def lock(
     tolerance: Annotated[
         str | None, typer.Option(help="With --once-per: a start this long before a window counts for that window.")
     ] = None,
+    kill_after: KillAfter = KILL_AFTER,
 ) -> int:
     """Run CMD while holding the lock NAME.
 
@@ -98,11 +103,15 @@ def lock(
             ).acquire()
         return client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata).acquire()
 
-    return asyncio.run(hold(name, acquire, command, ttl_s))
+    return asyncio.run(hold(name, acquire, command, ttl_s, seconds(kill_after)))
 
 
 async def hold(
-    name: str, acquire: Callable[[holdfast.Client, str], Awaitable[holdfast.Lock]], command: list[str], ttl_s: float
+    name: str,
+    acquire: Callable[[holdfast.Client, str], Awaitable[holdfast.Lock]],
+    command: list[str],
+    ttl_s: float,
+    kill_after_s: float = KILL_AFTER_S,
 ) -> int:
     """Run a command under the lock ``name`` that ``acquire(client, metadata)`` gets; the command's exit code.
 
@@ -126,7 +135,7 @@ async def hold(
             if told:
                 raise _stopped(told)
             held.in_block = True
-            code = await _run(held, command, ttl_s)
+            code = await _run(held, command, ttl_s, kill_after_s)
             # From here on Ctrl-C cuts nothing short, but it still has to stop a calling script.
             handle(asyncio.get_running_loop(), [signal.SIGINT], told.append)
             if code == 0 and isinstance(held, Once) and held.retry:
@@ -138,7 +147,7 @@ async def hold(
     return Signalled(told[0]) if told else code
 
 
-async def _run(held: holdfast.Lock, command: list[str], ttl_s: float) -> int:
+async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after_s: float) -> int:
     environment = {
         "HOLDFAST_LOCK_NAME": held.name,
         "HOLDFAST_LOCK_TOKEN": str(held.token),
@@ -150,7 +159,9 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float) -> int:
     lost = asyncio.ensure_future(held.lost)
     try:
         watch = LeaseWatch(ttl_s, held.remaining, lost, guardian)
-        foreground = Foreground(command, environment, guardian, may_resume=lambda: held.remaining() > 0)
+        foreground = Foreground(
+            command, environment, guardian, may_resume=lambda: held.remaining() > 0, kill_after_s=kill_after_s
+        )
         code, stopped = await watch.run(foreground)
         if stopped:
             why = lost.result().name.lower() if lost.done() else "it could not be renewed in time"

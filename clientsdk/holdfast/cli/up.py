@@ -138,7 +138,7 @@ def _announced(cluster: LocalCluster) -> Iterator[None]:
 
 
 async def _run(cluster: LocalCluster, command: list[str]) -> int:
-    return await Foreground(command, cluster.environment, cluster.guardian, grace_s=GRACE_S).run()
+    return await Foreground(command, cluster.environment, cluster.guardian, grace_s=GRACE_S, kill_after_s=GRACE_S).run()
 
 
 async def _serve(cluster: LocalCluster, kept: Path | None) -> int:

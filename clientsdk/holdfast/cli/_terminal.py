@@ -1,0 +1,70 @@
+"""On a terminal, a command shares this process's group. A signal to that group must not be forwarded to it again."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+
+def foreground_group() -> int | None:
+    """Return the foreground process group of the controlling terminal, or None if there is no such terminal."""
+    try:
+        terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            return os.tcgetpgrp(terminal)
+        finally:
+            os.close(terminal)
+    except OSError:
+        return None
+
+
+class GroupSignals:
+    """Tells signals to the whole process group, such as Ctrl-C or ``kill %1``, from signals to this process alone.
+
+    The system does not show the difference. So an idle member of the group blocks all signals, and Linux shows which
+    are pending for it. Linux signals the newest member of a group first, so the witness has a signal before we do.
+    The witness is cat(1) and not Python, so that ``pkill python`` does not look like a signal to the group.
+    """
+
+    def __init__(self) -> None:
+        self._witness: subprocess.Popen[bytes] | None = None
+        self._pending = 0
+        """A mask of the signals that witnesses have got, and that :meth:`take` has not yet been called for."""
+        self._start_witness()
+
+    def take(self, number: int) -> bool:
+        """Return whether the whole group got a signal. Call this once for each signal that this process handles."""
+        if self._witness is None:
+            return number in (signal.SIGINT, signal.SIGQUIT) and foreground_group() == os.getpgrp()  # probably a key
+        with contextlib.suppress(OSError, IndexError):
+            status = Path(f"/proc/{self._witness.pid}/status").read_bytes()
+            self._pending |= int(status.partition(b"ShdPnd:")[2].split()[0], 16)
+        bit = 1 << (number - 1)
+        if not self._pending & bit:
+            return False
+        self._pending &= ~bit
+        self.close()  # a signal stays pending, so this witness could not show the next one
+        self._start_witness()
+        return True
+
+    def close(self) -> None:
+        if self._witness is not None:
+            with self._witness:
+                self._witness.kill()
+            self._witness = None
+
+    def _start_witness(self) -> None:
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        try:
+            with contextlib.suppress(OSError):
+                if sys.platform == "linux" and os.readlink("/proc/self") == str(os.getpid()):
+                    # It ends with its input, also when this process is killed.
+                    self._witness = subprocess.Popen(
+                        ["/bin/cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+                    )
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
