@@ -261,8 +261,9 @@ ENDLESS = {
 }
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("kind", ENDLESS)
+@pytest.mark.parametrize(
+    "kind", [kind if "blocked" in kind else pytest.param(kind, marks=pytest.mark.long) for kind in ENDLESS]
+)
 def test_leader_whose_work_never_ends_dies_before_its_lease_ends(kind: str) -> None:
     with leader(ENDLESS[kind]) as process:
         assert steps_under_successor(process, signal.SIGTERM) == 0
