@@ -112,7 +112,7 @@ async def test_release_does_not_overtake_a_record_that_is_throttled(sim, client,
 
 
 async def test_command_fails_if_its_success_was_not_recorded(sim, monkeypatch):
-    async def succeed_and_lose(run, command, ttl_s):
+    async def succeed_and_lose(run, *_):
         await sim.expire(run.name)
         return 0
 
