@@ -23,7 +23,8 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from itertools import islice
 from pathlib import Path
-from types import FunctionType, TracebackType
+from sys import _getframe
+from types import FrameType, FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
 from holdfast.arguments import Seconds, wait_ms_of_call
@@ -62,7 +63,7 @@ class Lock(BaseLock[_Task]):
     carried out in the background, or the lease runs out.
     """
 
-    __slots__ = ("_behind", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_task")
+    __slots__ = ("_behind", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator", "_task")
 
     _link: Connector
     _lost: Signal[Reason] | None
@@ -82,6 +83,8 @@ class Lock(BaseLock[_Task]):
         """Keeps the client from being collected, and so from disconnecting."""
         self._task: asyncio.Task[object] | None = None
         """The task to cancel on a loss. It is set inside ``async with``."""
+        self._generator = 0
+        """The id of the frame that has entered the block, if it is an asynchronous generator's."""
         self._behind: _Task | None = None
         """The task that continues with the lock after the task that acquired or entered it has ended."""
         self._cancelled = False
@@ -284,6 +287,8 @@ class Lock(BaseLock[_Task]):
             if behind is not None:
                 place._cancelling_behind = behind.cancelling()
             place._cancelling = task.cancelling()
+            frame = _getframe(1)
+            place._generator = id(frame) if frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR else 0
         except BaseException:
             place.in_block = False
             if has_grant:  # a signal handler has raised
@@ -299,7 +304,7 @@ class Lock(BaseLock[_Task]):
         place = None
         try:
             task = asyncio.current_task(self._link.loop)
-            place = self._entered_by(task) if self._others is not None else self
+            place = self._entered_by(task, _getframe(1)) if self._others is not None else self
             entered, place._task = place._task, None
             cancelled, place._cancelled = place._cancelled, False
             place._block_ends(exc_type)
@@ -308,7 +313,8 @@ class Lock(BaseLock[_Task]):
             raise  # the release goes on
         except BaseException:
             # A signal handler has raised, perhaps before the release was sent.
-            place = place if place is not None else self._entered_by(asyncio.current_task(self._link.loop))
+            if place is None:
+                place = self._entered_by(asyncio.current_task(self._link.loop), _getframe(1))
             place._task, place.in_block = None, False
             place.abandon()
             raise
@@ -326,11 +332,12 @@ class Lock(BaseLock[_Task]):
             return
         raise lost from exc
 
-    def _entered_by(self, task: _Task | None) -> Self:
-        """Return the place whose block ``task`` leaves, which another task may have entered."""
+    def _entered_by(self, task: _Task | None, frame: FrameType) -> Self:
+        """Return the place whose block ``task`` leaves in ``frame``. Another task may have entered it."""
         entered = [place for place in self._places if place._task is not None]
         found = (
-            [place for place in entered if place._body is task]
+            [place for place in entered if place._generator == id(frame)]
+            or [place for place in entered if place._body is task]
             or [place for place in entered if place._task is not None and place._task.done()]
             or [place for place in entered if place._body is _behind(task)]
             or (entered if len(entered) == 1 else [self])

@@ -7,7 +7,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
-from types import TracebackType
+from sys import _getframe
+from types import FrameType, TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from holdfast._client.base_lock import BaseLock, LostCallback, without_steal
@@ -37,6 +38,10 @@ class Lock(BaseLock[threading.Thread]):
     _lost: threading.Event | None
     _block: Block | None = None
     """The ``with`` statement that has entered this place, until its ``__exit__`` has begun."""
+    _ends_when_dropped = False
+    """Whether an ``ExitStack`` or another context manager has entered this place, and keeps it until its own end."""
+    _grants = 0
+    """How often the lock was acquired through this place."""
     _is_given_up = False
     """Whether the grant was taken back. Its release may still be waiting for a turn."""
 
@@ -58,8 +63,8 @@ class Lock(BaseLock[threading.Thread]):
         return self
 
     def _release_when_orphaned(self) -> None:
-        # A running block refers to this object, so a block that is still marked was interrupted in __exit__.
-        self._process.look_after(self._link, self, None if self.in_block else self._taker)
+        has_ended = self.in_block and self._ends_when_dropped  # its wrapper was interrupted, or has been dropped
+        self._process.look_after(self._link, self, None if has_ended else self._taker)
 
     def _expire_unseen(self) -> None:
         self._process.notice_expiry(self._link, self._hold)
@@ -256,6 +261,7 @@ class Lock(BaseLock[threading.Thread]):
             with self._sharing:
                 if not self._hold.reason:  # else it has been lost again
                     self._lost.clear()
+        self._grants += 1
         self._asks = self._is_given_up = False
 
     def _take_back(self, place: Self) -> None:
@@ -279,19 +285,23 @@ class Lock(BaseLock[threading.Thread]):
 
     def _end_grant(self, step: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
         """Run a step that releases the caller's grant. The grant is released even if the step is interrupted."""
-        place = taker = None
+        place = before = None
         try:
             place = self._mine()
-            taker = place._taker
+            before = (place._taker, place._grants)
             place._run(step(place))
         except BaseException:
-            if place is None:
-                self._take_back(self._mine())
-            elif place._taker is taker:  # else it was released, and another thread is using the place
-                self._take_back(place)
+            place = self._mine() if place is None else place
+            with self._sharing:
+                if not place._is_reused_since(before):
+                    self._take_back(place)
             raise
         with self._sharing:
             self._tidy()
+
+    def _is_reused_since(self, before: tuple[threading.Thread | None, int] | None) -> bool:
+        """Return whether a call is acquiring through this place, or has done so since it had that taker and grant."""
+        return self._asks or before not in (None, (self._taker, self._grants))
 
     def renew(self) -> None:
         """Renew the lease now. Raises as :meth:`holdfast.Lock.renew` does."""
@@ -327,6 +337,7 @@ class Lock(BaseLock[threading.Thread]):
         return under_the_lock
 
     def __enter__(self) -> Self:
+        block = watch_block(self)  # first, because other greenlets may run during the next steps
         if self._link is not self._process.link:
             self._follow_link()
         place, entered, asks = self, False, False
@@ -341,7 +352,10 @@ class Lock(BaseLock[threading.Thread]):
                     raise AlreadyHeld(f"this object of lock {place._hold.name!r} is in a block already; make another")
                 # Set first: a lock that is lost later is released at the end of the block, not acquired again.
                 entered = place.in_block = True
-            place._block = watch_block(self, place._end_interrupted_block)
+            if block is not None:
+                block.clean_up = place._end_interrupted_block
+            place._block = block
+            place._ends_when_dropped = block is None and _getframe(1).f_code.co_name in ("__enter__", "enter_context")
             place.handed_out = False
             if place._hold.state is IDLE or not place._remaining():
                 asks = place._asks = True
@@ -358,16 +372,15 @@ class Lock(BaseLock[threading.Thread]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        place = taker = None
+        place = before = None
         try:
-            place = self._mine()
-            taker, place._block = place._taker, None
+            place = self._entered_by(_getframe(1))
+            before, place._block = (place._taker, place._grants), None
             place._block_ends(kind)
             lost = place._run(place.leave())
         except BaseException:
-            if place is None:
-                self._mine()._end_interrupted_block()
-            elif place._taker is taker:  # else it was released, and another thread is using the place
+            place = self._entered_by(_getframe(1)) if place is None else place
+            if not place._is_reused_since(before):
                 place._end_interrupted_block()
             raise
         if self._others:
@@ -376,10 +389,21 @@ class Lock(BaseLock[threading.Thread]):
         if lost is not None and error is None:
             raise lost
 
+    def _entered_by(self, frame: FrameType) -> Self:
+        """Return the place whose block ``frame`` leaves. A generator may have entered it in another thread."""
+        mine = self._mine()
+        if self._others and (mine._block is None or mine._block.frame_id != id(frame)):
+            with self._sharing:
+                for place in self._places:
+                    if (block := place._block) is not None and block.frame_id == id(frame):
+                        return place
+        return mine
+
     def _end_interrupted_block(self) -> None:
         """Release the grant of this place without waiting. Its block has ended, but :meth:`leave` has not."""
         try:
-            self._take_back(self)
+            if self._pid == os.getpid():  # else the grant is the parent's
+                self._take_back(self)
         finally:
             self._block, self.in_block = None, False
 

@@ -43,7 +43,7 @@ class Block(weakref.ref["partial[object]"]):
     __slots__ = ("clean_up", "frame_id")
 
     clean_up: Callable[[], object]
-    """Unset until ``__enter__`` has called :func:`watch_block`."""
+    """Unset until ``__enter__`` has something to clean up."""
     frame_id: int
 
 
@@ -71,15 +71,17 @@ def watched(exit_: Exit) -> Exit:
     return cast(Exit, _WatchedExit(exit_))
 
 
-def watch_block(manager: object, clean_up: Callable[[], object]) -> Block | None:
+def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -> Block | None:
     """Call ``clean_up`` if the statement that is entering ``manager`` ends while the result is still kept.
 
-    Return None if no ``with`` statement has called ``__enter__``.
+    Call this first in ``__enter__``; the result's ``clean_up`` can be set later. Return None if no ``with`` statement
+    has called ``__enter__``.
     """
     block: Block | None = _thread.__dict__.pop("block", None)
     if block is None or (bound := block()) is None or bound.args[0] is not manager:
         return None
-    block.clean_up = clean_up
+    if clean_up is not None:
+        block.clean_up = clean_up
     return block
 
 
