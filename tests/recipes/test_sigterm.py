@@ -388,3 +388,31 @@ def test_shell_that_watches_a_leader_ends_with_it() -> None:
     with leader(QUIET["threads"]) as process:
         assert shell_exists()
     wait_until(lambda: not shell_exists(), "the shell has ended")
+
+
+@pytest.mark.long
+def test_program_that_replaces_itself_after_sigterm_is_not_killed() -> None:
+    source = """
+        try:
+            with holdfast.sync.connect().election("e").campaign():
+                ready()
+                idle()
+        finally:
+            os.execvp("sleep", ["sleep", "5"])  # longer than the shell waits
+    """
+    with leader(source, grace=2) as process:
+        process.terminate()
+        assert process.wait(30) == 0
+
+
+@pytest.mark.long
+def test_handler_that_is_installed_after_the_campaign_may_shut_down_slowly() -> None:
+    source = """
+        with holdfast.sync.connect() as client, client.election("e").campaign():
+            signal.signal(signal.SIGTERM, lambda *_: (time.sleep(3), sys.exit(0)))
+            ready()
+            idle()
+    """
+    with leader(source, grace=0) as process:
+        process.terminate()
+        assert process.wait(30) == 0

@@ -3,7 +3,8 @@
 Python runs a signal handler only when the main thread executes Python code. So ``faulthandler``, whose handler is
 written in C, also reports the signal to a pipe. Unlike the wakeup file descriptor, that takes nothing away from an
 event loop. A thread reads the pipe and ends the process in time. A C call that holds the GIL stops that thread too, so
-a shell process reads the pipe as well and sends SIGKILL a little later. It ends when the pipe is closed.
+a shell process reads the pipe as well and sends SIGKILL a little later. It ends when the program exits or
+replaces itself.
 """
 
 from __future__ import annotations
@@ -40,11 +41,15 @@ exec 3<&0
 {
     read -r line || exit
     left=$2
-    while [ "$left" -gt 0 ]; do sleep 1 && kill -0 "$1" || exit; left=$((left - 1)); done
+    while [ "$left" -gt 0 ]; do sleep 1 && echo && kill -0 "$1" || exit; left=$((left - 1)); done
     kill -KILL "$1"
 } <&3 &
 """
-"""Arguments: a process id and seconds. It runs in the background, so that the program's ``os.wait`` never sees it."""
+"""Arguments: a process id and seconds. It runs in the background, so that the program's ``os.wait`` never sees it.
+
+``echo`` fails once the program has closed the shell's output. So the shell kills neither a program that ``exec`` has
+started, nor a later process with the same id.
+"""
 
 _NEEDS: Final = (
     (faulthandler, "register"), (os, "register_at_fork"), (signal, "pthread_kill"), (signal, "pthread_sigmask"),
@@ -64,6 +69,7 @@ class _Handler:
         self._running = threading.RLock()
         """Keeps the signal from being repeated once the handler has restored the default action."""
         self._reader, self._writer = os.pipe()
+        self._descriptors = [self._reader, self._writer]
         os.set_blocking(self._writer, False)
         start_thread("holdfast sigterm", partial(self._wait_for_signal, threading.get_native_id()))
         self._start_killer()
@@ -78,7 +84,7 @@ class _Handler:
         if signal.getsignal(signal.SIGTERM) is self:
             faulthandler.unregister(signal.SIGTERM)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        for descriptor in (self._reader, self._writer):
+        for descriptor in self._descriptors:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
 
@@ -105,10 +111,13 @@ class _Handler:
         if self._pid == 1:
             return  # the first process of a container cannot be killed from within
         seconds = ceil(exit_handlers.SIGTERM_GRACE_S) + 1
-        with contextlib.suppress(OSError, subprocess.SubprocessError):  # without a shell, there is only the thread
+        kept, given = os.pipe()
+        self._descriptors.append(kept)
+        # Without a shell, there is only the thread.
+        with open(given, "wb") as output, contextlib.suppress(OSError, subprocess.SubprocessError):
             subprocess.run(
                 ["/bin/sh", "-c", _KILLER, "holdfast-sigterm", str(self._pid), str(seconds)],
-                stdin=self._reader, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+                stdin=self._reader, stdout=output, stderr=subprocess.DEVNULL,
                 cwd="/", env={"PATH": os.defpath}, start_new_session=True, check=False,
             )  # fmt: skip
 
