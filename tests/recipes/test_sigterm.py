@@ -215,6 +215,23 @@ def test_leader_after_ctrl_c_leads_while_its_pool_works_through_a_long_queue() -
 
 
 @pytest.mark.long
+def test_close_after_ctrl_c_keeps_the_lock_and_warns_of_a_thread_that_still_runs() -> None:
+    source = """
+        import logging
+        logging.basicConfig(stream=sys.stdout)
+        with holdfast.sync.connect() as client, client.election("e", ttl=600).campaign():
+            threading.Thread(target=time.sleep, args=[30]).start()
+            ready()
+            idle()
+    """
+    with leader(source) as process, holdfast.sync.connect() as client:
+        assert process.stdout is not None
+        process.send_signal(signal.SIGINT)
+        assert b"closed while threads still run" in process.stdout.readline()
+        assert client.get("e").holders
+
+
+@pytest.mark.long
 def test_program_that_survives_ctrl_c_resigns_although_a_thread_never_ends() -> None:
     source = """
         threading.Thread(target=threading.Event().wait).start()

@@ -8,6 +8,7 @@ before that, the lock is not released and its lease expires.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import sys
@@ -116,6 +117,12 @@ async def wait_for_threads(link: Connector, seconds: float) -> None:
         if _threads_of(link):
             process = _this_process()
             process.unrenewed_until_ms = min(process.unrenewed_until_ms, boottime_ms() + _lease_left_ms(link))
+            if not process.got_sigterm and _threads_of(link).intersection(_awaited_at_exit()):
+                link.log(
+                    logging.WARNING,
+                    "a leader's client is closed while threads still run. They can work beside the next leader once "
+                    "the lease has expired: stop them before you close the client",
+                )
             link.core.stop("the client is closed while the threads of a leader can still work")
 
 
