@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from tests.simulation.loop import Process
@@ -101,6 +102,8 @@ class Half(asyncio.Transport):
         protocol.connection_made(self)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if name == "socket":  # It has no family, so no options of TCP are set on it.
+            return SimpleNamespace(family=None, shutdown=lambda how: self.close())
         return self.theirs if name == "peername" else default
 
     @property
