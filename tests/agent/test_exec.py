@@ -87,6 +87,22 @@ def test_lock_expires_after_the_exec_of_a_program_that_does_not_connect(agent, n
 
 
 @pytest.mark.long
+def test_connection_from_just_before_the_exec_does_not_keep_the_lock(agent, name):
+    """A child sends the HELLO of that connection, so that the agent reads it after the exec."""
+    then = (
+        "import socket; from holdfast.protocol.messages import Msg; from holdfast.protocol.stream import pack; "
+        "[pool] = [it for it in __import__('gc').get_objects() if type(it).__name__ == 'AgentPool']; "
+        "late = socket.socket(socket.AF_UNIX); late.connect(url.partition('://')[2]); "
+        "ctypes.PyDLL(None).fork() or (time.sleep(0.1), late.send(pack(Msg.HELLO, 0, 1, pool._hello)), "
+        "late.recv(1000), os._exit(0)); "
+    )
+    with holder(agent, name, 2, then + SLEEP) as process:
+        process.stdin.close()
+        agent.client().acquire(name, wait_ms=PATIENCE_MS)
+        assert process.poll() is None
+
+
+@pytest.mark.long
 def test_new_program_has_the_rest_of_the_lease_until_it_ends(agent, name):
     client = agent.client()
     with holder(agent, name, 600, "os.execvp('sh', ['sh', '-c', 'echo; sleep 600'])") as process:

@@ -434,10 +434,10 @@ class AgentServer:
             process = self.agent.processes.get((caller.pid, hello.identity, scope))
             if process is not None and (door.uses_key_file or process.upstream is link.upstream):
                 known = self._known[process]
-                if known.memory is not None and is_memory_gone(known.memory):  # The new program has the same identity.
+                if known.memory is not None and is_memory_gone(known.memory):
+                    # Either the new program has the same identity, or the old one connected just before its exec.
                     os.close(known.memory)
-                    known = replace(known, memory=memory_of(known.pidfd))
-                    process.hides_exec = known.memory is None
+                    known, process.hides_exec = replace(known, memory=None), True
                 self._known[process] = replace(known, caller=caller)  # its user may have changed
                 if not process.uses(link.upstream):
                     self._change_key(process, hello.key)
