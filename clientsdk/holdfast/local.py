@@ -1,12 +1,13 @@
 """The clusters that ``holdfast up`` runs on this machine.
 
-``up`` leaves a file (mode 0600) in the user's state directory for as long as it runs, named by its listen address, so
-that another terminal needs no settings.
+``up`` leaves a file (mode 0600) in the user's state directory for as long as it runs, so that another terminal needs no
+settings. The name has the listen address and the process id, so removing an old file never removes a successor's.
 """
 
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -41,10 +42,15 @@ def announce(credentials: Credentials, listen: str) -> Path:
     """Leave them for other terminals; remove the file when the cluster stops. Raises ``OSError``."""
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    path = directory / f"local-{listen.replace(':', '-')}.json"
-    part = path.with_name(f"{path.name}.{os.getpid()}")
+    stem = f"local-{listen.replace(':', '-')}"
+    path = directory / f"{stem}.{credentials.pid}.json"
+    part = path.with_suffix(".part")
     with os.fdopen(os.open(part, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
         file.write(msgspec.json.encode(credentials))
+    # An earlier 'up' may still run, although its routers have left this address. Release 0.4.0 named no process.
+    for earlier in [directory / f"{stem}.json", *directory.glob(f"{glob.escape(stem)}.*.json")]:
+        with contextlib.suppress(OSError):
+            earlier.unlink()
     part.replace(path)
     return path
 

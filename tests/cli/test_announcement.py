@@ -18,4 +18,20 @@ def test_up_removes_its_own_announcement_and_not_that_of_a_successor(monkeypatch
     successor = Credentials(cluster.url, "second", os.getppid())
     with _announced(cluster):
         announce(successor, "127.0.0.1:1")
+        assert clusters_here() == [successor]
+    assert clusters_here() == [successor]
+
+
+def test_reader_that_removes_a_stale_announcement_leaves_that_of_a_successor(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    announce(Credentials("holdfast://127.0.0.1:1", "first", 2**22 + 1), "127.0.0.1:1")
+    successor = Credentials("holdfast://127.0.0.1:1", "second", os.getpid())
+
+    def replace_and_report_no_process(pid, number):
+        announce(successor, "127.0.0.1:1")
+        raise ProcessLookupError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "kill", replace_and_report_no_process)
+        assert clusters_here() == []
     assert clusters_here() == [successor]

@@ -18,7 +18,7 @@ from typing import Annotated
 import typer
 
 from holdfast.cluster import ClusterError, LocalCluster, Shape
-from holdfast.local import Credentials, announce, clusters_here
+from holdfast.local import Credentials, announce
 from holdfast.protocol.tls import CA_VARIABLE
 from holdfast.servers.settings import SettingError, configure
 
@@ -132,8 +132,7 @@ def _announced(cluster: LocalCluster) -> Iterator[None]:
     try:
         yield
     finally:
-        # A later 'up' may have taken the address of routers that have ended, and replaced the file.
-        if path is not None and found in clusters_here():
+        if path is not None:
             path.unlink(missing_ok=True)
 
 
