@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 import shutil
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -152,3 +154,41 @@ def test_job_is_killed_with_its_supervisor(cluster, wrapper):
         pid = program.said()
         os.killpg(program.process.pid, signal.SIGKILL)
         wait_until(lambda: not is_running(pid), "the job to end", PATIENCE_S)
+
+
+@needs("curl")
+def test_repeated_signals_do_not_release_the_lock_while_a_descendant_runs(cluster, tmp_path):
+    """Each search for the job's processes but the first is hit by a signal."""
+    (tmp_path / "cat").write_text(
+        f"#!/bin/sh\n[ -s {tmp_path}/scans ] && kill -s TERM $$\n"
+        f'echo >>{tmp_path}/scans\nexec {shutil.which("cat")} "$@"\n'
+    )
+    (tmp_path / "cat").chmod(0o755)
+    (scans := tmp_path / "scans").touch()
+    shell, flag, script = job_of("twice", """sh -c 'trap "" TERM; echo $$; exec sleep 600'; echo finished""")
+    with Program([shell, flag, f"PATH={tmp_path}:$PATH; {script}"], cluster) as program:
+        pid = int(program.said())
+        try:
+            os.killpg(program.process.pid, signal.SIGTERM)
+            wait_until(lambda: scans.stat().st_size > 5, "several searches", PATIENCE_S)
+            assert state(cluster, "twice")["held"]
+        finally:
+            os.kill(pid, signal.SIGKILL)
+        await_free(cluster, "twice")
+
+
+@needs("curl")
+def test_loss_stops_a_process_whose_main_thread_has_ended(cluster):
+    source = (
+        "import ctypes, os, threading, time; threading.Thread(target=time.sleep, args=[600]).start(); "
+        "print(os.getpid(), flush=True); ctypes.CDLL(None).pthread_exit(0)"
+    )
+    with Program(job_of("threads", shlex.join([sys.executable, "-c", source]) + " & wait"), cluster) as program:
+        pid = int(program.said())
+        try:
+            wait_until(lambda: not is_running(pid), "the main thread to end", PATIENCE_S)
+            break_lock(cluster, "threads")
+            assert [program.said(), program.said()] == ["143", "(the end)"]
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)

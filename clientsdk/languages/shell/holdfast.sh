@@ -42,8 +42,8 @@ holdfast_lock() ( # a subshell: options, variables and traps are its own
 ) 7<&0
 
 _holdfast_supervise() {
-  trap : HUP TERM
   stream=0 curl='' job='' code='' lost='' stopping='' known=''
+  trap 'stopping=1' HUP TERM # If all processes get the signal, as from systemd, the job's end may be reported first.
   if _holdfast_acquire; then
     _holdfast_start "$@"
     _holdfast_keep
@@ -187,9 +187,19 @@ _holdfast_signal() {
 # Sets $known to the living processes of the job: those in its session, those with its mark in their environment, those
 # found before, and all their descendants. Fails if there are none.
 _holdfast_find() {
+  trap '' HUP TERM # A scan that was killed would find nothing.
+  # A process may start a child and end during a scan, which then misses both.
+  _holdfast_scan || _holdfast_scan
+  trap 'stopping=1' HUP TERM
+  [ "$known" ]
+}
+
+_holdfast_scan() {
   marked=$(grep -lsF "$mark=" /proc/[0-9]*/environ | tr -c 0-9 ' ')
   known=$(cat /proc/[0-9]*/stat 2>/dev/null | awk -v job="$job" -v roots="$known $marked" '
-    { pid = $1; sub(/.*\) /, ""); if ($1 != "Z") { parent[pid] = $2; if ($4 == job || pid == job) found[pid] = 1 } }
+    { pid = $1; sub(/.*\) /, "") }
+    # A process whose main thread has ended looks like a zombie, but has more than one thread.
+    $1 != "Z" || $18 > 1 { parent[pid] = $2; if ($4 == job || pid == job) found[pid] = 1 }
     END {
       for (i = split(roots, root, " "); i > 0; i--) if (root[i] in parent) found[root[i]] = 1
       do {
