@@ -52,7 +52,7 @@ import {{ execSync }} from 'node:child_process'
 
 const holdfast = new Holdfast()
 console.log(await holdfast.withLock('busy', {{ ttlMs: 2000 }}, () => execSync('sleep 3; printf built').toString()))
-await holdfast.lock('busy', {{ ttl: 5 }}).catch((error) => console.log(error.message))
+await holdfast.withLock('busy', () => 0, {{ ttl: 5 }}).catch((error) => console.log(error.message))
 try {{
   new Holdfast({{ apiKey: 'other' }})
 }} catch (error) {{

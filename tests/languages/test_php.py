@@ -87,3 +87,14 @@ echo $lock->held() ? 'held' : 'lost', "\\n";
         cluster.router.wait(time.monotonic() + 10)
         cluster.restart_router()
         assert running.said() == "held"
+
+
+def test_script_that_replaces_itself_gets_its_lock_again(cluster, tmp_path):
+    (script := tmp_path / "restart.php").write_text(f"""<?php
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('restarted', ttlMs: 120_000, waitMs: 25_000);
+echo "held $lock->token\\n";
+if ($argc === 1) pcntl_exec(PHP_BINARY, [__FILE__, 'again']);
+""")
+    with Program(["php", str(script)], cluster) as running:
+        assert running.token() < running.token()

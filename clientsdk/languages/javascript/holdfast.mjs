@@ -52,7 +52,7 @@ export class Holdfast {
 
   /** Runs `work(lock)` while the lock is held. Rejects with `LockLost` if it was lost before `work` had ended. */
   async withLock(name, options, work) {
-    if (typeof options === 'function') [options, work] = [{}, options]
+    if (typeof options === 'function') [options, work] = [work, options]
     const lock = await this.lock(name, options)
     try {
       const result = await work(lock)

@@ -432,7 +432,8 @@ final class Helper implements Keeper
     {
         [$url, $key, $script, $options] = json_decode(fgets(STDIN), true);
         // A forked child keeps the socket open after the script's death.
-        $isAlive = static fn (): bool => is_dir('/proc/self')
+        $hasProc = @readlink('/proc/self') === (string) getmypid(); // It may belong to another namespace.
+        $isAlive = static fn (): bool => $hasProc
             ? preg_match('/\) [^ZX][^)]*$/', (string) @file_get_contents("/proc/$script/stat")) === 1
             : !function_exists('posix_kill') || posix_kill($script, 0);
         $reply = static fn (mixed $value) => @fwrite(STDOUT, json_encode($value, JSON_INVALID_UTF8_SUBSTITUTE) . "\n");
@@ -453,8 +454,7 @@ final class Helper implements Keeper
                 break;
             }
         }
-        $hold->release();
-        $reply(null);
+        $hold->release(); // Without a reply, which the script could take for the answer to a check.
     }
 
     public function token(): int
