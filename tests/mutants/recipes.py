@@ -120,7 +120,7 @@ _TESTS = {
 }  # fmt: skip
 
 MUTANTS = (
-    _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(Once, "_mark", _trusts_its_look), 30),
+    _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(Once, "_mark", _trusts_its_look), 134),
     _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "mark_ttl_ms", lambda _: 250), 30),
     _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "_done", Once.give_up), 30),
     _mutant("once: a failure counts as success", Promise.WINDOW, patch(Once, "leave", _records_failures), 30),
