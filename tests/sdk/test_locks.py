@@ -631,7 +631,8 @@ async def test_a_token_that_cannot_be_spoils_nothing_for_others(client: holdfast
 
 async def test_a_lock_that_was_let_go_is_freed_without_the_garbage_collector(client: holdfast.Client) -> None:
     def alive() -> list[object]:
-        return [thing for thing in gc.get_objects() if isinstance(thing, holdfast.Lock | Hold | PlainLease)]
+        # isinstance() would raise for a weak proxy whose object is gone.
+        return [thing for thing in gc.get_objects() if issubclass(type(thing), holdfast.Lock | Hold | PlainLease)]
 
     gc.collect()
     gc.disable()
