@@ -19,7 +19,7 @@ COMPILED = {
     # Not core/call, from which classes of the router and of the agent inherit.
     "clientsdk/holdfast": """
         core/channel core/client core/clocks core/delegated core/lease core/lock core/refusals core/runtime core/session
-        core/claim core/watch sampling
+        core/claim core/watch _util/sampling
     """,
     "shard/holdfast_shard": """
         raft/host raft/links raft/log raft/member raft/replication raft/segments

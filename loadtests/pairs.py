@@ -30,7 +30,7 @@ import msgspec
 import uvloop
 
 import holdfast
-from holdfast.address import parse_url
+from holdfast._transport.url import parse_url
 from holdfast.cluster import LocalCluster, fetch_status
 
 from .cpu import cpu_s

@@ -13,13 +13,20 @@ import logging
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-# First: it decides whether modules that were compiled are used.
-from holdfast import _renamed  # old names of modules are found from here on
-from holdfast import extensions as _extensions  # noqa: F401
+# These two install import hooks: one selects compiled or plain modules, the other resolves released module names.
+from holdfast._util import extensions as _extensions  # noqa: F401 - imported for its hook
+from holdfast._util import renamed as _renamed
 
 # isort: split
+from holdfast._client.client import Client, connect
+from holdfast._client.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast._client.lock import Lock, Semaphore
-from holdfast.client import Client, connect
+from holdfast._client.recipes.claims import Claim
+from holdfast._client.recipes.election import Election, Leader, Leadership
+from holdfast._client.recipes.lock_set import LockSet
+from holdfast._client.recipes.once import Once
+from holdfast._client.session import Session, SessionLoss
+from holdfast._client.signals import Signal
 from holdfast.errors import (
     AlreadyHeld,
     BadMessage,
@@ -47,14 +54,7 @@ from holdfast.errors import (
     Unavailable,
     VersionMismatch,
 )
-from holdfast.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast.protocol.frames import Reason
-from holdfast.recipes.claims import Claim
-from holdfast.recipes.election import Election, Leader, Leadership
-from holdfast.recipes.lock_set import LockSet
-from holdfast.recipes.once import Once
-from holdfast.session import Session, SessionLoss
-from holdfast.signals import Signal
 
 __all__ = [
     "connect",

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 from ._client import confinement
 from ._client.forgotten import warn_of_forgotten_client
-from .address import Address, key_of, parse_url, warn_of_unknown_variables
+from ._transport.url import Address, key_of, parse_url, warn_of_unknown_variables
 from .protocol import administration as asked
 from .protocol.administration import (
     AdminCall,

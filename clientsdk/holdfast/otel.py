@@ -28,13 +28,13 @@ try:
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError("holdfast.otel needs OpenTelemetry: pip install 'holdfast-locks[otel]'") from missing
 
+from holdfast._util.sampling import IF_NOTABLE, Budget, Sample, Sampler, Total
 from holdfast.core.lock import Hold, Listener
 from holdfast.core.trace import TraceContext
 from holdfast.errors import InvalidArgument, LockTimeout
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import TRACES_PER_SECOND
 from holdfast.protocol.tracing import TRACESTATE_CHARS_MAX, Hop, format_traceparent
-from holdfast.sampling import IF_NOTABLE, Budget, Sample, Sampler, Total
 
 __all__ = ["Telemetry"]
 

@@ -12,7 +12,7 @@ import sys
 
 import msgspec
 
-from holdfast.extensions import PURE_VARIABLE, is_extension
+from holdfast._util.extensions import PURE_VARIABLE, is_extension
 from holdfast.protocol.frames import Kind, OperationBatch, Options, QuotaShare, Stamped, encode
 from holdfast.protocol.limits import QUOTA_MAX, SLOTS
 from holdfast.protocol.names import slot_of

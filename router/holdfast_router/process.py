@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from opentelemetry.metrics import Observation
 
-from holdfast.extensions import is_extension
+from holdfast._util.extensions import is_extension
 from holdfast.protocol.addresses import join_address
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND

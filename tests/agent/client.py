@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_refusals import error_of
 from holdfast.protocol.agent import (
     Acquire,

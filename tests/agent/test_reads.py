@@ -112,7 +112,7 @@ def test_the_prefix_of_a_key_holds_right_after_a_reload(machine):
 
 
 def test_a_full_cache_leaves_it_to_the_service(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast.negative_cache.CACHED_MAX", 2)
+    monkeypatch.setattr("holdfast._client.negative_cache.CACHED_MAX", 2)
     assert not any(seen(machine, name) for name in (A, B, C))
     assert machine.world.kinds() == [Kind.ACQUIRE, Kind.ACQUIRE, Kind.GET]
 

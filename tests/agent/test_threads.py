@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 import holdfast.sync
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.cluster import LocalCluster
 from holdfast.errors import (
     ClientClosed,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from types import SimpleNamespace
 
+from holdfast._transport.discovery import Credentials, announce, clusters_here
 from holdfast.cli.up import _announced
-from holdfast.local import Credentials, announce, clusters_here
 
 
 def test_up_removes_its_own_announcement_and_not_that_of_a_successor(monkeypatch, tmp_path):

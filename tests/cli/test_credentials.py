@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from holdfast._transport.discovery import Credentials, announce
 from holdfast.cli import credentials
 from holdfast.cli.exits import Exit, Stop
-from holdfast.local import Credentials, announce
 
 LOCAL = Credentials("holdfast://127.0.0.1:8420", "hf_local", os.getpid())
 OTHER = Credentials("holdfast://127.0.0.1:8421", "hf_other", os.getpid())

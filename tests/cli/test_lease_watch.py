@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from holdfast._util.clock import boottime_ms
 from holdfast.cli.foreground import Foreground
 from holdfast.cli.lease_watch import LeaseWatch, margin_s
-from holdfast.clock import boottime_ms
 from holdfast.cluster import Guardian
 
 from .processes import gone, wait_until

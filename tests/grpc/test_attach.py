@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.errors import Unavailable
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.v1 import sessions_pb2 as spb

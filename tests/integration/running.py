@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast.local import Credentials
+from holdfast._transport.discovery import Credentials
 
 from ..cli.processes import wait_until
 

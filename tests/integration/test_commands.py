@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import holdfast as sdk
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.cluster import LocalCluster, Shape
 
 from ..cli.processes import gone, wait_until

@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from holdfast.address import parse_url
+from holdfast._transport.discovery import Credentials
+from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
-from holdfast.local import Credentials
 from tests.optional import needs
 
 from ..cli.processes import gone, wait_until

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 import holdfast
-from holdfast.address import parse_url
+from holdfast._transport.url import parse_url
 from holdfast.cluster import fetch_status
 from holdfast.errors import InvalidLockID, LockTimeout, NotHeld
 from holdfast.protocol.errors import Unauthenticated

@@ -13,11 +13,11 @@ import pytest
 import typer
 
 import holdfast
-from holdfast.address import key_of, parse_url
+from holdfast._transport.discovery import Credentials
+from holdfast._transport.url import key_of, parse_url
 from holdfast.cli.program import program
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.errors import InvalidArgument
-from holdfast.local import Credentials
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome

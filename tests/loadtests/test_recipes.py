@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from holdfast._client.recipes.claims import Claim
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.recipes.claims import Claim
 from loadtests.recipes import claims, leader, lock_sets, once, tree
 from loadtests.recipes.__main__ import main, show
 from loadtests.recipes.leader import Term

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from holdfast._client.recipes.base import RecipeSteps
 from holdfast._client.sharing import Shared
 from holdfast.core import finish, lock
 from holdfast.core.client import ClientCore
 from holdfast.core.finish import Finish
 from holdfast.core.lock import Hold
-from holdfast.recipes.base import RecipeSteps
 
 from .mutant import Mutant, Promise, Selection, patch
 

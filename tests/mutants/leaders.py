@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from math import inf
 
-from holdfast import exit_handlers
-from holdfast.recipes import _sigterm, _windows, election
-from holdfast.recipes._windows import Windows
+from holdfast._client.recipes import _sigterm, _windows, election
+from holdfast._client.recipes._windows import Windows
+from holdfast._transport import exit_handlers
 
 from .mutant import Mutant, Promise, Selection, patch
 

@@ -15,7 +15,7 @@ import hypothesis
 import pytest
 from hypothesis import Phase
 
-from holdfast.extensions import PURE_VARIABLE
+from holdfast._util.extensions import PURE_VARIABLE
 from tests.mutants.catalogue import mutant
 
 _HERE = Path(__file__).parent

@@ -7,18 +7,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast._client import factories
+from holdfast._client.recipes import claims, gate, lock_set, once
+from holdfast._client.recipes.base import RecipeLock, WaitLimit, names_of
+from holdfast._client.recipes.claims import Claim
+from holdfast._client.recipes.election import Election, Leader, Leadership, Observing
+from holdfast._client.recipes.lock_set import LockSet
+from holdfast._client.recipes.once import Once
+from holdfast._client.recipes.parallel import Attempt, Parallel, ask_each
 from holdfast.core.call import Answer
 from holdfast.core.channel import NOBODY, Batch
 from holdfast.core.finish import Finish
 from holdfast.core.lock import HELD, Hold
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
-from holdfast.recipes import claims, gate, lock_set, once
-from holdfast.recipes.base import RecipeLock, WaitLimit, names_of
-from holdfast.recipes.claims import Claim
-from holdfast.recipes.election import Election, Leader, Leadership, Observing
-from holdfast.recipes.lock_set import LockSet
-from holdfast.recipes.once import Once
-from holdfast.recipes.parallel import Attempt, Parallel, ask_each
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
 

@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from math import inf
 from typing import Any
 
-from holdfast import clock
 from holdfast._client.lock import Lock
+from holdfast._client.negative_cache import NegativeCache
+from holdfast._util import clock
 from holdfast.core import lease as leases
 from holdfast.core.call import Call
 from holdfast.core.channel import NOBODY, Batch, ReadChannel, WriteChannel
@@ -18,7 +19,6 @@ from holdfast.core.lock import Hold, PlainLease, State
 from holdfast.core.runtime import fail
 from holdfast.core.session import SessionCore, SessionPart
 from holdfast.errors import HoldfastError, LockTimeout
-from holdfast.negative_cache import NegativeCache
 from holdfast.protocol.frames import Event, EventKind, HoldsView, Kind, Reason, Status
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches

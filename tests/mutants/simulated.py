@@ -10,13 +10,13 @@ from math import inf
 from typing import Any
 
 import holdfast
+from holdfast._client.recipes.claims import Claim
 from holdfast.core import delegated
 from holdfast.core.agent import AgentCore
 from holdfast.core.lock import Hold
 from holdfast.protocol.frames import BY_HOLDER, Reason
 from holdfast.protocol.limits import SESSION_ID_BYTES
 from holdfast.protocol.names import prefixes_of
-from holdfast.recipes.claims import Claim
 from holdfast_router.grpc import calls
 from holdfast_router.http import application
 from holdfast_router.operations import locks, sessions

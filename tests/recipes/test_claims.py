@@ -10,11 +10,11 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
+from holdfast._client.recipes.parallel import THROTTLED_MS_MAX
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.limits import CLAIM_NAMES_MAX, DEPTH_MAX, OPERATIONS_PER_BATCH_MAX
 from holdfast.protocol.messages import Msg, Refusal
-from holdfast.recipes.parallel import THROTTLED_MS_MAX
 from holdfast.testing import Simulation
 
 from .wire import Wire, in_use

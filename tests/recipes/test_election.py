@@ -12,8 +12,8 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
+from holdfast._client.recipes.election import STEP_DOWN_S
 from holdfast.protocol.frames import Kind
-from holdfast.recipes.election import STEP_DOWN_S
 from holdfast.testing import Simulation
 
 from .wire import Wire

@@ -11,8 +11,8 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
+from holdfast._client.recipes.lock_set import CONTENDED_MS, LOCK_SET_NAMES_MAX
 from holdfast.protocol.frames import Kind
-from holdfast.recipes.lock_set import CONTENDED_MS, LOCK_SET_NAMES_MAX
 from holdfast.testing import Simulation
 
 from .wire import Wire, in_use

@@ -12,9 +12,9 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
-from holdfast.arguments import EVERY_S_MAX, EVERY_S_MIN
+from holdfast._client.recipes.once import CLOCK_ALLOWANCE_MS
+from holdfast._util.arguments import EVERY_S_MAX, EVERY_S_MIN
 from holdfast.protocol.frames import Kind
-from holdfast.recipes.once import CLOCK_ALLOWANCE_MS
 from holdfast.testing import Simulation
 
 from .wire import Wire, in_use

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("holdfast_tenant")
 PRELUDE = """
 import asyncio, contextlib, gc, os, signal, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
-import holdfast.exit_handlers, holdfast.sync
+import holdfast._transport.exit_handlers, holdfast.sync
 signal.signal(signal.SIGINT, signal.default_int_handler)
 def ready():
     print(flush=True)
@@ -45,7 +45,7 @@ def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def program(source: str, grace: float = 600) -> str:
-    return f"{PRELUDE}holdfast.exit_handlers.SIGTERM_GRACE_S = {grace}\n{textwrap.dedent(source)}"
+    return f"{PRELUDE}holdfast._transport.exit_handlers.SIGTERM_GRACE_S = {grace}\n{textwrap.dedent(source)}"
 
 
 @contextlib.contextmanager
@@ -347,7 +347,7 @@ def test_program_that_swallows_system_exit_ends_after_the_grace_period() -> None
 def test_forked_children_die_of_sigterm_and_leave_their_parent_alone() -> None:
     source = """
         import multiprocessing
-        holdfast.exit_handlers.SIGTERM_GRACE_S = 0
+        holdfast._transport.exit_handlers.SIGTERM_GRACE_S = 0
         with holdfast.sync.connect().election("e").campaign() as leadership:
             for _ in range(10):
                 child = multiprocessing.get_context("fork").Process(target=sum, args=[range(10**10)])
@@ -377,7 +377,7 @@ def test_forked_child_that_campaigns_resigns_on_sigterm() -> None:
 
 def test_handler_that_is_installed_after_the_campaign_replaces_the_deadline() -> None:
     source = """
-        holdfast.exit_handlers.SIGTERM_GRACE_S = 0
+        holdfast._transport.exit_handlers.SIGTERM_GRACE_S = 0
         async def main():
             loop, got = asyncio.get_running_loop(), asyncio.Queue()
             loop.add_signal_handler(signal.SIGUSR1, got.put_nowait, "USR1")

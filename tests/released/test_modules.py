@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.extensions import PURE_VARIABLE
+from holdfast._util.extensions import PURE_VARIABLE
 
 MODULES = Path(__file__).with_name("modules.txt")
 """All of the first release."""

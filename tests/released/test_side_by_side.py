@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.address import parse_url
+from holdfast._transport.url import parse_url
 from holdfast.cluster.status import ClusterStatus, fetch_status
 from holdfast.protocol.levels import NEWEST
 

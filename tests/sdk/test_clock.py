@@ -9,7 +9,8 @@ import time
 import pytest
 
 import holdfast
-from holdfast import LockLost, clock
+from holdfast import LockLost
+from holdfast._util import clock
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have other clocks")

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 import holdfast
-from holdfast.address import Address
-from holdfast.client import Connecting
-from holdfast.link import Link
+from holdfast._client.client import Connecting
+from holdfast._transport.aio import Link
+from holdfast._transport.url import Address
 from tests.sdk.service import KEY, Service
 
 

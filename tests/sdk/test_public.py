@@ -15,7 +15,7 @@ import pytest
 
 import holdfast
 import holdfast.sync
-from holdfast.signals import Signal
+from holdfast._client.signals import Signal
 
 ERRORS = {
     "AlreadyHeld", "BadMessage", "CapacityMismatch", "ClientClosed", "Conflict", "Forbidden", "HoldfastError",

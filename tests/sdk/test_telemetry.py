@@ -18,7 +18,8 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 
 import holdfast
 import holdfast.sync
-from holdfast import otel, sampling
+from holdfast import otel
+from holdfast._util import sampling
 from holdfast.otel import Telemetry
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind

@@ -12,7 +12,8 @@ import msgspec
 from msgspec.msgpack import decode
 
 import holdfast
-from holdfast.address import Address
+from holdfast._client.info import lock_info
+from holdfast._transport.url import Address
 from holdfast.agent.core import SWEEP_MS, Agent
 from holdfast.agent.locks import OwnLock
 from holdfast.agent.saved import SavedKey, SavedProcess
@@ -27,7 +28,6 @@ from holdfast.errors import (
     QuotaExceeded,
     Unavailable,
 )
-from holdfast.info import lock_info
 from holdfast.protocol.agent import (
     AgentMsg,
     decode_seen,

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import holdfast
-from holdfast.address import Address
-from holdfast.client import Connecting
-from holdfast.link import Link
+from holdfast._client.client import Connecting
+from holdfast._transport.aio import Link
+from holdfast._transport.url import Address
 from holdfast.servers.formation import FormationError, FormationFile
 from holdfast_router.process import Router
 from holdfast_shard.formation import Formation, fill_directory

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from holdfast.address import Address
+from holdfast._transport.url import Address
 from holdfast.agent.tunnel import End, Routers
 from holdfast.errors import Unavailable
 from tests.simulation.processes import ClientMachine

@@ -64,19 +64,19 @@ def test_only_the_engine_knows_pysyncobj() -> None:
     assert [path.relative_to(ROOT).as_posix() for path in users] == ["shard/holdfast_shard/raft/engine.py"]
 
 
-SHARED = ("holdfast.protocol", "holdfast.servers", "holdfast.extensions")
+SHARED = ("holdfast.protocol", "holdfast.servers", "holdfast._util.extensions")
 """What router and shard alike import of the folder ``clientsdk``."""
 
 FRONTS = {
     "operations": (
         "holdfast.core",
-        "holdfast.arguments",
-        "holdfast.clock",
-        "holdfast.wait_for_release",
+        "holdfast._util.arguments",
+        "holdfast._util.clock",
+        "holdfast._util.wait_for_release",
         "holdfast.errors",
     ),
     "http": ("holdfast.errors",),
-    "grpc": ("holdfast.v1", "holdfast.clock", "holdfast.errors"),
+    "grpc": ("holdfast.v1", "holdfast._util.clock", "holdfast.errors"),
 }
 """What parts of the router import of the SDK beside the protocol: for callers of HTTP and gRPC it is the client."""
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 import msgspec
 
-from holdfast.arguments import Seconds, ttl_ms_of
+from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.runtime import Waiter
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, NotHeld, OutcomeUnknown, Rejected
@@ -36,7 +36,7 @@ LostCallback = Callable[[Reason], object]
 
 
 class LockLink(Protocol):
-    """The transport to a router or an agent, as a lock uses it. See :class:`holdfast.connector.Connector`."""
+    """The transport to a router or an agent, as a lock uses it. See :class:`holdfast._transport.base.Connector`."""
 
     @property
     def core(self) -> Backend: ...

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.address import Address
+from holdfast._transport.url import Address
 from holdfast.errors import Forbidden, InvalidArgument
 
 VARIABLE: Final = "HOLDFAST_TEST_CONFINEMENT"

@@ -6,7 +6,12 @@ from collections.abc import Iterable
 from datetime import tzinfo
 from typing import Any, TypeVar
 
-from holdfast.arguments import (
+from holdfast._client.recipes._windows import windows_of
+from holdfast._client.recipes.claims import ClaimSteps, History, choice_of
+from holdfast._client.recipes.lock_set import Contended, LockSetSteps, sorted_names
+from holdfast._client.recipes.once import OnceSteps
+from holdfast._transport.base import Connector
+from holdfast._util.arguments import (
     Seconds,
     metadata_of,
     options_of,
@@ -16,15 +21,10 @@ from holdfast.arguments import (
     wait_ms_of,
     whole_of,
 )
-from holdfast.connector import Connector
 from holdfast.core.session import SessionCore
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import Options
 from holdfast.protocol.names import check_name
-from holdfast.recipes._windows import windows_of
-from holdfast.recipes.claims import ClaimSteps, History, choice_of
-from holdfast.recipes.lock_set import Contended, LockSetSteps, sorted_names
-from holdfast.recipes.once import OnceSteps
 
 from .base_lock import BaseLock, LockLink
 

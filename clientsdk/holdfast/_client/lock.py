@@ -27,17 +27,17 @@ from sys import _getframe
 from types import FrameType, FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
-from holdfast.arguments import Seconds, wait_ms_of_call
+from holdfast._client.signals import Signal
+from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.session import SessionCore
 from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout
 from holdfast.protocol.frames import Options, Reason
-from holdfast.signals import Signal
 
 from .base_lock import BaseLock, LostCallback, without_steal
 
 if TYPE_CHECKING:
-    from holdfast.connector import Connector
+    from holdfast._transport.base import Connector
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
-from holdfast.address import Address
+from holdfast._transport.url import Address
 
 from . import confinement
 from .confinement import Confinement

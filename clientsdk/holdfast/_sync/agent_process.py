@@ -11,15 +11,15 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast._client.base_lock import BaseLock
+from holdfast._client.info import LockInfo, lock_info
+from holdfast._sync.process import LOOK_MS, ProcessClient, ThreadLink
 from holdfast._transport.agent_threads import AgentLink, Answered
-from holdfast.address import Address
-from holdfast.clock import boottime_ms
+from holdfast._transport.url import Address
+from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_pool import ConnectionLost
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import HELD, LOST
 from holdfast.errors import BadMessage, ClientClosed, HoldfastError, NotHeld, OutcomeUnknown, Unavailable
-from holdfast.info import LockInfo, lock_info
-from holdfast.process import LOOK_MS, ProcessClient, ThreadLink
 from holdfast.protocol.agent import AgentMsg, decode_seen
 from holdfast.protocol.frames import encode
 from holdfast.protocol.lockid import parse_lock_id

@@ -7,15 +7,15 @@ from datetime import tzinfo
 from types import TracebackType
 from typing import Any, Self
 
-import holdfast.client
+import holdfast._client.client
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
+from holdfast._client.info import LockInfo, SessionInfo
+from holdfast._client.recipes.gate import GATE_KEPT
+from holdfast._sync.process import ProcessClient
+from holdfast._util.arguments import Seconds, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched
-from holdfast.arguments import Seconds, max_hold_ms_of
 from holdfast.errors import LockTimeout
-from holdfast.info import LockInfo, SessionInfo
-from holdfast.process import ProcessClient
 from holdfast.protocol.limits import LIST_PAGE_MAX
-from holdfast.recipes.gate import GATE_KEPT
 
 from .lock import Lock
 from .recipes import Claim, Election, LockSet, Once
@@ -32,7 +32,7 @@ class Client:
         self._block: Block | None = None
 
     @property
-    def _client(self) -> holdfast.client.Client:
+    def _client(self) -> holdfast._client.client.Client:
         return self._process.client
 
     # Life cycle.

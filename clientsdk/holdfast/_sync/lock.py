@@ -12,13 +12,13 @@ from types import FrameType, TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from holdfast._client.base_lock import BaseLock, LostCallback, without_steal
+from holdfast._sync.process import ProcessClient, ThreadLink
+from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import Block, watch_block, watched
-from holdfast.arguments import Seconds, wait_ms_of_call
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import IDLE, SessionOfLocks
 from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout, Unavailable
-from holdfast.process import ProcessClient, ThreadLink
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import WAIT_MS_MAX
 

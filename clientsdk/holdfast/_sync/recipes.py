@@ -6,17 +6,17 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial, wraps
 from typing import ParamSpec, TypeVar
 
-from holdfast.arguments import Seconds
-from holdfast.blocking import BlockingLink
+from holdfast._client.recipes import election
+from holdfast._client.recipes._sigterm import exit_on_sigterm
+from holdfast._client.recipes.base import RecipeSteps
+from holdfast._client.recipes.claims import ClaimSteps
+from holdfast._client.recipes.election import Leader, LeadershipSteps
+from holdfast._client.recipes.lock_set import LockSetSteps
+from holdfast._client.recipes.once import OnceSteps
+from holdfast._sync.process import ProcessClient
+from holdfast._transport.blocking import BlockingLink
+from holdfast._util.arguments import Seconds
 from holdfast.errors import NotDue
-from holdfast.process import ProcessClient
-from holdfast.recipes import election
-from holdfast.recipes._sigterm import exit_on_sigterm
-from holdfast.recipes.base import RecipeSteps
-from holdfast.recipes.claims import ClaimSteps
-from holdfast.recipes.election import Leader, LeadershipSteps
-from holdfast.recipes.lock_set import LockSetSteps
-from holdfast.recipes.once import OnceSteps
 
 from .lock import Lock, check_runs_when_called
 

@@ -9,14 +9,14 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
-import holdfast.session
+import holdfast._client.session
 from holdfast._client.factories import new_lock, new_semaphore
+from holdfast._client.session import SessionLostCallback
+from holdfast._sync.process import ProcessClient
+from holdfast._util.arguments import Seconds
 from holdfast._util.blocks import Block, watch_block, watched
-from holdfast.arguments import Seconds
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
-from holdfast.process import ProcessClient
-from holdfast.session import SessionLostCallback
 
 from .lock import Lock
 
@@ -24,7 +24,7 @@ from .lock import Lock
 class Session:
     """A session for threads; see :class:`holdfast.Session`."""
 
-    def __init__(self, process: ProcessClient, make: Callable[[], holdfast.session.Session]) -> None:
+    def __init__(self, process: ProcessClient, make: Callable[[], holdfast._client.session.Session]) -> None:
         """``make`` returns a new session on the current link, also in a forked child."""
         self._process = process
         self._make = make
@@ -59,7 +59,7 @@ class Session:
         return self.wrapped.id
 
     @property
-    def wrapped(self) -> holdfast.session.Session:
+    def wrapped(self) -> holdfast._client.session.Session:
         """The session on the current link."""
         if self._link is not self._process.link:
             self._begin()

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable
 from typing import Final
 
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError

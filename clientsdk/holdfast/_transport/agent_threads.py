@@ -18,32 +18,32 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from weakref import WeakSet
 
-from holdfast.address import Address
-from holdfast.blocking import call_program
-from holdfast.clock import boottime_ms, wall_ms
-from holdfast.connector import log
+from holdfast._client.reporting import reporter_of
+from holdfast._transport.base import log
+from holdfast._transport.blocking import call_program
+from holdfast._transport.exit_handlers import notice_end
+from holdfast._transport.threads import Teller, start_thread
+from holdfast._transport.url import Address
+from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.errors import HoldfastError
-from holdfast.exit_handlers import notice_end
 from holdfast.protocol.agent import Lost
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Role
 from holdfast.protocol.stream import open_socket
-from holdfast.reporting import reporter_of
-from holdfast.threads import Teller, start_thread
 
 from .agent_socket import AgentConnection
 from .origin import PROCESS, this_process
 
 if TYPE_CHECKING:
+    from holdfast._sync.process import ProcessClient
     from holdfast.core.call import Answer
     from holdfast.core.lease import GroupClient
     from holdfast.otel import Telemetry
-    from holdfast.process import ProcessClient
 
 _THREAD: Final = "holdfast agent"
 _NOTHING: Final = cast(Generator[None, None, None], iter(()))
@@ -73,7 +73,8 @@ class Answered:
 
 
 class AgentLink:
-    """A :class:`holdfast.process.ThreadLink` for locks, and its core's :class:`holdfast.core.agent.AgentTransport`.
+    """A :class:`holdfast._sync.process.ThreadLink` for locks, and its core's
+    :class:`holdfast.core.agent.AgentTransport`.
 
     ``service`` carries every request that the agent's protocol does not have."""
 

@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
 
+from holdfast._client.negative_cache import NegativeCache
 from holdfast.core.agent_refusals import lock_refusal_of
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, Nobody
 from holdfast.core.client import ClientCore
@@ -23,7 +24,6 @@ from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, LockLost, Unavailable
-from holdfast.negative_cache import NegativeCache
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, Acquire, AgentMsg, ClaimedHold, Held, Lost
 from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Options, Reason, Status, encode
 from holdfast.protocol.levels import DELEGATING

@@ -18,9 +18,9 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from holdfast.address import Address, key_of_file
-from holdfast.clock import boottime_ms
-from holdfast.connector import RETRY_S_MAX
+from holdfast._transport.base import RETRY_S_MAX
+from holdfast._transport.url import Address, key_of_file
+from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_refusals import lock_refusal_of
 from holdfast.errors import (
     BadMessage,

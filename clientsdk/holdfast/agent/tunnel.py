@@ -7,9 +7,9 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
-from holdfast.address import Address
-from holdfast.connector import DIAL_S
-from holdfast.dns import addresses_of
+from holdfast._transport.base import DIAL_S
+from holdfast._transport.dns import addresses_of
+from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
 from holdfast.protocol.limits import CLOSING_S
 from holdfast.protocol.stream import notice_silence, open_connection

@@ -7,9 +7,9 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final
 
-from holdfast.address import Address
+from holdfast._transport.aio import Link
+from holdfast._transport.url import Address
 from holdfast.errors import HoldfastError
-from holdfast.link import Link
 from holdfast.protocol.messages import Welcome
 
 from .locks import DEFAULTS, Settings, Upstream

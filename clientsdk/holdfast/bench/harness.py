@@ -16,7 +16,7 @@ from typing import IO
 
 import msgspec
 
-from holdfast.address import Address, parse_url
+from holdfast._transport.url import Address, parse_url
 from holdfast.cluster import ClusterStatus, Guardian, fetch_status
 
 from . import processes as counted

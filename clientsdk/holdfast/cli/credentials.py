@@ -6,9 +6,9 @@ import os
 
 import msgspec
 
-from holdfast.address import Address, key_of_environment, parse_url
+from holdfast._transport.discovery import Credentials, clusters_here
+from holdfast._transport.url import Address, key_of_environment, parse_url
 from holdfast.errors import InvalidArgument
-from holdfast.local import Credentials, clusters_here
 from holdfast.protocol.tls import CA_VARIABLE
 
 from .exits import Exit, Stop

@@ -10,8 +10,8 @@ from typing import Annotated, TypeVar
 import typer
 
 import holdfast
+from holdfast._client.info import MarkInfo
 from holdfast.errors import NotHeld
-from holdfast.info import MarkInfo
 from holdfast.protocol.administration import HolderDetail, LockDetail
 
 from . import credentials

@@ -15,9 +15,9 @@ from typing import Annotated, TypeVar
 import typer
 
 import holdfast
+from holdfast._client.recipes.once import Once
 from holdfast.cluster import Guardian
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotDue
-from holdfast.recipes.once import Once
 
 from . import credentials
 from .durations import seconds

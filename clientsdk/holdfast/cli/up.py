@@ -17,8 +17,8 @@ from typing import Annotated
 
 import typer
 
+from holdfast._transport.discovery import Credentials, announce
 from holdfast.cluster import ClusterError, LocalCluster, Shape
-from holdfast.local import Credentials, announce
 from holdfast.protocol.tls import CA_VARIABLE
 from holdfast.servers.settings import SettingError, configure
 

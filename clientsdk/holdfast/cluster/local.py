@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from holdfast._client import confinement
-from holdfast.address import Address
+from holdfast._transport.url import Address
 from holdfast.protocol.addresses import join_address, split_address
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.tls import CA_VARIABLE

@@ -9,7 +9,7 @@ import time
 
 import msgspec
 
-from holdfast.address import Address
+from holdfast._transport.url import Address
 from holdfast.protocol.errors import BadMessage, Unavailable
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION

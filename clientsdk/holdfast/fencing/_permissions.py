@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from holdfast.arguments import warn
+from holdfast._util.arguments import warn
 
 _ACL: Final = "system.posix_acl_access"
 _BOUND_TO_CONTENT: Final = {"security.capability", "security.ima", "security.evm"}

@@ -25,8 +25,8 @@ from types import TracebackType
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from holdfast._util.arguments import Seconds
 from holdfast._util.blocks import Block, watch_block, watched
-from holdfast.arguments import Seconds
 from holdfast.errors import InvalidArgument, Rejected
 from holdfast.fencing import check_token
 from holdfast.fencing._blocking import executor, fsync, in_thread, seconds_of, sleep

@@ -25,7 +25,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from holdfast.arguments import Seconds
+from holdfast._util.arguments import Seconds
 from holdfast.errors import InvalidArgument
 from holdfast.fencing import TokenTooOld
 from holdfast.fencing._asgi import ASGIApplication, ASGIExchange, Message, Receive, Send, header_of

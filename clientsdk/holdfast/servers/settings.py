@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from holdfast.address import SET_BY_KUBERNETES
+from holdfast._transport.url import SET_BY_KUBERNETES
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
 from holdfast.protocol.characters import PYTHONS

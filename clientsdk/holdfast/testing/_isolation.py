@@ -22,9 +22,9 @@ import msgspec
 from holdfast._client import confinement
 from holdfast._client.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._client.origins import Origin, Way, all_origins, confined, way_within
-from holdfast.address import KEY, parse_url
+from holdfast._transport.discovery import clusters_here
+from holdfast._transport.url import KEY, parse_url
 from holdfast.errors import InvalidArgument
-from holdfast.local import clusters_here
 
 from ._restart import LinkMaker, Restarter, real_links
 from .environment import variables

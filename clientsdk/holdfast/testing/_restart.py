@@ -11,15 +11,15 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from holdfast._client import confinement
+from holdfast._client.client import Client
 from holdfast._client.confinement import NO_KEY, NOWHERE
 from holdfast._client.origins import Origin, Way
-from holdfast.blocking import BlockingLink
-from holdfast.client import Client
+from holdfast._client.recipes.claims import History
+from holdfast._client.reporting import add_reporter
+from holdfast._sync.process import ProcessClient, ThreadLink
+from holdfast._transport.aio import Link
+from holdfast._transport.blocking import BlockingLink
 from holdfast.errors import HoldfastError
-from holdfast.link import Link
-from holdfast.process import ProcessClient, ThreadLink
-from holdfast.recipes.claims import History
-from holdfast.reporting import add_reporter
 
 from .links import running_loop
 from .world import SimulatedLink

@@ -10,10 +10,10 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from holdfast.blocking import BlockingCall, BlockingLink, call_program
-from holdfast.connector import log
+from holdfast._transport.aio import Link
+from holdfast._transport.base import log
+from holdfast._transport.blocking import BlockingCall, BlockingLink, call_program
 from holdfast.core.runtime import fail, settle
-from holdfast.link import Link
 from holdfast.protocol.stream import turn_end
 
 from .world import SimulatedLink, World

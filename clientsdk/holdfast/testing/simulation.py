@@ -17,16 +17,16 @@ from typing import Final, ParamSpec, Self, TypeVar
 from unittest import mock
 from weakref import WeakSet
 
-import holdfast.client
+import holdfast
 import holdfast.sync
 from holdfast._client.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._client.lock import Lock
 from holdfast._client.origins import Origin, all_origins
-from holdfast.arguments import Seconds
-from holdfast.blocking import BlockingLink
-from holdfast.clock import boottime_ms
+from holdfast._transport.aio import Link
+from holdfast._transport.blocking import BlockingLink
+from holdfast._util.arguments import Seconds
+from holdfast._util.clock import boottime_ms
 from holdfast.errors import InvalidArgument
-from holdfast.link import Link
 
 from ._isolation import OTHER_FRONTS, Scope, isolation
 from .links import POLL_S, QUIET_TURNS, TaskLink, ThreadLink, is_idle, running_loop
@@ -41,7 +41,7 @@ YIELD_S: Final = 0.00005
 """A pause that lets other threads run."""
 STOLEN: Final = "the test has stolen it"
 
-Target = holdfast.client.Client | holdfast.sync.Client | str | None
+Target = holdfast.Client | holdfast.sync.Client | str | None
 """A client, the name of a lock for the clients that hold it, or None for all clients."""
 
 P = ParamSpec("P")
@@ -113,7 +113,7 @@ class _BaseSimulation:
         if isinstance(target, str):
             return [link_of(holder.caller) for holder in self._world.holders(target)]
         client = target._client if isinstance(target, holdfast.sync.Client) else target
-        link = client._link if isinstance(client, holdfast.client.Client) else None
+        link = client._link if isinstance(client, holdfast.Client) else None
         if not isinstance(link, SimulatedLink) or link.world is not self._world:
             raise InvalidArgument(f"pass the name of a lock, or a client of this simulation, not {target!r}")
         return [link]
@@ -205,7 +205,7 @@ class Simulation(_BaseSimulation):
     async def steal(self, name: str) -> Lock:
         """Another client takes the lock now, and keeps it until the returned lock is released."""
         await self._settle()
-        thief = await holdfast.client.connect(lazy=True)
+        thief = await holdfast.connect(lazy=True)
         await self.heal(thief)
         theft = asyncio.create_task(thief.steal(name, now=True, reason=STOLEN))
         self._stolen.append(theft)

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 import holdfast.admin
 from holdfast._client import confinement
 from holdfast._client.confinement import Confinement
-from holdfast.address import parse_url
+from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape
 
 from ._isolation import Scope, isolation

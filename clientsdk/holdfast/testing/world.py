@@ -9,8 +9,8 @@ from functools import partial
 from math import ceil, inf
 from typing import Final
 
-from holdfast.clock import boottime_ms
-from holdfast.connector import Connector
+from holdfast._transport.base import Connector
+from holdfast._util.clock import boottime_ms
 from holdfast.errors import NotHeld
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.names import check_name

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.errors import InvalidArgument, OutcomeUnknown, Overloaded, Unavailable, after_a_change
 from holdfast.protocol.errors import Throttled
 from holdfast.v1 import sessions_pb2 as pb

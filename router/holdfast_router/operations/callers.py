@@ -10,7 +10,7 @@ from math import ceil
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.core.lease import DRIFT
 from holdfast.protocol.tenants import Principal
 

@@ -9,7 +9,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.core.call import LeaseAnswer, LeaseCall
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient

@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from holdfast.arguments import metadata_of, prefix_of, reason_of
+from holdfast._util.arguments import metadata_of, prefix_of, reason_of
+from holdfast._util.wait_for_release import until_let_go
 from holdfast.core.client import ClientCore
 from holdfast.core.lock import Hold, Listener
 from holdfast.core.refusals import refusal
@@ -23,7 +24,6 @@ from holdfast.protocol.lockid import LockID, parse_lock_id
 from holdfast.protocol.names import check_name
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
-from holdfast.wait_for_release import until_let_go
 
 from ..sdk.connection import attribution
 from .callers import Caller

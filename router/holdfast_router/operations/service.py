@@ -13,7 +13,7 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from holdfast.clock import boottime_ms
+from holdfast._util.clock import boottime_ms
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import HoldfastError, NotHeld, after_a_change

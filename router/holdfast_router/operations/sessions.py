@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from holdfast.arguments import metadata_of
+from holdfast._util.arguments import metadata_of
 from holdfast.core.channel import NOBODY
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient, reason_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from holdfast.arguments import prefix_of
+from holdfast._util.arguments import prefix_of
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import InvalidArgument

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING
 
-from holdfast.extensions import is_extension
+from holdfast._util.extensions import is_extension
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode

@@ -10,7 +10,7 @@ from functools import partial
 from math import inf
 
 import holdfast
-from holdfast.recipes.claims import BACKOFF_MS_MAX
+from holdfast._client.recipes.claims import BACKOFF_MS_MAX
 from tests.simulation.plan import ORDERS, Plan, Step
 from tests.simulation.recipes.program import LOOK_S, SOON_S, Program, Recipe
 from tests.simulation.watch import Ask, Watch

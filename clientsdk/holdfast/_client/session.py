@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Self
 
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.lock import Lock, Semaphore
-from holdfast.arguments import Seconds
+from holdfast._client.signals import Signal
+from holdfast._util.arguments import Seconds
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Reason
-from holdfast.signals import Signal
 
 if TYPE_CHECKING:
-    from holdfast.connector import Connector
+    from holdfast._transport.base import Connector
 
 
 @dataclass(frozen=True, slots=True)

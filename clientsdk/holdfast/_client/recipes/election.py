@@ -10,13 +10,13 @@ from typing import Final, Self, TypeVar
 
 import msgspec
 
-from holdfast.arguments import Seconds, metadata_of, wait_ms_of
-from holdfast.connector import Connector
+from holdfast._client.info import LockInfo, lock_info
+from holdfast._client.signals import Signal
+from holdfast._client.watch import Watching
+from holdfast._transport.base import Connector
+from holdfast._util.arguments import Seconds, metadata_of, wait_ms_of
 from holdfast.errors import LockLost, LockTimeout, NotHeld, Unavailable
-from holdfast.info import LockInfo, lock_info
 from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status, WaiterView
-from holdfast.signals import Signal
-from holdfast.watch import Watching
 
 from ._resigning import LateResignation, must_wait, note_leader, wait_for_threads
 from ._sigterm import exit_on_sigterm

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Final
 
-from holdfast.arguments import Seconds, keep_ms_of, token_of
-from holdfast.connector import Connector
+from holdfast._transport.base import Connector
+from holdfast._util.arguments import Seconds, keep_ms_of, token_of
 from holdfast.core.finish import mark_ttl_ms
 from holdfast.fencing import TokenTooOld, check_token
 from holdfast.protocol.frames import Kind, MarkKind, Status

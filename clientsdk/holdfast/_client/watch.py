@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Self
 
-from holdfast.connector import Connector
+from holdfast._client.info import LockInfo, lock_info
+from holdfast._transport.base import Connector
 from holdfast.core.watch import Watch
-from holdfast.info import LockInfo, lock_info
 
 
 class Watching:

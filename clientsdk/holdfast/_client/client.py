@@ -15,10 +15,23 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, cast
 import msgspec
 
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
+from holdfast._client.info import LockInfo, SessionInfo, lock_info, session_info
 from holdfast._client.lock import Lock, Semaphore
+from holdfast._client.negative_cache import NegativeCache
 from holdfast._client.origins import Origin, Way
-from holdfast.address import service_of, warn_of_unknown_variables
-from holdfast.arguments import (
+from holdfast._client.recipes import claims
+from holdfast._client.recipes.claims import Claim
+from holdfast._client.recipes.election import Election, Terms, step_down
+from holdfast._client.recipes.gate import GATE_KEPT, pass_gate
+from holdfast._client.recipes.lock_set import Contended, LockSet
+from holdfast._client.recipes.once import Once
+from holdfast._client.reporting import add_reporter, check_telemetry
+from holdfast._client.session import Session
+from holdfast._client.watch import Watching
+from holdfast._transport.aio import Link
+from holdfast._transport.base import Connector
+from holdfast._transport.url import service_of, warn_of_unknown_variables
+from holdfast._util.arguments import (
     Seconds,
     metadata_of,
     prefix_of,
@@ -28,29 +41,16 @@ from holdfast.arguments import (
     ttl_ms_of,
     whole_of,
 )
-from holdfast.connector import Connector
+from holdfast._util.wait_for_release import until_let_go
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import fail
 from holdfast.errors import HoldfastError, InvalidArgument, LockTimeout, NotHeld, Unavailable, after_a_change
-from holdfast.info import LockInfo, SessionInfo, lock_info, session_info
-from holdfast.link import Link
-from holdfast.negative_cache import NegativeCache
 from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Reason, SessionPage, Status
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
-from holdfast.recipes import claims
-from holdfast.recipes.claims import Claim
-from holdfast.recipes.election import Election, Terms, step_down
-from holdfast.recipes.gate import GATE_KEPT, pass_gate
-from holdfast.recipes.lock_set import Contended, LockSet
-from holdfast.recipes.once import Once
-from holdfast.reporting import add_reporter, check_telemetry
-from holdfast.session import Session
-from holdfast.wait_for_release import until_let_go
-from holdfast.watch import Watching
 
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry

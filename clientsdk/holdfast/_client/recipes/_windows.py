@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from holdfast.arguments import Seconds, every_ms_of
+from holdfast._util.arguments import Seconds, every_ms_of
 from holdfast.errors import InvalidArgument
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

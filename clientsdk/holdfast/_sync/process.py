@@ -12,18 +12,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from holdfast import threads
 from holdfast._client.base_lock import BaseLock, LockLink
+from holdfast._client.client import Client
 from holdfast._client.forgotten import RECHECK_S, warn_of_forgotten_client
+from holdfast._client.info import LockInfo
+from holdfast._transport import threads
+from holdfast._transport.base import Connector
+from holdfast._transport.blocking import BlockingCall
+from holdfast._transport.exit_handlers import at_end
+from holdfast._util.clock import boottime_ms
 from holdfast._util.fork import after_fork_in_child
-from holdfast.blocking import BlockingCall
-from holdfast.client import Client
-from holdfast.clock import boottime_ms
-from holdfast.connector import Connector
 from holdfast.core.backend import Backend, BackendHold
 from holdfast.errors import HoldfastError
-from holdfast.exit_handlers import at_end
-from holdfast.info import LockInfo
 
 LOOK_MS: Final = 1000.0
 """How often it is looked whether the thread has ended that holds a lock whose object is gone."""
@@ -48,7 +48,8 @@ class ThreadCore(Backend, Protocol):
 
 
 class ThreadLink(LockLink, Protocol):
-    """The way of threads to their locks: a router's (:class:`holdfast.blocking.BlockingLink`), or an agent's."""
+    """The way of threads to their locks: a router's (:class:`holdfast._transport.blocking.BlockingLink`), or an
+    agent's."""
 
     @property
     def core(self) -> ThreadCore: ...

@@ -13,7 +13,7 @@ from typing import Any, Final, ParamSpec, Self, TypeVar
 
 import msgspec
 
-from holdfast.connector import Connector
+from holdfast._transport.base import Connector
 from holdfast.core.finish import Record, mark_ttl_ms
 from holdfast.errors import (
     Conflict,

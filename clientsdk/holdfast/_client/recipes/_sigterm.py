@@ -24,8 +24,8 @@ from math import ceil
 from types import FrameType
 from typing import Final
 
-from holdfast import exit_handlers
-from holdfast.threads import start_thread
+from holdfast._transport import exit_handlers
+from holdfast._transport.threads import start_thread
 
 from ._resigning import POLL_S, ms_until_succession, note_sigterm
 

@@ -7,7 +7,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
-from holdfast.connector import Connector
+from holdfast._transport.base import Connector
 from holdfast.core.call import Answer, CoordinatingCall
 from holdfast.core.lock import HELD, Hold
 from holdfast.core.refusals import refusal

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
-from holdfast.arguments import warn
+from holdfast._transport.discovery import Credentials, clusters_here
+from holdfast._util.arguments import warn
 from holdfast.errors import InvalidArgument
-from holdfast.local import Credentials, clusters_here
 from holdfast.protocol.keys import split_key, typed_key
 
 PORT_DEFAULT: Final = 8420

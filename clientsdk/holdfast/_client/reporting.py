@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from holdfast.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from holdfast.connector import Connector
+    from holdfast._transport.base import Connector
     from holdfast.otel import Reporter, Telemetry
 
 

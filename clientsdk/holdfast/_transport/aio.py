@@ -15,17 +15,17 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from holdfast._client.forgotten import RECHECK_S, warn_of_forgotten_client
+from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S, RETRY_S, Connector
+from holdfast._transport.dns import addresses_of
+from holdfast._transport.exit_handlers import at_end
+from holdfast._transport.url import Address
+from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.fork import after_fork_in_child
-from holdfast.address import Address
-from holdfast.clock import boottime_ms, wall_ms
-from holdfast.connector import FAREWELL_LOOK_S, FAREWELL_S, RETRY_S, Connector
-from holdfast.dns import addresses_of
+from holdfast._util.wait_for_release import within
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
-from holdfast.exit_handlers import at_end
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection, open_connection, turn_end
-from holdfast.wait_for_release import within
 
 T = TypeVar("T")
 

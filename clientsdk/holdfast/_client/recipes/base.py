@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.lock import Lock
-from holdfast.connector import Connector
+from holdfast._transport.base import Connector
 from holdfast.core.finish import Finish, Record, unrecorded
 from holdfast.core.lock import HELD, LOST, Hold
 from holdfast.core.runtime import Waiter

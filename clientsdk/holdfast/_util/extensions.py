@@ -38,5 +38,5 @@ def is_extension(module: str) -> bool:
 
 
 if os.environ.get(PURE_VARIABLE):
-    # After the one that knows the old names of modules, which this would find a second time.
-    sys.meta_path.insert(1, _Sources())
+    # The hook in ``renamed`` is installed later and so comes first. This one would load an old name a second time.
+    sys.meta_path.insert(0, _Sources())

@@ -12,7 +12,8 @@ from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast._client import confinement
-from holdfast.address import Address
+from holdfast._transport.exit_handlers import notice_end
+from holdfast._transport.url import Address
 from holdfast.core.call import Answer, Call
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
@@ -27,7 +28,6 @@ from holdfast.errors import (
     Unavailable,
     VersionMismatch,
 )
-from holdfast.exit_handlers import notice_end
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
@@ -54,8 +54,9 @@ log = logging.getLogger("holdfast")
 
 
 class Connector:
-    """Everything but how bytes travel and how callers wait: that is :class:`holdfast.link.Link` for asyncio, and
-    :class:`holdfast.blocking.BlockingLink` for threads."""
+    """Everything but how bytes travel and how callers wait: that is :class:`holdfast._transport.aio.Link` for asyncio,
+    and
+    :class:`holdfast._transport.blocking.BlockingLink` for threads."""
 
     def __init__(
         self,

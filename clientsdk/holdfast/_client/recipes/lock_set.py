@@ -14,8 +14,8 @@ from typing import Final, NoReturn, Self
 
 import msgspec
 
-from holdfast.arguments import Seconds, ttl_ms_of
-from holdfast.connector import Connector
+from holdfast._transport.base import Connector
+from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.lock import HELD, LOST, Hold
 from holdfast.errors import InvalidArgument, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Rejected, Throttled
 from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status

@@ -28,16 +28,10 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from holdfast.address import Address
-from holdfast.blocking_connection import BlockingConnection
-from holdfast.clock import boottime_ms, wall_ms
-from holdfast.connector import Connector, log
-from holdfast.core.runtime import settle
-from holdfast.dns import addresses_within
-from holdfast.errors import BadMessage, ClientClosed, HoldfastError, OutcomeUnknown
-from holdfast.protocol.frames import UNREADABLE
-from holdfast.protocol.messages import Msg, Welcome
-from holdfast.threads import (
+from holdfast._transport.base import Connector, log
+from holdfast._transport.blocking_connection import BlockingConnection
+from holdfast._transport.dns import addresses_within
+from holdfast._transport.threads import (
     Teller,
     as_any_thread,
     block_signals,
@@ -45,6 +39,12 @@ from holdfast.threads import (
     start_thread,
     unblock_signals,
 )
+from holdfast._transport.url import Address
+from holdfast._util.clock import boottime_ms, wall_ms
+from holdfast.core.runtime import settle
+from holdfast.errors import BadMessage, ClientClosed, HoldfastError, OutcomeUnknown
+from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.messages import Msg, Welcome
 
 LOOK_S: Final = 0.02
 """The keeper listens when nobody has called for so long."""

@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from holdfast._transport.base import Connector
+from holdfast._transport.exit_handlers import skip_farewells_if
+from holdfast._util.clock import boottime_ms
 from holdfast._util.working_threads import queued_jobs, working_threads
-from holdfast.clock import boottime_ms
-from holdfast.connector import Connector
 from holdfast.core.lock import HELD, Hold
-from holdfast.exit_handlers import skip_farewells_if
 from holdfast.protocol.frames import Reason
 
 POLL_S: Final = 0.05

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple, Self
 
 from msgspec.structs import replace
 
-from holdfast.arguments import prefix_of
-from holdfast.connector import Connector
+from holdfast._transport.base import Connector
+from holdfast._util.arguments import prefix_of
 from holdfast.core.call import Nobody
 from holdfast.core.claim import ClaimHold
 from holdfast.core.client import ClientCore
