@@ -68,11 +68,11 @@ optional: browser .venv/fuzz-installed  ## Run only the fast tests that need opt
 	$(PYTEST) -n 3 --dist loadfile -m 'needs and not long'
 
 holders: .venv/installed  ## Run every scenario over every way to hold a lock
-	$(PYTEST) -n 3 --dist worksteal tests/holders
+	$(PYTEST) -n 3 --dist worksteal tests/system/holders
 
 # OTHER_PYTHON: the interpreter of another .venv, which writes the logs of the newest level for this one to replay.
 digests: .venv/installed  ## Check that logs have the same digests under this Python as where they were written
-	HOLDFAST_TEST_OTHER_PYTHON='$(OTHER_PYTHON)' $(PYTEST) tests/released/test_logs.py tests/released/test_python_versions.py tests/protocol/test_characters.py
+	HOLDFAST_TEST_OTHER_PYTHON='$(OTHER_PYTHON)' $(PYTEST) tests/system/released/test_logs.py tests/system/released/test_python_versions.py tests/protocol/test_characters.py
 
 .venv/validators-installed: .venv/serves
 	$(BIN)/python -m venv .venv/validators
@@ -81,19 +81,19 @@ digests: .venv/installed  ## Check that logs have the same digests under this Py
 
 # Each file has a cluster of its own, and mostly waits. infra/README.md lists the programs that the tests need.
 monitoring: .venv/installed .venv/validators-installed  ## Prometheus watches a cluster: each alert on its fault, each query; infra/ by its own tools
-	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/monitoring
+	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/system/monitoring
 
 stores: .venv/installed  ## Stop a lock holder 200 times before real stores (needs minio on PATH); the test kit under xdist
-	$(PYTEST) -m long tests/fencing tests/kit
+	$(PYTEST) -m long tests/sdk/fencing tests/sdk/kit
 
 slow: .venv/installed  ## Run the long tests that no other target runs: restarts, upgrades, older releases, faults, load
-	$(PYTEST) -n 3 -m 'long and not soak' $(addprefix --ignore=tests/,holders monitoring fencing kit installation)
+	$(PYTEST) -n 3 -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/monitoring system/installation sdk/fencing sdk/kit)
 
 soak: .venv/installed  ## Search for many minutes: the reference model, schedules of Raft and agents, generated requests
 	$(PYTEST) -n 2 -m soak
 
 elsewhere: .venv/installed  ## Install the wheel and from git in fresh environments, and use them there
-	$(PYTEST) -n 2 --dist loadfile tests/installation
+	$(PYTEST) -n 2 --dist loadfile tests/system/installation
 
 check: .venv/installed  ## Lint, format, types, layers
 	$(BIN)/ruff check $(SOURCES)
@@ -141,12 +141,12 @@ fuzz: .venv/fuzz-installed  ## Any bytes to everything that reads bytes, led by 
 	$(BIN)/python -m tests.fuzz -max_total_time=$(or $(SECONDS),60)
 
 api: .venv/installed  ## Requests made up from the OpenAPI document, 200 for each operation
-	$(PYTEST) -m long tests/contract
+	$(PYTEST) -m long tests/system/contract
 
 coverage: .venv/installed  ## Branch coverage of the state machines and the engine by their fast tests; at least 95 %
-	$(BIN)/python -m coverage run -m pytest -m 'not long' --timeout=300 tests/machine tests/raft tests/fuzz
+	$(BIN)/python -m coverage run -m pytest -m 'not long' --timeout=300 tests/shard/machine tests/shard/raft tests/fuzz
 	$(BIN)/python -m coverage report
-	$(BIN)/python -m tests.branches
+	$(BIN)/python -m tests.support.branches
 
 proto: .venv/installed  ## Generate the committed stubs of clientsdk/holdfast/v1 from its .proto files
 	$(BIN)/python -m grpc_tools.protoc -Iclientsdk --python_out=clientsdk --pyi_out=clientsdk clientsdk/holdfast/v1/*.proto

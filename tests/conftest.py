@@ -15,8 +15,8 @@ from typing import Any
 import hypothesis
 import pytest
 
-from tests.optional import require
-from tests.preloaded import Popen
+from tests.support.optional import require
+from tests.support.preloaded import Popen
 
 # Read when grpc is loaded. With it, what is forked to become a server starts gRPC's threads anew before that, and now
 # and then one of them finds its descriptors closed already and aborts the server to be.

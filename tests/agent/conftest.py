@@ -14,7 +14,7 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from tests.cli.processes import wait_until
-from tests.integration.running import HOLDFAST
+from tests.system.integration.running import HOLDFAST
 
 from .client import AgentClient
 
@@ -35,8 +35,8 @@ class RunningAgent:
     def __init__(
         self, service: LocalCluster, path: Path, *arguments: str, program: str | None = None, **settings: str
     ) -> None:
-        """``program`` given: it is started by itself, not as a copy of one that has imported it (``tests.preloaded``),
-        and can execute itself."""
+        """``program`` given: it is started by itself, not as a copy of one that has imported it
+        (``tests.support.preloaded``), and can execute itself."""
         self.path = path
         self.key = service.api_key
         self.environment = {**os.environ, **service.environment, **settings}

@@ -12,7 +12,7 @@ from holdfast.errors import Unauthenticated
 from holdfast.protocol.agent import AgentMsg
 from holdfast.protocol.frames import Reason
 from tests.cli.processes import wait_until
-from tests.integration.running import HOLDFAST
+from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
 

@@ -29,8 +29,8 @@ from holdfast.protocol.frames import Options, Reason
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection, pack
 from tests.cli.processes import wait_until
-from tests.integration.running import HOLDFAST
-from tests.integration.running import holdfast as command
+from tests.system.integration.running import HOLDFAST
+from tests.system.integration.running import holdfast as command
 
 from .client import AgentClient
 from .conftest import RunningAgent, answers

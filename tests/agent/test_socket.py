@@ -13,7 +13,7 @@ import pytest
 from holdfast.agent.listening import FAILURES_MAX, PATH_BYTES_MAX, Listening
 from holdfast.errors import InvalidArgument, Unavailable
 from tests.cli.processes import wait_until
-from tests.integration.running import HOLDFAST
+from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent, answers
 

@@ -27,9 +27,9 @@ from holdfast.protocol.frames import Kind
 from holdfast.protocol.tracing import Hop, Traced, format_traceparent
 from loadtests.otlp_receiver import OtlpReceiver
 from tests.cli.processes import wait_until
-from tests.integration.running import HOLDFAST
 from tests.sdk.observed import Observed, Tracing
 from tests.sdk.service import KEY
+from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
 

@@ -6,7 +6,7 @@ from functools import lru_cache
 
 import pytest
 
-from tests import optional
+from tests.support import optional
 
 from .faults import Need, missing_needs
 

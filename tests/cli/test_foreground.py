@@ -17,7 +17,7 @@ from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.foreground import Foreground
 from holdfast.cluster import Guardian
 
-from ..optional import needs
+from ..support.optional import needs
 from .processes import gone, wait_until
 from .terminal import Terminal
 

@@ -13,7 +13,7 @@ import pytest
 from holdfast.cluster import Guardian
 from holdfast.cluster.guardian import read_processes, with_descendants
 
-from ..optional import needs
+from ..support.optional import needs
 from .processes import gone, wait_until
 
 PARENT = """

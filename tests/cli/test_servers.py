@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.cli.program import run_program
 
-from ..integration.running import holdfast
+from ..system.integration.running import holdfast
 
 
 @pytest.mark.parametrize("command", ["router", "node form", "node run", "node replace"])

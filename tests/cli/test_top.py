@@ -9,7 +9,7 @@ from holdfast import admin
 from holdfast.cli import contention
 from holdfast.cli.program import run_program
 from holdfast.protocol.administration import ContendedList
-from tests.tenants import TENANT_KEY
+from tests.support.tenants import TENANT_KEY
 
 
 def test_a_router_that_does_not_greet_is_explained(monkeypatch, capfd):

@@ -22,9 +22,9 @@ from holdfast_shard.raft.segments import GroupSummary, encode_checkpoint
 from holdfast_shard.raft.snapshots import SnapshotStore
 from tests.fuzz.targets import META, in_pieces
 from tests.fuzz.targets_of_fronts import SIGNER
-from tests.machine.driver import Cluster, Op, frame, section
+from tests.shard.machine.driver import Cluster, Op, frame, section
 from tests.simulation.disk import SimDisk
-from tests.tenants import tenant_of
+from tests.support.tenants import tenant_of
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "protocol.md"
 

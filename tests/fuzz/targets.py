@@ -35,7 +35,7 @@ from holdfast_shard.raft.segments import (
 from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, signed_text
-from tests.machine.driver import Op, frame, section
+from tests.shard.machine.driver import Op, frame, section
 from tests.simulation.disk import SimDisk
 
 Target = Callable[[bytes], None]

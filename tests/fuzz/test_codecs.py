@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tests.fuzz.seeds import seeds, vectors
 from tests.fuzz.targets import TARGETS
-from tests.optional import module, needs
+from tests.support.optional import module, needs
 
 ROOT = Path(__file__).parents[2]
 SEEDS = seeds()

@@ -13,7 +13,7 @@ from loadtests.locust.plans import Turn
 from loadtests.locust.timeline import Row, Timeline
 from loadtests.locust.verdict import Bounds, Breaking, Step
 from loadtests.locust.vocabulary import Outcome
-from tests.optional import module, needs
+from tests.support.optional import module, needs
 
 BOUNDS = Bounds(p99_ms=100.0, refused=0.01)
 MOST_20 = "The most was 400 operations/s, with 20 users."

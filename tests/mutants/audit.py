@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.raft.regressions import ROWS
+from tests.shard.raft.regressions import ROWS
 
 from .mutant import Mutant, Selection
 
@@ -46,7 +46,7 @@ MUTANTS = tuple(
         _BUGS[row.name],
         row.name,
         row.disable,
-        (Selection((f"tests/raft/test_regressions.py::test_promise[{row.name}]",)),),
+        (Selection((f"tests/shard/raft/test_regressions.py::test_promise[{row.name}]",)),),
     )
     for row in ROWS
     if row.disable is not None

@@ -12,8 +12,8 @@ from holdfast_shard.machine.work import UNLIMITED, Work
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_WORK = Selection(("tests/machine/test_work_per_entry.py",))
-_BACKLOG = Selection(("tests/machine/test_backlog.py::TestBeforeItsDeadlineIsMarked",))
+_WORK = Selection(("tests/shard/machine/test_work_per_entry.py",))
+_BACKLOG = Selection(("tests/shard/machine/test_backlog.py::TestBeforeItsDeadlineIsMarked",))
 _BEGIN_ENTRY, _ENLIST, _LOCK = Work.begin_entry, LockTable.enlist, Export.lock
 
 

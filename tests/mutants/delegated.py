@@ -1,4 +1,4 @@
-"""Bugs of whoever has a delegated hold. Those of the group are beside its model, in ``tests/machine``."""
+"""Bugs of whoever has a delegated hold. Those of the group are beside its model, in ``tests/shard/machine``."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ _PR_GET_DUMPABLE = 3
 
 
 def _caught_by(test: str) -> tuple[Selection, ...]:
-    return (Selection((f"tests/integration/test_descendants.py::{test}",), children=True),)
+    return (Selection((f"tests/system/integration/test_descendants.py::{test}",), children=True),)
 
 
 MUTANTS = (

@@ -20,7 +20,7 @@ _ABUSE = Selection(("tests/router/test_abuse.py",))
 _TLS = Selection(("tests/protocol/test_tls.py",))
 _CERTIFICATES = Selection(
     (
-        "tests/integration/test_certificates.py::test_a_certificate_for_another_name_is_refused_whatever_else_its_owner_knows",
+        "tests/system/integration/test_certificates.py::test_a_certificate_for_another_name_is_refused_whatever_else_its_owner_knows",
     ),
     children=True,
 )
@@ -28,7 +28,7 @@ _FRONT = Selection(("tests/router/test_front.py",))
 _LINKS = Selection(("tests/servers/test_links.py",))
 _DIRECTORY = Selection(("tests/router/test_directory.py",))
 _NODES = Selection(
-    ("tests/node/test_processes.py::test_bad_callers_are_refused_with_the_reason_and_do_no_harm",), children=True
+    ("tests/shard/node/test_processes.py::test_bad_callers_are_refused_with_the_reason_and_do_no_harm",), children=True
 )
 
 

@@ -16,11 +16,11 @@ from holdfast_shard.raft.replication import Follower, Replication, Sending
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
-_ELECTIONS = Selection(("tests/raft/test_elections.py",))
-_RECOVERY = Selection(("tests/raft/test_recovery.py",))
-_REPLICATION = Selection(("tests/raft/test_replication.py",))
-_SCHEDULES = Selection(("tests/raft/test_random_schedules.py",))
-_SPARE = Selection(("tests/raft/test_spare_followers.py",))
+_ELECTIONS = Selection(("tests/shard/raft/test_elections.py",))
+_RECOVERY = Selection(("tests/shard/raft/test_recovery.py",))
+_REPLICATION = Selection(("tests/shard/raft/test_replication.py",))
+_SCHEDULES = Selection(("tests/shard/raft/test_random_schedules.py",))
+_SPARE = Selection(("tests/shard/raft/test_spare_followers.py",))
 _SIMULATION = Simulation()
 
 
@@ -248,7 +248,7 @@ MUTANTS = (
     Mutant(
         "an empty disk in a lost one's place votes", Promise.KEPT,
         patch(Replica, "may_vote", property(lambda self: True)),
-        (Selection(("tests/raft/test_replacement.py",)),),
+        (Selection(("tests/shard/raft/test_replacement.py",)),),
     ),
     Mutant(
         "a lagging replica hurries to lead", Promise.ANSWERED, patch(elections, "LAGGING_WAIT_S", 0.0), (_ELECTIONS,),

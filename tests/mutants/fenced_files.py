@@ -9,8 +9,8 @@ from holdfast.fencing._wsgi import WSGIExchange
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_FILES = (Selection(("tests/fencing/test_file_faults.py",)),)
-_WEB = (Selection(("tests/fencing/test_web_behaviour.py",)),)
+_FILES = (Selection(("tests/sdk/fencing/test_file_faults.py",)),)
+_WEB = (Selection(("tests/sdk/fencing/test_web_behaviour.py",)),)
 _CLEAR_DRAFTS = Admission._clear_drafts
 
 

@@ -6,8 +6,8 @@ from holdfast.fencing import redis, s3
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_S3 = Selection(("tests/fencing/test_s3_failures.py",))
-_REDIS = Selection(("tests/fencing/test_redis_failures.py",))
+_S3 = Selection(("tests/sdk/fencing/test_s3_failures.py",))
+_REDIS = Selection(("tests/sdk/fencing/test_redis_failures.py",))
 
 
 def _deletes_any_content(store: object, bucket: str, key: str, content: str | None) -> None:

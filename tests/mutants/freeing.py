@@ -10,10 +10,10 @@ from holdfast_shard.machine.rows import Hold, Lease, Session, Waiter
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_REPLICAS = Selection(("tests/machine/test_replicas.py",))
-_MODEL = Selection(("tests/machine/test_model.py",))
-_LOST = Selection(("tests/machine/test_locks.py::test_what_a_session_lost_is_shown_until_its_owner_knows",))
-_RELEASED = Selection(("tests/released/test_logs.py",))
+_REPLICAS = Selection(("tests/shard/machine/test_replicas.py",))
+_MODEL = Selection(("tests/shard/machine/test_model.py",))
+_LOST = Selection(("tests/shard/machine/test_locks.py::test_what_a_session_lost_is_shown_until_its_owner_knows",))
+_RELEASED = Selection(("tests/system/released/test_logs.py",))
 
 
 def _in_one_queue(self: LockTable, item: Lease | Hold | Waiter) -> None:

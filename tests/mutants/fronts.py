@@ -104,7 +104,7 @@ MUTANTS = (
     Mutant(
         "a session that a late copy opened is taken for the first", Promise.ONE_HOLDER,
         patch(sessions, "_incarnation", lambda views: b""),
-        (Selection(("tests/grpc/test_operations.py::test_a_late_copy_brings_no_session_back",), True),),
+        (Selection(("tests/router/grpc/test_operations.py::test_a_late_copy_brings_no_session_back",), True),),
     ),
     Mutant(
         "more was lost than a keepalive names, and it does not say so", Promise.TOLD,

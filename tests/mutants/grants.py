@@ -13,13 +13,13 @@ from holdfast.core.lock import Hold
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_GRANTS = Selection(("tests/recipes/test_grants.py",))
-_DONE = Selection(("tests/recipes/test_done.py",))
-_MARKS = Selection(("tests/recipes/test_trees_and_gates.py", "tests/recipes/test_once.py"))
+_GRANTS = Selection(("tests/sdk/recipes/test_grants.py",))
+_DONE = Selection(("tests/sdk/recipes/test_done.py",))
+_MARKS = Selection(("tests/sdk/recipes/test_trees_and_gates.py", "tests/sdk/recipes/test_once.py"))
 _CANCEL = Selection(
     ("tests/sdk/test_threads.py::test_first_acquire_that_times_out_is_cancelled_without_a_further_call",)
 )
-_HAND_OVER = Selection(("tests/integration/test_hand_over.py",), children=True)
+_HAND_OVER = Selection(("tests/system/integration/test_hand_over.py",), children=True)
 
 _SEND = Finish._send
 

@@ -12,7 +12,7 @@ _LOCK_LOST, _HOLDING_LOST = BaseLock.hold_lost, ConnectionHolding.hold_lost
 
 
 def _combinations(*ids: str) -> tuple[Selection, ...]:
-    test = "tests/holders/test_contract.py::test_holder_keeps_the_contract"
+    test = "tests/system/holders/test_contract.py::test_holder_keeps_the_contract"
     return tuple(Selection((f"{test}[{each}]",), children=True) for each in ids)
 
 

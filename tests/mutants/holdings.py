@@ -13,7 +13,7 @@ from holdfast_router.http.application import Application
 from holdfast_router.operations import locks
 from holdfast_router.operations.holdings import ConnectionHolding
 from holdfast_router.operations.resumable import HoldSecrets, ResumableHolding
-from tests.languages import test_shell
+from tests.system.languages import test_shell
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
@@ -47,7 +47,7 @@ def _in_shell_client(right: str, wrong: str) -> Apply:
 
 
 def _shell_test(name: str) -> tuple[Selection]:
-    return (Selection((f"tests/languages/test_shell.py::{name}",)),)
+    return (Selection((f"tests/system/languages/test_shell.py::{name}",)),)
 
 
 MUTANTS = (

@@ -9,7 +9,7 @@ from holdfast_shard.node import service
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_VERSIONS = "tests/released/test_python_versions.py"
+_VERSIONS = "tests/system/released/test_python_versions.py"
 _MACHINE = Selection((_VERSIONS,))
 _NODE = Selection((f"{_VERSIONS}::test_leader_below_level_5_does_not_propose_a_disputed_label",), children=True)
 _ROUTER = Selection(("tests/router/test_metadata_client.py",))

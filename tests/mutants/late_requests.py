@@ -9,12 +9,12 @@ from holdfast_shard.machine.request_ids import RequestIds
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_LATE_COPIES = Selection(("tests/machine/test_late_copies.py",))
+_LATE_COPIES = Selection(("tests/shard/machine/test_late_copies.py",))
 _NEW_PROCESS = AgentServer._new_process
 
 
 def _over_grpc(test):
-    return Selection((f"tests/grpc/test_operations.py::{test}",), children=True)
+    return Selection((f"tests/router/grpc/test_operations.py::{test}",), children=True)
 
 
 def _drops_losses_silently(self, lease, count):
@@ -50,7 +50,8 @@ MUTANTS = (
     ),
     Mutant(
         "FINISH releases without recording the window", Promise.WINDOW,
-        patch(Marks, "_record_window", lambda *_: None), (Selection(("tests/machine/test_finish_and_release.py",)),),
+        patch(Marks, "_record_window", lambda *_: None),
+        (Selection(("tests/shard/machine/test_finish_and_release.py",)),),
     ),
     Mutant(
         "a new key in the key file splits a process in two", Promise.NOTHING_LEFT,

@@ -12,7 +12,7 @@ from .mutant import Mutant, Promise, Selection, patch
 
 
 def _signalled(test: str) -> tuple[Selection]:
-    return (Selection((f"tests/recipes/test_sigterm.py::{test}",), children=True),)
+    return (Selection((f"tests/sdk/recipes/test_sigterm.py::{test}",), children=True),)
 
 
 async def _does_not_wait(*_: object) -> None:
@@ -20,7 +20,7 @@ async def _does_not_wait(*_: object) -> None:
 
 
 _FINISHED = _signalled("test_interrupted_leader_resigns_after_its_threads_have_finished")
-_WINDOWS = (Selection(("tests/recipes/test_windows.py",)),)
+_WINDOWS = (Selection(("tests/sdk/recipes/test_windows.py",)),)
 
 MUTANTS = (
     Mutant(

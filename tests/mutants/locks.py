@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from tests.machine.mutants import MUTANTS as SEEDED
+from tests.shard.machine.mutants import MUTANTS as SEEDED
 
 from .mutant import Mutant, Promise, Selection, Simulation
 
-_MODEL = Selection(("tests/machine/test_model.py",))
+_MODEL = Selection(("tests/shard/machine/test_model.py",))
 _CASES = Selection(
     (
-        "tests/machine/test_locks.py", "tests/machine/test_exactly_once.py", "tests/machine/test_replicas.py",
-        "tests/machine/test_deleted_tenants.py", "tests/machine/test_delegated.py", "tests/machine/test_marks.py",
-        "tests/machine/test_claims.py", "tests/machine/test_tree_locks.py", "tests/machine/test_accounts.py",
+        "tests/shard/machine/test_locks.py",
+        "tests/shard/machine/test_exactly_once.py",
+        "tests/shard/machine/test_replicas.py",
+        "tests/shard/machine/test_deleted_tenants.py",
+        "tests/shard/machine/test_delegated.py",
+        "tests/shard/machine/test_marks.py",
+        "tests/shard/machine/test_claims.py",
+        "tests/shard/machine/test_tree_locks.py",
+        "tests/shard/machine/test_accounts.py",
     )
 )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""Bugs of the state machine's clock and entries. Those of its rows are beside its model, in ``tests/machine``."""
+"""Bugs of the state machine's clock and entries. Those of its rows are beside its model, in ``tests/shard/machine``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ from holdfast_shard.machine.rows import Client
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _MACHINE = Selection(
-    ("tests/machine/test_exactly_once.py", "tests/machine/test_locks.py", "tests/machine/test_replicas.py")
+    (
+        "tests/shard/machine/test_exactly_once.py",
+        "tests/shard/machine/test_locks.py",
+        "tests/shard/machine/test_replicas.py",
+    )
 )
 
 

@@ -14,7 +14,7 @@ from holdfast_shard.raft import Applied
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
-_SERVICE = Selection(("tests/node/test_service.py",))
+_SERVICE = Selection(("tests/shard/node/test_service.py",))
 _EMPTY = b"\x90"
 
 
@@ -124,7 +124,7 @@ _OPENED: WeakKeyDictionary[GroupService, float] = WeakKeyDictionary()
 _FORESEEN: WeakKeyDictionary[GroupService, Machine] = WeakKeyDictionary()
 
 
-_FRAME = Selection(("tests/node/test_frame.py",))
+_FRAME = Selection(("tests/shard/node/test_frame.py",))
 
 MUTANTS = (
     Mutant(

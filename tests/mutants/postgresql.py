@@ -8,8 +8,8 @@ from holdfast.fencing._postgresql_script import install_script
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_TRANSACTIONS = (Selection(("tests/fencing/test_postgresql_transactions.py",)),)
-_INSTALL = (Selection(("tests/fencing/test_postgresql_install.py",)),)
+_TRANSACTIONS = (Selection(("tests/sdk/fencing/test_postgresql_transactions.py",)),)
+_INSTALL = (Selection(("tests/sdk/fencing/test_postgresql_install.py",)),)
 
 
 def _in_script(old: str, new: str) -> Apply:

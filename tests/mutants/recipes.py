@@ -107,13 +107,13 @@ def _without_tree(name: str, options: Options | None) -> Options | None:
 def _mutant(name: str, breaks: Promise, apply: Apply, seed: int) -> Mutant:
     tests = _TESTS[name.partition(":")[0]]
     return Mutant(
-        name, breaks, apply, (Simulation(SEEDS_MAX, first=seed), Selection((f"tests/recipes/{tests}", _FAILURES)))
+        name, breaks, apply, (Simulation(SEEDS_MAX, first=seed), Selection((f"tests/sdk/recipes/{tests}", _FAILURES)))
     )
 
 
 SEEDS_MAX = 100
 """Enough to find most of the bugs again when a change of the code has changed the runs."""
-_FAILURES = "tests/recipes/test_failures.py"
+_FAILURES = "tests/sdk/recipes/test_failures.py"
 _TESTS = {
     "once": "test_once.py", "claim": "test_claims.py", "lock_all": "test_lock_set.py", "election": "test_election.py",
     "tree": "test_trees_and_gates.py", "gate": "test_trees_and_gates.py",
@@ -136,7 +136,7 @@ MUTANTS = (
         "claim: unsent, it spoils its batch",
         Promise.NOTHING_LEFT,
         patch(Batch, "take_back", _keeps_the_prefix),
-        (Selection(("tests/recipes/test_cluster.py",)),),
+        (Selection(("tests/sdk/recipes/test_cluster.py",)),),
     ),
     _mutant("lock_all: names are not sorted", Promise.ALL, patch(factories, "sorted_names", names_of), 41),
     _mutant(

@@ -8,8 +8,8 @@ from holdfast_shard.node.quotas import UsageReporter
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
-_SHARES = Selection(("tests/machine/test_quota_shares.py",))
-_PROCESSES = Selection(("tests/integration/test_quotas.py",), children=True)
+_SHARES = Selection(("tests/shard/machine/test_quota_shares.py",))
+_PROCESSES = Selection(("tests/system/integration/test_quotas.py",), children=True)
 
 _NOTE = QuotaShares._note
 _MOVE = quota_shares._move
@@ -66,6 +66,6 @@ MUTANTS = (
         "quota_shares: nobody reports at once what was refused",
         Promise.ANSWERED,
         patch(UsageReporter, "after_turn", lambda self: None),
-        (Selection(("tests/node/test_usage_reporter.py",)),),
+        (Selection(("tests/shard/node/test_usage_reporter.py",)),),
     ),
 )

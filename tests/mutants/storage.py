@@ -7,13 +7,13 @@ from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.journal import Journal, JournalFailed
 from holdfast_shard.raft.segments import KEPT, START, GroupLog
 from holdfast_shard.raft.snapshots import Snapshot, SnapshotReceiver, SnapshotStore, SnapshotWriter
-from tests.raft.journal_bugs import BUGS
+from tests.shard.raft.journal_bugs import BUGS
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
-_JOURNAL = Selection(("tests/raft/test_journal.py",))
-_SNAPSHOTS = Selection(("tests/raft/test_snapshots.py",))
-_RECOVERY = Selection(("tests/raft/test_recovery.py", "tests/raft/test_random_schedules.py"))
+_JOURNAL = Selection(("tests/shard/raft/test_journal.py",))
+_SNAPSHOTS = Selection(("tests/shard/raft/test_snapshots.py",))
+_RECOVERY = Selection(("tests/shard/raft/test_recovery.py", "tests/shard/raft/test_random_schedules.py"))
 
 
 # The journal.

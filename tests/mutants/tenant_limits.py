@@ -17,7 +17,7 @@ _ORDER = Selection(("tests/sdk/core/test_write_order.py",))
 
 
 def _processes(test: str) -> Selection:
-    return Selection((f"tests/integration/test_tenant_budgets.py::{test}",), children=True)
+    return Selection((f"tests/system/integration/test_tenant_budgets.py::{test}",), children=True)
 
 
 MUTANTS = (

@@ -25,13 +25,13 @@ from holdfast_shard.node.meta_group import AuditFile
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_TENANCY = Selection(("tests/machine/test_tenancy.py",))
+_TENANCY = Selection(("tests/shard/machine/test_tenancy.py",))
 _DIRECTORY = Selection(("tests/router/test_directory.py",))
 _FRONT = Selection(("tests/router/test_front.py",))
 _REQUEST_CHECKER = Selection(("tests/router/test_request_checker.py",))
-_AUDIT_FILE = Selection(("tests/node/test_audit_file.py",))
-_APART = Selection(("tests/machine/test_tenants_apart.py",))
-_BOUNDS = Selection(("tests/machine/test_tenant_bounds.py",))
+_AUDIT_FILE = Selection(("tests/shard/node/test_audit_file.py",))
+_APART = Selection(("tests/shard/machine/test_tenants_apart.py",))
+_BOUNDS = Selection(("tests/shard/machine/test_tenant_bounds.py",))
 _WIRE = Selection(("tests/protocol/test_wire.py",))
 
 

@@ -11,7 +11,7 @@ from tests.mutants.catalogue import MUTANTS, mutant
 from tests.mutants.catching import ROOT, Catch, Result, catch, trouble_without_mutant
 from tests.mutants.mutant import Mutant, Promise, Selection
 from tests.mutants.table import markdown
-from tests.raft.regressions import ROWS
+from tests.shard.raft.regressions import ROWS
 
 QUICK = [each for each in MUTANTS if len(each.caught_by) == 1 and "simulation" not in str(each.caught_by)]
 SAMPLE = Random(20).sample(QUICK, 3)

@@ -15,7 +15,7 @@ from holdfast.protocol.stream import pack
 from holdfast.servers import connections
 from holdfast.servers.connections import AddressLimit
 from holdfast_router.sdk.connection import EARLY_MAX, OUTSTANDING_MAX, ClientConnection
-from tests.node.processes import Caller
+from tests.shard.node.processes import Caller
 
 from .test_front import Router, hello, turned_away
 

@@ -18,7 +18,7 @@ from holdfast_router.admin.service import Administration
 from holdfast_router.admission.limiter import AdminLimiter
 from holdfast_router.meta.client import MetadataClient
 from holdfast_router.meta.directory import Directory
-from tests.tenants import meta_of
+from tests.support.tenants import meta_of
 
 TENANT, RULER = (Principal(tenant, "key", KeyRole.ADMIN) for tenant in (1, OPERATOR))
 

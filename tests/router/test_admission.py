@@ -16,11 +16,11 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind, Options, Status, encode
 from holdfast.protocol.messages import Msg, WatchRequest, decode_refusal
 from holdfast.protocol.tenants import PLANS
-from tests.machine.driver import Op, section
-from tests.node.processes import Caller
 from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.router.admission.test_bucket import quotas
 from tests.router.test_process import OTHER_KEY, Sdk, Service
+from tests.shard.machine.driver import Op, section
+from tests.shard.node.processes import Caller
 
 RATE, BURST = 50, 100
 TENANT = 2

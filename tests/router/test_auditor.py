@@ -17,8 +17,8 @@ from holdfast_router.admin.audit import Auditor
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk.connection import ClientConnection
-from tests.machine.driver import Op, section
-from tests.tenants import meta_of
+from tests.shard.machine.driver import Op, section
+from tests.support.tenants import meta_of
 
 
 class Router:

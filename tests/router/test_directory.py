@@ -13,7 +13,7 @@ from holdfast.protocol.messages import Beat, MetaDelta, MetaRecord, delta_betwee
 from holdfast.protocol.tenants import ApiKey, KeyRole, Principal, Tenant
 from holdfast_router.meta import directory as directory_module
 from holdfast_router.meta.directory import META_SILENCE_S, Directory, Gone
-from tests.tenants import OPERATOR_KEY, TENANT_KEY, TENANTS, key_of, key_text, meta_of, tenant_of
+from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, TENANTS, key_of, key_text, meta_of, tenant_of
 
 
 class Clock:

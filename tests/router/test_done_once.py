@@ -20,8 +20,8 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta.client import InternalCall, InternalClient, MetadataClient
 from holdfast_router.meta.directory import Directory
 from holdfast_shard.machine import MetaMachine, build_entry
-from tests.machine.driver import Client, Cluster
-from tests.tenants import TENANT_KEY, TENANTS, meta_of
+from tests.shard.machine.driver import Client, Cluster
+from tests.support.tenants import TENANT_KEY, TENANTS, meta_of
 
 ADMIN = Principal(1, TENANT_KEY.split("_")[1], KeyRole.ADMIN)
 FIRST, SECOND = b"1" * 16, b"2" * 16

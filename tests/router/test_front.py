@@ -26,8 +26,8 @@ from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk import listener
 from holdfast_router.sdk.connection import ClientConnection
 from holdfast_router.sdk.listener import REQUEST_BYTES_MAX, ClientListener
-from tests.node.processes import Caller
-from tests.tenants import TENANT_KEY, key_of, key_text, meta_of, tenant_of
+from tests.shard.node.processes import Caller
+from tests.support.tenants import TENANT_KEY, key_of, key_text, meta_of, tenant_of
 
 KEY = TENANT_KEY
 META = meta_of()

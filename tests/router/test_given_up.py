@@ -34,7 +34,7 @@ from holdfast_router.operations.requests import (
     Release,
 )
 from holdfast_router.process import Router
-from tests.grpc.calling import Api
+from tests.router.grpc.calling import Api
 from tests.router.routers import Node
 
 REQUEST = b"r" * 16

@@ -19,7 +19,7 @@ from holdfast_router.meta import reporter
 from holdfast_router.meta.client import InternalCall, InternalClient
 from holdfast_router.meta.directory import Directory
 from holdfast_router.metrics import KEYS_SHOWN_MAX, Metrics
-from tests.tenants import meta_of
+from tests.support.tenants import meta_of
 
 
 class Router:

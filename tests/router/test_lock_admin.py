@@ -17,7 +17,7 @@ from holdfast_router.admin.locks import LockAdmin, StateBefore
 from holdfast_router.meta.client import InternalClient, MetadataClient
 from holdfast_router.operations import sessions
 from holdfast_router.operations.local_link import Answer
-from tests.tenants import key_of, key_text, tenant_of
+from tests.support.tenants import key_of, key_text, tenant_of
 
 OK, GONE, SILENT = int(Status.OK), int(Status.LEASE_ENDED), -1
 

@@ -18,7 +18,7 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta import client
 from holdfast_router.meta.client import InternalCall, InternalClient, MetadataClient
 from holdfast_router.meta.directory import Directory
-from tests.tenants import meta_of
+from tests.support.tenants import meta_of
 
 RULER = Principal(0, "operatoraaaa", KeyRole.ADMIN)
 

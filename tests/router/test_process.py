@@ -34,9 +34,9 @@ from holdfast.protocol.limits import BATCH_BYTES_MAX, OPERATIONS_PER_BATCH_MAX
 from holdfast.protocol.messages import Msg, Refusal, Request, decode_refusal, decode_table
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.tenants import Quotas
-from tests.machine.driver import Op, section
-from tests.node.processes import Caller, NodeProcess, free_addresses, run
-from tests.tenants import key_of, key_text, tenant_of
+from tests.shard.machine.driver import Op, section
+from tests.shard.node.processes import Caller, NodeProcess, free_addresses, run
+from tests.support.tenants import key_of, key_text, tenant_of
 
 OTHER_KEY = key_text("other")
 

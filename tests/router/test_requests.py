@@ -18,7 +18,7 @@ from holdfast_router.admission.decision import LATER
 from holdfast_router.dispatch.records import PendingBatch
 from holdfast_router.sdk.connection import EARLY_MAX, ClientConnection
 from holdfast_router.sdk.requests import Requests
-from tests.machine.driver import Op, section
+from tests.shard.machine.driver import Op, section
 
 BUSY = Refusal(Code.OVERLOADED, "too busy", 100)
 GROUP = 1

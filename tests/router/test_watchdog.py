@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.protocol.messages import Beat
 from holdfast_router.meta.directory import Directory, MetaWatchdog
-from tests.tenants import meta_of
+from tests.support.tenants import meta_of
 
 SILENCE_S = 0.05
 

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.servers.settings import SERVERS, SETTINGS, SettingError, configure, settings_of
 
-from ..integration.running import holdfast
+from ..system.integration.running import holdfast
 
 PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
 

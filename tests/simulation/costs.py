@@ -6,7 +6,7 @@ from collections import Counter
 
 from holdfast.protocol.levels import HARDENED
 from holdfast_shard.machine import LockMachine
-from tests.machine.measures import bytes_of, work_max
+from tests.shard.machine.measures import bytes_of, work_max
 from tests.simulation.entries import Operation
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 

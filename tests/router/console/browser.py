@@ -1,0 +1,174 @@
+"""Debian's Chromium, driven by Selenium, and axe-core, which judges accessibility."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+from selenium.common.exceptions import TimeoutException, WebDriverException
+from selenium.webdriver import Chrome, ChromeOptions, ChromeService
+from selenium.webdriver.remote.webelement import WebElement
+from selenium.webdriver.support.wait import WebDriverWait
+
+from tests.support.optional import needs
+
+AXE: Final = Path(sys.prefix) / "node_modules/axe-core/axe.min.js"
+WAIT_S: Final = 30.0
+POLL_S: Final = 0.1
+LOADED_S: Final = 15.0
+_KEY: Final = "input[type=password]"
+_SHOWN: Final = "return [location.href, document.visibilityState, document.body.innerText]"
+# It waits in the page, up to a second: every question from outside passes three processes.
+_FIND: Final = """
+    const [selector, text] = arguments;
+    const find = () => [...document.querySelectorAll(selector)].find((one) => one.textContent.includes(text));
+    return find() ?? new Promise((resolve) => {
+        const end = () => { changes.disconnect(); resolve(find()); };
+        const changes = new MutationObserver(() => find() && end());
+        changes.observe(document, { subtree: true, childList: true, characterData: true, attributes: true });
+        setTimeout(end, 1000);
+    })"""
+_SIGN_OUT: Final = """
+    history.replaceState(null, "", "/console");
+    document.querySelector("dialog")?.close();
+    document.querySelector("header button")?.click();
+    return document.querySelector("header button, .sign-in") !== null"""
+DESKTOP: Final = (1280, 800)
+PHONE: Final = (360, 740)
+
+needs_browser = needs(
+    "chromium", "chromedriver", lambda: "" if AXE.exists() else "axe-core is not installed: make browser"
+)
+
+T = TypeVar("T")
+
+
+class Browser(Chrome):
+    def __init__(self, origin: str) -> None:
+        options = ChromeOptions()
+        options.binary_location = str(shutil.which("chromium"))
+        for name in (
+            *("headless=new", "disable-gpu", "disable-quic", "no-first-run", "disable-background-networking"),
+            *("disable-component-update", "disable-sync", "disable-dev-shm-usage", "disable-lcd-text"),
+            # Even without a screen it would draw its tabs and its address bar at every step.
+            *("kiosk", "disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI"),
+        ):
+            options.add_argument(f"--{name}")
+        if os.geteuid() == 0:
+            options.add_argument("--no-sandbox")  # without which it does not start as root
+        options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+        super().__init__(options, ChromeService(str(shutil.which("chromedriver"))))
+        self.origin = origin
+
+    def look(self, size: tuple[int, int] = DESKTOP, theme: str = "light") -> None:
+        """From now on by a screen of this size, on a system with this theme."""
+        width, height = size
+        screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": size == PHONE}
+        self.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+        features = [
+            {"name": "prefers-color-scheme", "value": theme},
+            {"name": "prefers-reduced-motion", "value": "reduce"},
+        ]
+        self.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
+
+    def sign_in(self, key: str) -> None:
+        """Without loading the page again if possible: that, and compiling axe anew, costs more than most tests."""
+        if not self.current_url.startswith(f"{self.origin}/") or not self.execute_script(_SIGN_OUT):
+            self.execute_cdp_cmd("Network.clearBrowserCookies", {})
+            self.get(f"{self.origin}/console")
+        try:
+            form = WebDriverWait(self, LOADED_S, POLL_S).until(lambda _: self.execute_script(_FIND, _KEY, ""))
+        except TimeoutException:
+            # A page some of whose scripts did not arrive stays as it is until somebody loads it again.
+            print("loaded again:", self.execute_script(_SHOWN), self.errors())
+            self.get(f"{self.origin}/console")
+            form = self.one(_KEY)
+        self.execute_script("arguments[0].value = arguments[1]; arguments[0].form.requestSubmit()", form, key)
+        self.one("nav")
+
+    def open(self, page: str) -> None:
+        """``page``: as it stands behind the # of its address. Returns when it is shown."""
+        self.execute_script("location.hash = arguments[0]", f"#/{page}")
+        self.one(f'[data-key="page-#/{page}"]')
+
+    def until(self, condition: Callable[[], T]) -> T:
+        """What ``condition`` comes to, once it is true. Elements may be replaced while it looks. Fails with the page
+        that is there instead."""
+        waiting = WebDriverWait(self, WAIT_S, POLL_S, ignored_exceptions=[WebDriverException])
+        try:
+            return waiting.until(lambda _: condition())
+        except TimeoutException:
+            shown = self.execute_script(_SHOWN)
+            raise AssertionError(f"it did not come in {WAIT_S:g} s: {shown}, {self.errors()}") from None
+
+    def one(self, selector: str, text: str = "") -> WebElement:
+        """The first that contains ``text``, once there is one."""
+        element: WebElement = self.until(lambda: self.execute_script(_FIND, selector, text))
+        return element
+
+    def press(self, text: str, within: str = "") -> None:
+        """A button or link. The page may be drawn anew just now."""
+        self.until(lambda: self.one(f"{within} button, {within} a" if within else "button, a", text).click() or True)
+
+    def texts(self, selector: str) -> list[str]:
+        read = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
+        found: list[str] = self.execute_script(read, selector)
+        return found
+
+    def rows(self, table: str) -> list[dict[str, str]]:
+        """Of the table with this name, by the titles of its columns."""
+        read = """
+            const [head, ...rows] = document.querySelector(`table[aria-label="${arguments[0]}"]`)?.rows ?? [];
+            const named = (cell, at) => [head.cells[at].textContent, cell.textContent];
+            return rows.map((row) => Object.fromEntries([...row.cells].map(named)))"""
+        found: list[dict[str, str]] = self.execute_script(read, table)
+        return found
+
+    def facts(self) -> dict[str, str]:
+        return dict(zip(self.texts("main dt"), self.texts("main dd"), strict=True))
+
+    def hurry(self) -> None:
+        """The page reads again what is due, without waiting for its timer."""
+        self.execute_script("document.dispatchEvent(new Event('visibilitychange'))")
+
+    @contextmanager
+    def answering(self, path: str, body: object) -> Iterator[None]:
+        """Meanwhile the page gets this in the place of the router's answer."""
+        replace = """
+            const [path, body] = arguments;
+            window.realFetch = fetch;
+            window.fetch = async (url, how) => (url.startsWith(path) ? new Response(body) : realFetch(url, how))"""
+        self.execute_script(replace, path, msgspec.json.encode(body).decode())
+        try:
+            yield
+        finally:
+            self.execute_script("window.fetch = realFetch")
+
+    def violations(self) -> list[str]:
+        """What axe-core finds wrong with the page as it is now."""
+        if not self.execute_script("return 'axe' in window"):
+            self.execute_script(AXE.read_text())
+        run = "const done = arguments[0]; axe.run({resultTypes: ['violations']}).then((all) => done(all.violations))"
+        found: list[dict[str, Any]] = self.execute_async_script(run)
+        return [f"{one['help']}: {[node['html'] for node in one['nodes'][:3]]}" for one in found]
+
+    def errors(self) -> list[str]:
+        """Of scripts and of the policy for them, since last asked. Refused requests are no errors."""
+        entries: list[dict[str, str]] = self.get_log("browser")
+        return [one["message"] for one in entries if "Failed to load resource" not in one["message"]]
+
+
+@contextmanager
+def browsing(origin: str) -> Iterator[Browser]:
+    browser = Browser(origin)
+    try:
+        browser.set_script_timeout(WAIT_S)
+        yield browser
+    finally:
+        browser.quit()

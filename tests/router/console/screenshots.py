@@ -1,0 +1,133 @@
+"""Takes the screenshots of docs/console.md from a local cluster under load: ``python -m
+tests.router.console.screenshots``."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import base64
+import math
+import random
+import time
+from contextlib import AsyncExitStack, suppress
+from io import BytesIO
+from pathlib import Path
+from typing import Final
+
+import httpx
+from opentelemetry.sdk.trace import TracerProvider
+from PIL import Image
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.otel import Telemetry
+from loadtests.local_agent import local_agent
+
+from .browser import DESKTOP, PHONE, Browser, browsing
+
+DOCS: Final = Path(__file__).parents[3] / "docs"
+DOCUMENTED: Final = ("overview", "lock", "trace", "cluster", "trace-phone")
+HOT: Final = "stock/sku-4711"
+CONTENDED: Final = ((HOT, 4, 1.2), ("invoices/next-number", 3, 0.1), ("reports/daily", 2, 4.0))
+"""Name, workers, and seconds of a hold."""
+HEIGHT_MAX: Final = 1200
+
+
+async def work(client: holdfast.Client, name: str, worker: str, hold_s: float, pause_s: float) -> None:
+    """``{}`` in the name stands for a new number each time. The load swells and ebbs."""
+    while True:
+        with suppress(holdfast.HoldfastError):
+            async with client.lock(name.format(random.randrange(10**5)), wait=20, metadata=worker):
+                await asyncio.sleep(hold_s * random.uniform(0.5, 1.5))
+        await asyncio.sleep(pause_s * random.random() * (1.2 + math.sin(time.monotonic() / 20)))
+
+
+async def run(cluster: LocalCluster, seconds: float, everything: Path | None) -> None:
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        operator = await enter(holdfast.admin.connect(cluster.url, cluster.operator_key))
+        shop = await operator.create_tenant("shop", rate=500, held=100, waiters=50, sessions=50)
+        crawler = await operator.create_tenant("crawler", rate=5, burst=5)
+        keys = [(await operator.create_key("shop", name=name)).api_key for name in ("checkout", "warehouse")]
+        clients = [await enter(holdfast.connect(cluster.url, key)) for key in keys]
+        throttled = await enter(holdfast.connect(cluster.url, crawler.api_key))
+        for number, client in enumerate(clients):
+            session = await enter(client.session(metadata=f"scheduler-{number}"))
+            await session.lock(f"partitions/{number}").acquire()
+        workers = [work(clients[0], "orders/{}", f"web-{number}", 0.3, 0.8) for number in range(40)]
+        workers += [work(throttled, "pages/{}", f"crawler-{number}", 0.1, 0.2) for number in range(8)]
+        for name, count, hold_s in CONTENDED:
+            workers += [work(clients[at % 2], name, f"worker-{at}", hold_s, hold_s) for at in range(count)]
+        group = await enter(asyncio.TaskGroup())
+        for worker in workers:
+            stack.callback(group.create_task(worker).cancel)
+        await asyncio.sleep(seconds)
+        await asyncio.to_thread(visit, cluster, shop.api_key, keys[0], everything)
+
+
+def traced_acquire(agent_url: str, key: str) -> str:
+    """Returns the trace id. It uses ``holdfast.sync``, because asyncio clients only pass through an agent."""
+    provider = TracerProvider()
+    with holdfast.sync.connect(agent_url, key, telemetry=Telemetry(tracer_provider=provider)) as client:
+        with client.lock(HOT):
+            pass  # The first acquire also registers the client.
+        lock = client.lock(HOT)
+        with provider.get_tracer("shop").start_as_current_span("checkout") as span:
+            lock.acquire()
+        lock.release()
+    return f"{span.get_span_context().trace_id:032x}"
+
+
+def visit(cluster: LocalCluster, admin_key: str, worker_key: str, everything: Path | None) -> None:
+    with browsing(cluster.http_url) as browser, local_agent(cluster) as (_, agent_url):
+
+        def take(page: str, suffix: str = "") -> None:
+            browser.open(page)
+            name = page.partition("?")[0] + suffix
+            for shot, size, theme in ((name, DESKTOP, "light"), (f"{name}-phone", PHONE, "dark")):
+                if everything or shot in DOCUMENTED:
+                    browser.look(size, theme)
+                    save(browser, size[0], (everything or DOCS) / f"console-{shot}.webp")
+
+        browser.sign_in(admin_key)
+        trace_id = traced_acquire(agent_url, worker_key)
+        broken = {"type": "lock.break", "name": HOT, "reason": "its host is gone", "now": True}
+        headers = {"Authorization": f"Bearer {admin_key}"}
+        httpx.post(f"{cluster.http_url}/v1/admin", json=broken, headers=headers).raise_for_status()
+        for page in (
+            *("overview", f"lock?name={HOT}", "locks", "contention", "sessions", "traces", f"trace?id={trace_id}"),
+            *("quotas", "usage", "keys", "audit"),
+        ):
+            take(page)
+        browser.sign_in(cluster.operator_key)
+        for page in ("tenants", "usage", "traces", "quotas?tenant=crawler"):
+            take(page, "-operator")
+        cluster.kill(3)
+        cluster.ready()
+        take("cluster")
+
+
+def save(browser: Browser, width: int, file: Path) -> None:
+    browser.execute_script("document.querySelector('[aria-current]').scrollIntoView({inline: 'center', block: 'end'})")
+    height = min(browser.execute_script("return document.body.offsetHeight"), HEIGHT_MAX)
+    clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
+    shot = browser.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip, "captureBeyondViewport": True})
+    # A quarter of the size of what the browser encodes.
+    Image.open(BytesIO(base64.b64decode(shot["data"]))).save(file, lossless=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=300, help="of load first; the default fills the charts")
+    parser.add_argument("--all", type=Path, metavar="DIR", help="write every page, in both sizes, there instead")
+    given = parser.parse_args()
+    if given.all:
+        given.all.mkdir(parents=True, exist_ok=True)
+    with LocalCluster(shape=Shape(3, 3, 3), trace_ratio=0.05) as cluster:
+        asyncio.run(run(cluster, given.seconds, given.all))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,432 @@
+"""The pages in a browser: what they show and do, and that everybody can use them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+from selenium.webdriver.common.action_chains import ActionChains
+from selenium.webdriver.common.keys import Keys
+
+import holdfast.sync
+from holdfast.cluster import Shape
+from holdfast.servers.health import CATCH_UP_S
+from holdfast_router.console.health import Health
+from tests.agent.conftest import RunningAgent
+from tests.sdk.observed import Observed
+from tests.system.integration.test_usage import NotUpgraded
+
+from .browser import DESKTOP, PHONE, Browser, browsing, needs_browser
+from .conftest import ODD_NAMES, Served, Visitor
+
+pytestmark = needs_browser
+
+
+@pytest.fixture(scope="module")
+def shared_browser(served: Served) -> Iterator[Browser]:
+    with browsing(served.origin) as browser:
+        yield browser
+
+
+@pytest.fixture
+def browser(shared_browser: Browser) -> Iterator[Browser]:
+    shared_browser.look()
+    yield shared_browser
+    assert shared_browser.errors() == []
+
+
+@pytest.mark.parametrize(("size", "theme"), [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone, dark"])
+def test_every_page_can_be_used_by_everybody(
+    served: Served, browser: Browser, size: tuple[int, int], theme: str
+) -> None:
+    name = f"seen/by {theme}"
+    with holdfast.sync.connect(served.cluster.url, served.shop) as client, client.lock(name):
+        client.gate(name, 7)
+    served.acquire(name, metadata="host-1")
+    trace_id = served.traced("/v1/acquire", served.shop, {"tracestate": "a=" + "b" * 200}, name=name, wait_ms=50)
+    served.post("/v1/sessions", served.shop, metadata="worker")
+    browser.look(size, theme)
+    browser.sign_in(served.shop)
+    found = {}
+
+    def check(*pages: str) -> None:
+        for page in pages:
+            browser.open(page)
+            found[f"{len(found)}: {page}"] = browser.violations()
+            wide = browser.execute_script("return document.documentElement.scrollWidth") - size[0]
+            assert wide <= 0, f"{page} is wider than the screen"
+
+    with served.waiting(name, 1):
+        browser.until(lambda: served.admin("lock.show", tenant="shop", name=name)["waiters"])
+        check("overview", "locks", "contention", f"lock?name=seen%2Fby+{theme}")
+        assert browser.texts("h2") == ["Queue", "Marks", "History"]
+    check("sessions", "traces", f"trace?id={trace_id}")
+    browser.one("summary", "lock queue")
+    check("quotas", "usage", "audit", "locks?prefix=nothing", "keys")
+    browser.press("Create key")
+    found["dialog"] = browser.violations()
+    browser.press("Cancel")
+    browser.press("Sign out")
+    browser.one("input[type=password]")
+    found["sign-in"] = browser.violations()
+    browser.sign_in(served.cluster.operator_key)
+    check("cluster", "tenants", "usage", "traces", "overview?tenant=shop")
+    assert {page: violations for page, violations in found.items() if violations} == {}
+
+
+def test_odd_names_are_text_and_lead_to_their_locks(served: Served, browser: Browser) -> None:
+    for name in ODD_NAMES:
+        served.acquire(f"odd/{name}", metadata=f"<i>{name[:20]}</i>")
+    browser.sign_in(served.shop)
+    browser.open("locks?prefix=odd%2F")
+    assert sorted(browser.texts("tbody th")) == sorted(f"odd/{name}" for name in ODD_NAMES)
+    assert browser.texts("main b, main i, main script") == []
+    for name in ODD_NAMES:
+        browser.open("locks?prefix=odd%2F")
+        links = (
+            "return [...document.querySelectorAll('tbody a')].find((one) => one.textContent === arguments[0]).click()"
+        )
+        browser.execute_script(links, f"odd/{name}")
+        browser.until(lambda name=name: browser.texts("h1") == [f"odd/{name}"])
+        assert browser.texts("tbody th") == [f"<i>{name[:20]}</i>"]
+
+
+def test_a_lock_that_an_agent_keeps(served: Served, browser: Browser, tmp_path: Path) -> None:
+    browser.sign_in(served.cluster.api_key)
+    with (
+        RunningAgent(served.cluster, tmp_path / "agent.sock") as agent,
+        holdfast.sync.connect(f"holdfast+unix://{agent.path}", agent.key) as client,
+    ):
+        with client.lock("kept"):
+            pass  # From the second time on, the agent has it.
+        with client.lock("kept", metadata="worker"):
+            browser.open("locks?prefix=kept")
+            assert browser.texts("tbody td")[0] == "an agent"
+            browser.open("lock?name=kept")
+            assert [row["Holder"] for row in browser.rows("Holders")] == ["worker"]
+
+
+def test_a_contended_acquire_is_drawn_hop_by_hop(served: Served, browser: Browser, tmp_path: Path) -> None:
+    held, observed = served.acquire("<b>hot</b>"), Observed()
+    browser.sign_in(served.shop)
+    with (
+        RunningAgent(served.cluster, tmp_path / "agent.sock") as agent,
+        holdfast.sync.connect(f"holdfast+unix://{agent.path}", served.shop, telemetry=observed.telemetry) as client,
+        ThreadPoolExecutor() as threads,
+    ):
+        waiting = threads.submit(client.lock("<b>hot</b>", wait=60).acquire)
+        browser.until(lambda: served.admin("lock.show", tenant="shop", name="<b>hot</b>")["waiters"])
+        browser.open("lock?name=%3Cb%3Ehot%3C%2Fb%3E")
+        browser.press("Traces of this lock")
+        browser.press("acquire", within="tbody")
+        browser.one("article td", "so far")
+        assert browser.facts()["Outcome"] == "waiting"
+        served.post("/v1/release", served.shop, lock_id=held["lock_id"])
+        waiting.result()
+    browser.hurry()
+    browser.one("article dd", "granted")
+    assert browser.texts("h2") == ["acquire <b>hot</b>"]
+    assert browser.facts()["Trace id"] == f"{observed.spans('holdfast acquire')[0].context.trace_id:032x}"
+    node = f"node {browser.facts()['holdfast.node']}"
+    places = [row["In"] for row in browser.rows("Steps of request 1")]
+    assert list(zip(browser.texts("summary"), places, strict=True)) == [
+        ("holdfast acquire", "SDK"),
+        ("agent acquire, within holdfast acquire", "agent"),
+        ("router acquire, within agent acquire", "router"),
+        ("router queue, within router acquire", "router"),
+        ("batch, within router acquire", "router"),
+        ("leader, within batch", node),
+        ("commit, within leader", node),
+        ("apply, within leader", node),
+        ("lock queue, within router acquire", node),
+    ]
+    bars = browser.execute_script("return [...document.querySelectorAll('.span rect')].map((one) => one.getBBox())")
+    starts, ends = [bar["x"] for bar in bars], [bar["x"] + bar["width"] for bar in bars]
+    assert starts == sorted(starts)
+    assert starts[0] == 0 < starts[-1]
+    assert min(bar["width"] for bar in bars) >= 1
+    assert [ends[0], ends[-1]] == pytest.approx([browser.one(".span").rect["width"]] * 2, abs=2)
+    browser.one("summary", "commit").send_keys(Keys.ENTER)
+    browser.one("details[open] dt", "holdfast.raft.term")
+
+
+def test_a_request_id_leads_to_its_trace_and_callers_text_stays_text(served: Served, browser: Browser) -> None:
+    served.traced("/v1/acquire", served.shop, {"X-Request-Id": "<i>#&", "tracestate": "a=<b>b</b>"}, name="found")
+    browser.sign_in(served.shop)
+    browser.open("trace?id=unknown")
+    browser.one("main .empty", "no trace with this id")
+    browser.open("traces")
+    browser.one("input[type=search]").send_keys("<i>#& ", Keys.ENTER)
+    browser.one("h2", "POST /v1/acquire found")
+    assert browser.facts().items() >= {"X-Request-Id": "<i>#&", "tracestate": "a=<b>b</b>", "Outcome": "200"}.items()
+    assert browser.texts("main b, main i") == []
+
+
+def test_a_listed_trace_opens_after_the_router_forgot_it(served: Served, browser: Browser, visitor: Visitor) -> None:
+    served.traced("/v1/acquire", served.shop, name="forgotten")
+    visitor.sign_in(served.shop)
+    listed = visitor.get("/console/traces?lock=forgotten").json()
+    listed["traces"][0] |= {"trace_id": "gone", "span_id": "gone"}
+    listed["traces"][0]["spans"][0] |= {"name": "<b>step</b>", "error": "<i>why</i>"}
+    browser.sign_in(served.cluster.operator_key)
+    with browser.answering("/console/traces", listed):
+        browser.open("traces")
+    assert browser.rows("Recent traces")[0]["Tenant"] == "shop"
+    browser.press("acquire", within="tbody")
+    browser.one(".hint", "no longer has this trace")
+    assert (browser.texts("summary")[0], browser.texts("th .bad")) == ("<b>step</b>", ["Failed: <i>why</i>"])
+    browser.sign_in(served.cluster.api_key)
+    browser.open("trace?id=gone&span=gone")
+    browser.one("main .empty", "no trace with this id")
+
+
+def test_who_holds_a_lock_who_waits_and_its_marks(served: Served, browser: Browser) -> None:
+    key = served.admin("key.create", tenant="shop", name="<b>editor</b>", prefix="{site}")["api_key"]
+    name, page = "{site}/docs", "lock?name=%7Bsite%7D%2Fdocs"
+    with (
+        holdfast.sync.connect(served.cluster.url, key) as client,
+        client.lock(name, tree=True, metadata="host-1"),
+        served.waiting(name, 2),
+    ):
+        client.gate(name, 42, keep=None)
+        browser.until(lambda: served.admin("lock.show", tenant="shop", name=name)["waiters"] == 2)
+        browser.sign_in(key)
+        assert [row["Name"] for row in browser.rows("Contended locks")] == [name]
+        assert not {"Usage", "Sessions"} & set(browser.texts("nav a"))
+        browser.open("contention")
+        (row,) = browser.rows("Contended locks")
+        assert (row["Waiting"], row["Waits"], row["Holder"]) == ("2", "2", "host-1<b>editor</b> at 127.0.0.1")
+        browser.open(page)
+        (row,) = browser.rows("Holders")
+        assert (row["Key and address"], row["Mode"]) == ("<b>editor</b> at 127.0.0.1", "exclusive, tree")
+        assert [row["Key and address"] for row in browser.rows("Queue")] == ["first at 127.0.0.1"] * 2
+        assert [(row["Mark"], row["Value"]) for row in browser.rows("Marks")] == [("gate", "42")]
+        assert browser.texts("main button") == []
+
+        browser.sign_in(served.shop)
+        browser.open(page)
+        browser.press("Remove marks")
+        browser.one("dialog input[name=reason]").send_keys("reset", Keys.ENTER)
+        browser.one("main td", "reason: reset")
+        assert browser.rows("Marks") == []
+        client.gate(name, 1)
+
+
+def test_usage_refusals_and_what_keys_did(served: Served, browser: Browser) -> None:
+    admin = served.admin("tenant.create", id="billed", quotas={"sessions": 0})["api_key"]
+    served.admin("key.create", tenant="billed", name="idle")
+    leaked = served.admin("key.create", tenant="billed", name="leaked")
+    key = leaked["api_key"]
+    for _ in range(3):
+        served.post("/v1/release", key, lock_id=served.post("/v1/acquire", key, name="a")["lock_id"])
+    served.traced("/v1/sessions", key)
+    served.admin("key.revoke", key=leaked["key"]["id"])
+    browser.sign_in(admin)
+    wait, hold, handover = browser.rows("Times")
+    assert wait == {"Time": "Wait", "p50 up to": "1 ms", "p99 up to": "1 ms", "Count": "3"}
+    assert (hold["Count"], handover["Count"]) == ("3", "0")
+    browser.open("usage")
+    assert (browser.facts()["Grants"], browser.rows("Ended holds")) == ("3", [{"Reason": "released", "Holds": "3"}])
+    browser.open("quotas")
+    assert [row["Why"] for row in browser.rows("All refusals")] == ["too many sessions"]
+    browser.open("keys")
+    assert [row["Name"] for row in browser.rows("API keys") if row["Last used"] == "never"] == ["idle"]
+    (row,) = browser.rows("Revoked keys")
+    assert (row["Id"], row["From"], row["Last used"][-3:]) == (leaked["key"]["id"], "127.0.0.1", "ago")
+    assert int(row["Writes"]) >= 6
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("usage")
+    rows = {row["Tenant"]: row for row in browser.rows("Usage of all tenants")}
+    assert (rows["billed"]["Grants"], rows["billed"]["Refused by"].split()[0]) == ("3", "sessions")
+    assert "shop" in rows
+
+
+def test_a_lock_is_broken_after_a_question(served: Served, browser: Browser) -> None:
+    served.acquire("stuck", metadata="old holder")
+    browser.sign_in(served.shop)
+    browser.open("lock?name=stuck")
+    browser.press("Break lock")
+    browser.press("Cancel")
+    browser.press("Break lock")
+    browser.one("dialog input[name=reason]").send_keys("its <b>host</b> is gone")
+    browser.one("dialog input[name=now]").click()
+    browser.press("Break lock", within="dialog")
+    browser.one("main .empty", "Nobody holds it")
+    assert browser.texts("#news") == ["The lock was broken"]
+    browser.one("main td", "reason: its <b>host</b> is gone")
+    assert [row["Reason"] for row in browser.rows("History")] == ["broken: its <b>host</b> is gone"]
+
+
+def test_a_session_is_ended(served: Served, browser: Browser) -> None:
+    session = served.post("/v1/sessions", served.shop, ttl_ms=600_000, metadata="leaving")
+    browser.sign_in(served.shop)
+    browser.open(f"sessions?id={session['id']}")
+    assert browser.texts("tbody th") == [f"leaving {session['id']}"]
+    browser.press("End")
+    browser.one("dialog input[name=reason]").send_keys("test")
+    browser.press("End session", within="dialog")
+    browser.until(lambda: browser.texts("#news") == ["The session was ended"])
+    browser.open("audit?action=session")
+    browser.one("tbody td", session["id"])
+
+
+def test_a_new_key_is_shown_once_and_its_end_signs_out(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.shop)
+    browser.open("keys")
+    browser.press("Create key")
+    browser.one("dialog input[name=name]").send_keys("made here")
+    browser.one("dialog option[value=admin]").click()
+    browser.press("Create key", within="dialog")
+    secret = browser.one("dialog input[readonly]").get_attribute("value")
+    assert secret is not None
+    browser.press("Close")
+    browser.one("tbody th", "made here")
+    assert secret not in browser.page_source
+    kept = browser.execute_script("return JSON.stringify([{...localStorage}, {...sessionStorage}, document.cookie])")
+    assert kept == '[{},{},""]'
+
+    browser.sign_in(secret)
+    browser.open("keys")
+    row = '[aria-label="Revoke key made here"]'
+    browser.until(lambda: browser.one(row).click() or True)
+    browser.one("dialog .problem", "You are signed in with this key")
+    browser.press("Revoke key", within="dialog")
+    browser.one(".sign-in [role=alert]", "his API key was revoked")
+
+
+def test_a_chart_says_what_it_shows_at_the_pointer(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.shop)
+    browser.open("overview")
+    browser.until(lambda: "now" in browser.texts(".scale")[1])
+    chart = browser.one(".chart svg")
+    assert "Operations per second, last 5 minutes: " in (chart.get_attribute("aria-label") or "")
+    ActionChains(browser).move_to_element(chart).perform()
+    browser.one(".reading", "150 s ago: ")
+    ActionChains(browser).move_to_element(browser.one("h1")).perform()
+    browser.until(lambda: not any(browser.texts(".reading")))
+
+
+def test_a_wrong_key_is_told_so(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.shop)
+    browser.press("Sign out")
+    browser.one("input[type=password]").send_keys("hf_wrong", Keys.ENTER)
+    browser.one(".sign-in [role=alert]", "This cluster does not know this API key")
+    browser.execute_script("document.querySelector('input').value = arguments[0]", served.shop)
+    browser.press("Sign in")
+    browser.one("nav .tenant", "shop")
+
+
+def test_who_was_suspended_can_sign_in_with_another_key(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.admin("tenant.create", id="suspended")["api_key"])
+    served.admin("tenant.suspend", tenant="suspended")
+    browser.one("main .problem", "tenant suspended is suspended")
+    browser.refresh()
+    browser.one(".sign-in [role=alert]", "tenant suspended is suspended")
+    browser.sign_in(served.shop)
+    browser.one("nav .tenant", "shop")
+    browser.until(lambda: browser.switch_to.active_element.text == "Overview")
+
+
+def test_typed_text_and_focus_stay_while_a_page_is_read_again(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.shop)
+    browser.open("locks")
+    browser.one("body").send_keys("/")
+    browser.switch_to.active_element.send_keys("new/")
+    served.acquire("new/lock")
+    browser.one("tbody th", "new/lock")
+    field = browser.switch_to.active_element
+    assert (field.get_attribute("name"), field.get_attribute("value")) == ("prefix", "new/")
+    field.send_keys(Keys.ENTER)
+    # Who cannot see the new page hears its title.
+    browser.until(lambda: browser.switch_to.active_element.text == "Locks")
+    assert browser.texts("tbody th") == ["new/lock"]
+
+
+def test_the_chosen_colours_stay(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.shop)
+    colour = "return getComputedStyle(document.documentElement).backgroundColor"
+    light = browser.execute_script(colour)
+    browser.one("header option[value=dark]").click()
+    dark = browser.execute_script(colour)
+    browser.refresh()
+    browser.one("nav")
+    assert browser.execute_script(colour) == dark != light
+    browser.one("header option[value='']").click()
+    assert browser.execute_script(colour) == light
+
+
+def test_the_operator_is_shown_what_is_gone(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.cluster.operator_key)
+    browser.one("main .lead", "Every node answers, and every group has a leader")
+    served.cluster.kill(2)
+    try:
+        browser.one("main .problem", "Node 2 at")
+        browser.one("main .problem", "Group 2 has no leader")
+        assert "gone" in browser.texts("tbody td")
+        browser.open("overview?tenant=shop")
+        browser.one(".panels .problem", "groups that do not answer: 2")
+        browser.one(".panels .note", "incomplete without group 2")
+        browser.open("cluster")
+    finally:
+        served.cluster.restart(2)
+    browser.one("main .lead", "Every node answers, and every group has a leader")
+    browser.open(f"locks?{urlencode({'tenant': 'shop'})}")
+    browser.one("nav .tenant", "shop")
+
+
+def test_the_map_marks_slow_nodes_and_bad_replicas(served: Served, browser: Browser, visitor: Visitor) -> None:
+    """The faults are written into a real status."""
+    visitor.sign_in(served.cluster.operator_key)
+    status, health = visitor.get("/console/cluster").json(), Health()
+    first, second = status["nodes"]
+    for server in (first, second, status["router"]):
+        server |= {"sync_ms": [1, 2], "loop_late_ms": [1, 2], "clock_ahead_s": 0}
+    browser.sign_in(served.cluster.operator_key)
+    with browser.answering("/console/cluster", status | Health().judge(status, 0)):
+        browser.open("cluster")
+        browser.one("main .lead", "All is well")
+
+    leader = next(group for group in first["groups"] if group["group"] == 1)
+    second["groups"].append(leader | {"role": "follower", "applied": 0, "digest": "0" * 16})
+    second |= {"sync_ms": [20, 400], "clock_ahead_s": 3, "certificates": {"node.pem": 86_400}}
+    first["certificates"] = {"node.pem": time.time() + 90 * 86_400}
+    for now_s in (0, CATCH_UP_S - 0.1):
+        assert [each.kind for each in health.judge(status, now_s)["troubles"]] == ["differs"]
+    with browser.answering("/console/cluster", status | health.judge(status, CATCH_UP_S)):
+        browser.hurry()
+        browser.one("main .problem", "Node 2 is stuck in group 1")
+        row = browser.rows("Groups and their replicas")[1]
+        assert row["Node 2 slow"].startswith("follower, differs, stuck")
+        assert row["Group"].endswith("0 of 2 healthy")
+        assert browser.texts("[aria-label=Servers] .warn") == ["20 ms / 400 ms", "+3 s", "1970-01-02"]
+        browser.one("main .note", "a certificate that ended on 1970-01-02: replace node.pem")
+        assert browser.violations() == []
+
+
+def test_below_level_4_pages_say_what_is_missing(
+    served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with NotUpgraded(shape=Shape(1, 1, 1)) as cluster:
+        old = Served(cluster, served.http, cluster.api_key)
+        monkeypatch.setattr(browser, "origin", old.origin)
+        old.acquire("old", metadata="host-1")
+        with old.waiting("old", 1):
+            browser.until(lambda: old.admin("lock.show", tenant="default", name="old")["waiters"])
+            browser.sign_in(old.shop)
+            for page, still_shown in {
+                "overview": "host-1",
+                "contention": "host-1",
+                "lock?name=old": "host-1",
+                "quotas": "Locks held",
+                "keys": "all names",
+                "usage": "Usage",
+            }.items():
+                browser.open(page)
+                (note,) = browser.texts(".note, .problem")
+                assert "below level 4" in note
+                assert "holdfast upgrade" in note
+                assert still_shown in browser.texts("main")[0]

@@ -1,0 +1,256 @@
+"""Transactions of each library for PostgreSQL are refused when they come too late."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import Any, TypeAlias
+
+import asyncpg
+import django.db
+import psycopg
+import pytest
+import sqlalchemy
+from django.db import transaction
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
+
+import holdfast
+from holdfast.fencing import TokenTooOld, postgresql
+from tests.sdk.fencing.pauses import ORDERS, RUNS, wrong_totals
+from tests.sdk.fencing.postgresql_clients import django_connection
+from tests.sdk.fencing.postgresql_server import PostgreSQLServer, Session, await_that_one_waits, needs_postgresql
+
+pytestmark = needs_postgresql
+Transact: TypeAlias = Callable[[int, str], int]
+"""Runs a statement in a transaction of its own, and returns the number that it answers."""
+
+
+@contextmanager
+def with_psycopg(url: str) -> Iterator[Transact]:
+    with psycopg.connect(url) as connection:
+        postgresql.create(connection)
+        connection.commit()
+
+        def transact(token: int, sql: str) -> Any:
+            with connection.transaction():
+                postgresql.fence(connection, "total", token)
+                return connection.execute(sql).fetchone()[0]
+
+        yield transact
+
+
+@contextmanager
+def with_psycopg_in_tasks(url: str) -> Iterator[Transact]:
+    async def transact(token: int, sql: str) -> Any:
+        async with connection.transaction():
+            await postgresql.fence(connection, "total", token)
+            return (await (await connection.execute(sql)).fetchone())[0]
+
+    with asyncio.Runner() as runner:
+        connection = runner.run(psycopg.AsyncConnection.connect(url, autocommit=True))
+        runner.run(postgresql.create(connection))
+        yield lambda token, sql: runner.run(transact(token, sql))
+        runner.run(connection.close())
+
+
+@contextmanager
+def with_asyncpg(url: str) -> Iterator[Transact]:
+    async def create() -> asyncpg.Pool:
+        pool = await asyncpg.create_pool(url, min_size=1)
+        async with pool.acquire() as connection:
+            await postgresql.create(connection)
+        return pool
+
+    async def transact(token: int, sql: str) -> Any:
+        async with pool.acquire() as connection, connection.transaction():
+            await postgresql.fence(connection, "total", token)
+            return await connection.fetchval(sql)
+
+    with asyncio.Runner() as runner:
+        pool = runner.run(create())
+        yield lambda token, sql: runner.run(transact(token, sql))
+        runner.run(pool.close())
+
+
+@contextmanager
+def with_sqlalchemy(url: str, connected: Callable[[sqlalchemy.Engine], Any]) -> Iterator[Transact]:
+    engine = sqlalchemy.create_engine(url.replace(":", "+psycopg:", 1))
+    with connected(engine).begin() as connection:
+        postgresql.create(connection)
+
+    def transact(token: int, sql: str) -> Any:
+        with connected(engine).begin() as connection:
+            postgresql.fence(connection, "total", token)
+            return connection.scalar(sqlalchemy.text(sql))
+
+    yield transact
+    engine.dispose()
+
+
+@contextmanager
+def with_sqlalchemy_in_tasks(url: str, driver: str, connected: Callable[..., Any]) -> Iterator[Transact]:
+    engine = create_async_engine(url.replace(":", f"+{driver}:", 1))
+
+    async def create() -> None:
+        async with connected(engine).begin() as connection:
+            await postgresql.create(connection)
+
+    async def transact(token: int, sql: str) -> Any:
+        async with connected(engine).begin() as connection:
+            await postgresql.fence(connection, "total", token)
+            return await connection.scalar(sqlalchemy.text(sql))
+
+    with asyncio.Runner() as runner:
+        runner.run(create())
+        yield lambda token, sql: runner.run(transact(token, sql))
+        runner.run(engine.dispose())
+
+
+@contextmanager
+def with_django(url: str) -> Iterator[Transact]:
+    def transact(token: int, sql: str) -> Any:
+        with transaction.atomic(), django.db.connection.cursor() as cursor:
+            postgresql.fence(django.db.connection, "total", token)
+            cursor.execute(sql)
+            return cursor.fetchone()[0]
+
+    with django_connection(url):
+        postgresql.create(django.db.connection)
+        yield transact
+
+
+LIBRARIES: dict[str, Callable[[str], AbstractContextManager[Transact]]] = {
+    "psycopg": with_psycopg,
+    "psycopg, asyncio": with_psycopg_in_tasks,
+    "asyncpg": with_asyncpg,
+    "SQLAlchemy": partial(with_sqlalchemy, connected=lambda engine: engine),
+    "SQLAlchemy, session": partial(with_sqlalchemy, connected=sessionmaker),
+    "SQLAlchemy, asyncio": partial(with_sqlalchemy_in_tasks, driver="asyncpg", connected=lambda engine: engine),
+    "SQLAlchemy, asyncio, session": partial(with_sqlalchemy_in_tasks, driver="psycopg", connected=async_sessionmaker),
+    "Django": with_django,
+}
+
+
+@pytest.fixture(scope="module")
+def url(postgresql_server: PostgreSQLServer) -> str:
+    control = Session(postgresql_server.url)
+    control("CREATE DATABASE libraries")
+    control.close()
+    return postgresql_server.url.replace("/postgres", "/libraries")
+
+
+@pytest.fixture
+def control(url: str) -> Iterator[Session]:
+    """A connection to a database in which nothing is installed."""
+    control = Session(url)
+    control("SET client_min_messages = warning")
+    control("DROP TABLE IF EXISTS holdfast_fences, totals")
+    control("CREATE TABLE totals AS SELECT 0::bigint AS value")
+    yield control
+    control.close()
+
+
+class Total:
+    def __init__(self, transact: Transact) -> None:
+        self.transact = transact
+
+    def read(self, token: int) -> int:
+        return self.transact(token, "SELECT value FROM totals")
+
+    def write(self, value: int, token: int) -> None:
+        self.transact(token, f"UPDATE totals SET value = {value} RETURNING value")
+
+
+class NoFence:
+    """For threads and for tasks."""
+
+    def __init__(self, *arguments: Any) -> None:
+        pass
+
+    def __await__(self) -> Generator[None]:
+        return
+        yield
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_paused_holder_corrupts_only_what_is_not_fenced(
+    library: str, url: str, control: Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with LIBRARIES[library](url) as transact:
+        runs = RUNS if library == "psycopg" else len(ORDERS)  # the others send the same, each in its way
+        assert wrong_totals(Total(transact), runs) == 0
+        monkeypatch.setattr(postgresql, "fence", NoFence)
+        assert wrong_totals(Total(transact), runs) == runs
+
+
+async def test_a_scoped_session_is_fenced_as_its_session(url: str, control: Session) -> None:
+    engine = create_async_engine(url.replace(":", "+psycopg:", 1))
+    session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+    async with session.begin():
+        await postgresql.create(session)
+        await postgresql.fence(session, "total", 5)
+    with pytest.raises(TokenTooOld):
+        async with session.begin():
+            await postgresql.fence(session, "total", 4)
+    await session.remove()
+    await engine.dispose()
+
+
+async def test_outside_a_transaction_a_fence_would_guard_nothing(url: str, control: Session) -> None:
+    async with await psycopg.AsyncConnection.connect(url, autocommit=True) as of_tasks:
+        with pytest.raises(holdfast.InvalidArgument, match="begin a transaction first"):
+            await postgresql.fence(of_tasks, "total", 5)
+    pool = await asyncpg.create_pool(url, min_size=1)
+    async with pool.acquire() as of_pool:
+        with pytest.raises(holdfast.InvalidArgument, match="begin a transaction first"):
+            await postgresql.fence(of_pool, "total", 5)
+    await pool.close()
+
+
+def test_what_has_no_transaction_is_refused(url: str, control: Session) -> None:
+    engine = sqlalchemy.create_engine(url.replace(":", "+psycopg:", 1), isolation_level="AUTOCOMMIT")
+    with engine.begin() as connection, pytest.raises(holdfast.InvalidArgument, match="begin a transaction first"):
+        postgresql.fence(connection, "total", 5)
+    for wrong in (engine, url, None):
+        with pytest.raises(holdfast.InvalidArgument, match="needs a connection of psycopg, asyncpg, SQLAlchemy or"):
+            postgresql.fence(wrong, "total", 5)
+    engine.dispose()
+
+
+def test_who_has_not_installed_it_is_told_how(url: str, control: Session) -> None:
+    control("DROP FUNCTION IF EXISTS holdfast_fence")
+    with psycopg.connect(url) as connection:
+        with pytest.raises(psycopg.errors.UndefinedFunction) as refused:
+            postgresql.fence(connection, "total", 5)
+        assert refused.value.__notes__ == ["Install it with holdfast.fencing.postgresql.create(connection)"]
+
+
+@pytest.mark.parametrize("level", [psycopg.IsolationLevel.READ_COMMITTED, psycopg.IsolationLevel.SERIALIZABLE])
+def test_two_may_install_it_at_once(url: str, control: Session, level: psycopg.IsolationLevel) -> None:
+    with psycopg.connect(url) as first, psycopg.connect(url) as second:
+        first.isolation_level = second.isolation_level = level
+        postgresql.create(first)
+        postgresql.fence(first, "total", 5)
+        waiting = threading.Thread(target=postgresql.create, args=(second,))
+        waiting.start()
+        await_that_one_waits(control)
+        first.commit()
+        waiting.join(20)
+        second.commit()
+        with pytest.raises(TokenTooOld):
+            postgresql.fence(second, "total", 4)
+
+
+def test_a_role_without_rights_to_create_finds_it_installed(url: str, control: Session) -> None:
+    with psycopg.connect(url) as owner:
+        postgresql.create(owner)
+    control("CREATE ROLE shop LOGIN")
+    control("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    control("GRANT SELECT, INSERT, UPDATE ON holdfast_fences TO shop")
+    with psycopg.connect(url.replace("holdfast@", "shop@")) as shop:
+        postgresql.create(shop)
+        postgresql.fence(shop, "total", 5)

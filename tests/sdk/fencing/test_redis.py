@@ -1,0 +1,199 @@
+"""Redis refuses late commands, alone and as a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+import redis
+import redis.asyncio
+
+import holdfast
+from holdfast.fencing import TokenTooOld
+from holdfast.fencing.redis import execute, guards
+from tests.router.admission.redis_server import RedisServer, needs_redis
+from tests.sdk.fencing.pauses import RUNS, wrong_totals
+from tests.shard.node.processes import free_addresses
+
+pytestmark = needs_redis
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
+    server = RedisServer(tmp_path_factory.mktemp("redis"))
+    yield server
+    server.kill()
+
+
+@pytest.fixture
+def store(server: RedisServer) -> Iterator[redis.Redis]:
+    with redis.Redis.from_url(server.url) as store:
+        store.flushall()
+        yield store
+
+
+@pytest.fixture
+async def store_of_tasks(server: RedisServer, store: redis.Redis) -> AsyncIterator[redis.asyncio.Redis]:
+    async with redis.asyncio.Redis.from_url(server.url, decode_responses=True) as tasks:
+        yield tasks
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.RedisCluster]:
+    port = free_addresses(1)[0].partition(":")[2]  # else 10,000 above its other one, where there may be none
+    options = ("--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1", "--cluster-port", port)
+    server = RedisServer(tmp_path_factory.mktemp("cluster"), options=options)
+    try:
+        with redis.Redis.from_url(server.url, decode_responses=True) as node:
+            node.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
+            while node.execute_command("CLUSTER INFO")["cluster_state"] != "ok":
+                time.sleep(0.05)
+        host, _, node_port = server.address.partition(":")
+        with redis.RedisCluster(host, int(node_port)) as cluster:  # one from from_url() does not close its sockets
+            yield cluster
+    finally:
+        server.kill()
+
+
+class Total:
+    def __init__(self, store: redis.Redis) -> None:
+        self.store = store
+
+    def read(self, token: int) -> int:
+        (value,) = execute(self.store, "total", token, ("GET", "total"))
+        return int(value or 0)
+
+    def write(self, value: int, token: int) -> None:
+        execute(self.store, "total", token, ("SET", "total", value))
+
+
+class Unfenced(Total):
+    def read(self, token: int) -> int:
+        return int(self.store.get("total") or 0)  # type: ignore[arg-type]
+
+    def write(self, value: int, token: int) -> None:
+        self.store.set("total", value)
+
+
+class TotalOfTasks(Total):
+    """Of clients of asyncio."""
+
+    def __init__(self, url: str, runner: asyncio.Runner) -> None:
+        self.client = redis.asyncio.Redis.from_url(url)
+        self.runner = runner
+
+    def run(self, token: int, *command: Any) -> Any:
+        async def answer() -> list[Any]:
+            return await execute(self.client, "total", token, command)
+
+        return self.runner.run(answer())[0]
+
+    def read(self, token: int) -> int:
+        return int(self.run(token, "GET", "total") or 0)
+
+    def write(self, value: int, token: int) -> None:
+        self.run(token, "SET", "total", value)
+
+
+def test_a_paused_holder_corrupts_only_what_is_not_fenced(store: redis.Redis) -> None:
+    assert wrong_totals(Total(store)) == 0
+    assert wrong_totals(Unfenced(store)) == RUNS
+
+
+def test_nor_does_one_with_asyncio(server: RedisServer, store: redis.Redis) -> None:
+    with asyncio.Runner() as runner:
+        total = TotalOfTasks(server.url, runner)
+        assert wrong_totals(total) == 0
+        runner.run(total.client.aclose())
+
+
+def test_commands_run_in_one_step_and_return_their_answers(store: redis.Redis) -> None:
+    commands: tuple[tuple[Any, ...], ...] = (
+        *(("SET", "cart", b"\0\xff"), ("GET", "cart"), ("GET", "none"), ("DEL", "cart", "none")),
+        *(("RPUSH", "list", 1, 2.5, "x"), ("LRANGE", "list", 0, -1), ("DBSIZE",)),
+    )
+    answers = execute(store, "cart", 2**62, *commands)
+    assert answers == [b"OK", b"\0\xff", None, 1, 3, [b"1", b"2.5", b"x"], 2]
+    with pytest.raises(TokenTooOld, match=f"token {2**62 - 1} is too old for 'cart', which has seen {2**62}"):
+        execute(store, "cart", 2**62 - 1, ("DEL", "list"), ("SET", "cart", "late"))
+    assert store.exists("list", "cart") == 1
+
+
+def test_tokens_are_compared_as_numbers_and_exactly(store: redis.Redis) -> None:
+    """Beyond 2^53, where neighbours are one number to Lua."""
+    for token in (9, 10, 2**53, 2**53 + 1, 2**63 - 1):
+        assert execute(store, "cart", token) == []
+        with pytest.raises(TokenTooOld):
+            execute(store, "cart", token - 1)
+
+
+def test_the_token_outlives_what_it_guards(store: redis.Redis) -> None:
+    execute(store, "cart", 8, ("SET", "cart", "x"), ("DEL", "cart"))
+    with pytest.raises(TokenTooOld):
+        execute(store, "cart", 7, ("SET", "cart", "late"))
+
+
+def test_resources_do_not_share_a_token(store: redis.Redis) -> None:
+    names = ["a", "{a}", "{a}b", "a}b", "{}a", "ü {"]
+    for token, name in enumerate(names, 1):
+        execute(store, name, 100 - token)
+    assert len(store.keys("holdfast:fence*")) == len(names)  # type: ignore[arg-type]
+
+
+async def test_a_task_is_refused_as_well(store_of_tasks: redis.asyncio.Redis) -> None:
+    assert await execute(store_of_tasks, "cart", 5, ("SET", "cart", "ü"), ("GET", "cart")) == ["OK", "ü"]
+    with pytest.raises(TokenTooOld, match="has seen 5"):
+        await execute(store_of_tasks, "cart", 4, ("SET", "cart", "late"))
+    guard = guards(store_of_tasks)
+    async with guard("cart", 6):
+        pass
+    with pytest.raises(TokenTooOld):
+        async with guard("cart", 5):
+            raise AssertionError
+
+
+def test_a_guard_refuses_old_tokens(store: redis.Redis) -> None:
+    guard = guards(store)
+    with guard("cart", 6):
+        pass
+    with pytest.raises(TokenTooOld), guard("cart", 5):
+        raise AssertionError
+
+
+def test_a_cluster_keeps_the_token_where_the_resource_is(cluster: redis.RedisCluster) -> None:
+    for number in range(20):
+        name = f"cart/{number}"
+        execute(cluster, name, 5, ("SET", name, "x"), ("SET", f"{{{name}}}:offer", "y"))
+        execute(cluster, f"{{{name}}}/part", 5, ("GET", name))
+        with pytest.raises(TokenTooOld):
+            execute(cluster, name, 4, ("SET", name, "late"))
+    with pytest.raises(redis.exceptions.RedisClusterException, match="same key slot"):
+        execute(cluster, "cart/1", 5, ("SET", "cart/2", "x"))
+
+
+def test_what_is_no_command_is_refused(store: redis.Redis) -> None:
+    for command in ("SET x 1", (), ["SET", "x", 1]):
+        with pytest.raises(holdfast.InvalidArgument, match="a command is a tuple of its words"):
+            execute(store, "cart", 1, command)  # type: ignore[arg-type]
+    assert store.dbsize() == 0
+
+
+def test_a_command_that_is_too_long_is_refused_before_anything_has_run(store: redis.Redis) -> None:
+    values = range(6998)
+    assert execute(store, "list", 5, ("RPUSH", "list", *values)) == [6998]
+    with pytest.raises(holdfast.InvalidArgument, match="at most 7000 words, not 7001: give several"):
+        execute(store, "list", 6, ("DEL", "list"), ("RPUSH", "list", *values, "one more"))
+    assert store.llen("list") == 6998
+
+
+def test_a_library_is_only_imported_where_it_is_used() -> None:
+    program = """if True:
+        import sys, holdfast.sync, holdfast.fencing.files, holdfast.fencing.postgresql, holdfast.fencing.s3
+        assert not {"asyncpg", "boto3", "django", "psycopg", "redis", "sqlalchemy"} & sys.modules.keys()
+    """
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=50)

@@ -1,0 +1,180 @@
+"""Services refuse late requests, whatever keeps their tokens."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import flask
+import httpx
+import pytest
+import redis
+import werkzeug.test
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
+
+from holdfast.fencing import TokenTooOld, files
+from holdfast.fencing import redis as redis_fencing
+from holdfast.fencing.web import FencedASGI, FencedWSGI
+from tests.router.admission.redis_server import RedisServer, needs_redis
+from tests.sdk.fencing.pauses import wrong_totals
+
+
+def flask_app() -> flask.Flask:
+    app = flask.Flask(__name__)
+    total = "0"
+
+    @app.route("/<path:name>", methods=["GET", "PUT"])
+    def serve(name: str) -> str:
+        nonlocal total
+        if flask.request.method == "PUT":
+            total = flask.request.get_data(as_text=True)
+        return total
+
+    return app
+
+
+def starlette_app() -> Starlette:
+    total = b"0"
+
+    async def serve(request: Request) -> PlainTextResponse:
+        nonlocal total
+        if request.method == "PUT":
+            total = await request.body()
+        return PlainTextResponse(total)
+
+    return Starlette(routes=[Route("/{name:path}", serve, methods=["GET", "PUT"])])
+
+
+class Total:
+    """A number that a service keeps, and its callers."""
+
+    def __init__(self, app: Any, runner: asyncio.Runner) -> None:
+        self.runner = runner
+        self.wsgi = httpx.Client(transport=httpx.WSGITransport(app), base_url="http://shop")
+        self.asgi = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop")
+        self.is_asgi = isinstance(app, FencedASGI | Starlette)
+
+    def ask(
+        self, method: str, path: str = "/total", token: int | str | None = None, content: str = ""
+    ) -> httpx.Response:
+        headers = {} if token is None else {"Holdfast-Token": str(token)}
+        if self.is_asgi:
+            return self.runner.run(self.asgi.request(method, path, headers=headers, content=content))
+        return self.wsgi.request(method, path, headers=headers, content=content)
+
+    def value(self, token: int, answer: httpx.Response) -> int:
+        if answer.status_code == 409:
+            assert answer.json()["code"] == "token-too-old"
+            raise TokenTooOld("total", token, int(answer.json()["detail"].partition("has seen ")[2].partition(":")[0]))
+        return int(answer.text)
+
+    def read(self, token: int) -> int:
+        return self.value(token, self.ask("GET", token=token))
+
+    def write(self, value: int, token: int) -> None:
+        self.value(token, self.ask("PUT", token=token, content=str(value)))
+
+
+@pytest.fixture(scope="module")
+def runner() -> Iterator[asyncio.Runner]:
+    with asyncio.Runner() as runner:
+        yield runner
+
+
+@pytest.fixture(params=["WSGI", "ASGI"])
+def total(request: pytest.FixtureRequest, tmp_path: Path, runner: asyncio.Runner) -> Total:
+    guards = files.guards_in(tmp_path / "fences")
+    wsgi = request.param == "WSGI"
+    return Total(FencedWSGI(flask_app(), guards) if wsgi else FencedASGI(starlette_app(), guards), runner)
+
+
+def test_a_paused_holder_corrupts_only_what_is_not_fenced(total: Total) -> None:
+    assert wrong_totals(total, 30) == 0
+
+
+def test_without_fencing_each_run_ends_wrong(runner: asyncio.Runner) -> None:
+    assert wrong_totals(Total(flask_app(), runner), 30) == 30
+
+
+def test_a_change_needs_a_token_and_a_read_does_not(total: Total) -> None:
+    assert total.ask("GET").text == "0"
+    for token, said in (
+        (None, "Holdfast-Token"),
+        ("x", "Holdfast-Token, not 'x'"),
+        ("1, 2", "not '1, 2'"),
+        (2**63, "not"),
+    ):
+        refused = total.ask("PUT", token=token, content="7")
+        assert (refused.status_code, refused.headers["content-type"]) == (428, "application/problem+json")
+        assert refused.json()["code"] == "token-missing"
+        assert said in refused.json()["detail"]
+    assert total.ask("GET").text == "0"
+
+
+def test_each_path_has_tokens_of_its_own(total: Total) -> None:
+    assert total.ask("PUT", "/cart/1", 5).status_code == 200
+    assert total.ask("PUT", "/cart/2", 4).status_code == 200
+    late = total.ask("PUT", "/cart/1", 4)
+    assert (late.status_code, "for '/cart/1', which has seen 5" in late.json()["detail"]) == (409, True)
+
+
+def test_a_path_is_the_same_resource_for_wsgi_and_asgi(tmp_path: Path, runner: asyncio.Runner) -> None:
+    guards = files.guards_in(tmp_path)
+    assert Total(FencedASGI(starlette_app(), guards), runner).ask("PUT", "/Köln", 5).status_code == 200
+    client = werkzeug.test.Client(FencedWSGI(flask_app(), guards))
+    late = client.put("/Köln", headers={"Holdfast-Token": "4"})
+    assert (late.status_code, "for '/Köln', which has seen 5" in late.json["detail"]) == (409, True)
+
+
+def test_what_a_request_is_about_can_be_told(tmp_path: Path, runner: asyncio.Runner) -> None:
+    guards = files.guards_in(tmp_path)
+    for app in (
+        FencedWSGI(flask_app(), guards, lambda environ: environ["PATH_INFO"].partition("orders/")[2] or None),
+        FencedASGI(starlette_app(), guards, lambda scope: scope["path"].partition("orders/")[2] or None),
+    ):
+        total = Total(app, runner)
+        assert total.ask("PUT", "/others").status_code == 200
+        assert total.ask("PUT", "/orders/7").status_code == 428
+        assert total.ask("PUT", "/v2/orders/7", 5).status_code == 200
+        assert total.ask("PUT", "/v1/orders/7", 4).status_code == 409
+
+
+def test_no_success_is_told_before_the_guard_has_ended(runner: asyncio.Runner) -> None:
+    """It may be a transaction, which can fail when it is committed."""
+
+    @contextmanager
+    def guards(resource: str, token: int) -> Iterator[None]:
+        yield
+        raise TokenTooOld(resource, token, token + 1)
+
+    assert Total(FencedWSGI(flask_app(), guards), runner).ask("PUT", token=5).status_code == 409
+
+
+@needs_redis
+def test_redis_can_keep_the_tokens(tmp_path: Path, runner: asyncio.Runner) -> None:
+    server = RedisServer(tmp_path)
+    try:
+        with redis.Redis.from_url(server.url) as store:
+            total = Total(FencedWSGI(flask_app(), redis_fencing.guards(store)), runner)
+            assert [total.ask("PUT", token=token).status_code for token in (5, 5, 4, 6)] == [200, 200, 409, 200]
+    finally:
+        server.kill()
+
+
+async def test_other_scopes_pass(tmp_path: Path) -> None:
+    seen = []
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        seen.append(scope["type"])
+
+    async def nothing(*arguments: Any) -> Any:
+        raise AssertionError
+
+    await FencedASGI(app, files.guards_in(tmp_path))({"type": "lifespan"}, nothing, nothing)
+    assert seen == ["lifespan"]

@@ -1,0 +1,76 @@
+"""The recipes beside servers and clients of an earlier release."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import time
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from tests.system.released.checkout import check_out, environment_of
+from tests.system.released.test_side_by_side import Release, Servers, earlier, servers
+
+__all__ = ["earlier", "servers"]
+
+
+@pytest.mark.long
+async def test_old_servers_refuse_what_is_new_and_serve_the_rest(servers: Servers, earlier: Release) -> None:
+    for name in ("node-1", "node-2", "node-3", "router-1"):
+        servers.start(name, earlier.environment)
+    async with holdfast.connect(
+        servers.url_of("router-1"), servers.environment["HOLDFAST_API_KEY"], timeout=60
+    ) as client:
+        held, *errors = await asyncio.gather(
+            client.lock_all(["{t}/a", "{t}/b"]).acquire(),
+            client.try_lock("{t}/c", tree=True),
+            client.try_any(["{t}/d"]),
+            client.offer("{t}/e"),
+            return_exceptions=True,
+        )
+        assert isinstance(held, holdfast.LockSet)
+        assert [type(error) for error in errors] == [holdfast.VersionMismatch] * 3
+        async with client.election("e").campaign("a") as leadership:
+            assert await client.election("e").leader() == holdfast.Leader(b"a", leadership.token)
+
+
+OLD_HOST = """
+import sys, holdfast.sync
+with holdfast.sync.connect() as client:
+    assert "tolerance" not in client.once.__code__.co_varnames
+    for line in sys.stdin:
+        print(client.once(line.strip(), every=86400, retry="retry" in line)(lambda: "ran")(), flush=True)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("holdfast_tenant")
+def test_once_runs_a_job_once_beside_a_host_of_release_0_4(tmp_path: Path) -> None:
+    environment = environment_of(check_out("b232105", tmp_path))
+    if (left_s := -time.time() % 86400) < 60:
+        time.sleep(left_s)  # the old host's window must not end during the test
+    noon = (time.time() + 43200) % 86400  # nor the new host's
+    kinds = {"plain": {}, "offset": {"offset": noon}, "zone": {"timezone": "UTC", "offset": noon, "tolerance": 30}}
+    command, pipe = [sys.executable, "-c", OLD_HOST], subprocess.PIPE
+    with (
+        subprocess.Popen(command, env=environment, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as host,
+        holdfast.sync.connect() as client,
+    ):
+
+        def old(name: str, _: str) -> str:
+            assert host.stdout is not None
+            print(name, file=host.stdin, flush=True)
+            return host.stdout.readline().strip()
+
+        def new(name: str, kind: str) -> str:
+            return str(client.once(name, every=86400, retry="retry" in name, **kinds[kind])(lambda: "ran")())
+
+        for kind, mode, order in product(kinds, ("once", "retry"), ((old, new), (new, old))):
+            name = f"{kind}/{mode}/{order[0].__name__}"
+            assert [call(name, kind) for call in order * 2] == ["ran", "None", "None", "None"], name

@@ -1,0 +1,1 @@
+"""Tests of a node: the state machine, the Raft engine and the process."""

@@ -1,0 +1,192 @@
+"""What clients may believe, from what they were told alone: nothing is taken away that somebody still counts on.
+
+The worst client that the contract allows: every event but a grant is lost on the way to it, it extends its belief by
+whatever a keepalive's answer allows, and asks for its holds only when it must (``docs/locks.md``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from holdfast.protocol.frames import BELIEVED, BY_HOLDER, Event, EventKind, HoldsView, Kind, Stamped, Status
+from holdfast.protocol.levels import NEWEST
+from tests.shard.machine.reference import Answer, Asked, operations_of
+
+LeaseKey = tuple[int, int, int]
+"""(tenant, client, lease)."""
+
+
+@dataclass(slots=True)
+class Belief:
+    """One hold that a client counts on until its own reading of ``until``."""
+
+    tenant: int
+    name: str
+    token: int
+    until: int
+    last_token: int = 0
+    """Of a delegated hold."""
+    leaving: bool = False
+    """HOLDS has shown that it is being revoked: no keepalive extends it."""
+
+    def has(self, token: int) -> bool:
+        return token == self.token or self.token <= token <= self.last_token
+
+
+class Beliefs:
+    def __init__(self, holds_of: Callable[[int, int, int], HoldsView]) -> None:
+        self._holds_of = holds_of
+        """(tenant, client, lease): a read of what a lease has."""
+        self._held: dict[LeaseKey, dict[int, Belief]] = {}
+        """By token."""
+        self._given: dict[tuple[int, int], bool] = {}
+        """(tenant, token) that an answer or an event has told of -> whether a plain lease has it."""
+        self._believers: set[tuple[int, int, int]] = set()
+        """(tenant, client, seq) of acquires that said that an object will believe in what they get."""
+        self._change: dict[LeaseKey, int] = {}
+        self._owners: dict[tuple[int, int], int] = {}
+        """(tenant, token) -> the client whose object believes in it, and is told before another ends it."""
+        self._asked: dict[tuple[int, int, int], int] = {}
+        """(tenant, client, seq) -> reading of the entry that carried it first."""
+        self._level = NEWEST
+
+    def told(
+        self,
+        clock: int,
+        frames: list[list[Stamped]],
+        answers: list[list[list[Answer]]],
+        events: list[Event],
+        level: int = NEWEST,
+    ) -> None:
+        """An entry was applied at ``clock``. Grants first, for what else it did may have ended them again."""
+        self._level = level
+        found = [
+            (stamp.tenant, stamp.batch.client, asked, answer)
+            for stamps, parts in zip(frames, answers, strict=True)
+            for stamp, part in zip(stamps, parts, strict=True)
+            for asked, answer in zip(operations_of(stamp.batch), part, strict=True)
+        ]
+        # An answer that comes again counts from the first sending still: it tells nothing new.
+        new: list[int] = []
+        for at, (tenant, client, asked, _) in enumerate(found):
+            if (tenant, client, asked.seq) not in self._asked:
+                self._asked[tenant, client, asked.seq] = clock
+                new.append(at)
+                marks = asked.token == BELIEVED or (level >= 3 and asked.token > BELIEVED)
+                if level >= 2 and asked.kind in (Kind.ACQUIRE, Kind.CLAIM) and marks:
+                    self._believers.add((tenant, client, asked.seq))
+        for event in events:
+            if event.kind == EventKind.GRANTED:
+                self._granted(event)
+        for at, (tenant, client, asked, answer) in enumerate(found):
+            self._answer(clock, tenant, client, asked, answer, first=at in new)
+
+    def _granted(self, event: Event) -> None:
+        """A grant moves no deadline: it counts from the waiter's own acquire."""
+        asked = self._asked[event.tenant, event.client, event.seq]
+        self._given[event.tenant, event.token] = event.lease == event.seq
+        self._own(event.tenant, event.client, event.seq, event.token)
+        belief = Belief(event.tenant, event.name, event.token, asked + event.deadline_ms)
+        self._held.setdefault((event.tenant, event.client, event.lease), {})[event.token] = belief
+
+    def _own(self, tenant: int, client: int, seq: int, token: int) -> None:
+        if (tenant, client, seq) in self._believers:
+            self._owners[tenant, token] = client
+
+    def known(self, lease: LeaseKey) -> int:
+        """The change number that the client knows."""
+        return self._change.get(lease, 0)
+
+    def living(self, clock: int) -> list[Belief]:
+        found = [belief for held in self._held.values() for belief in held.values()]
+        return [belief for belief in found if belief.until > clock]
+
+    def _answer(self, clock: int, tenant: int, client: int, asked: Asked, answer: Answer, *, first: bool) -> None:
+        status, token, deadline, detail = answer
+        lease = (tenant, client, asked.lease or asked.seq)
+        if asked.kind in (Kind.ACQUIRE, Kind.CLAIM):
+            if asked.options.steal and asked.options.now:
+                self._forget_name(tenant, asked.name)
+            again = (tenant, token) in self._given
+            if not again:
+                self._given[tenant, token] = not asked.lease
+                self._own(tenant, client, asked.seq, token)
+            # What was asked for again under its request id is the first copy's: at level 1 that may let go of it, and
+            # what a session has ends with the session.
+            if status == Status.OK and first and (not again or (self._level >= 2 and self._given[tenant, token])):
+                last_token = detail if isinstance(detail, int) else 0
+                name = detail if isinstance(detail, str) else asked.name
+                belief = Belief(tenant, name, token, clock + deadline, last_token)
+                self._held.setdefault(lease, {})[token] = belief
+        elif asked.kind == Kind.KEEPALIVE and status in (Status.OK, Status.CHANGED) and first:
+            if not asked.options.session:  # what was said of a session by its id tells nothing of its holds
+                self._alive(clock, lease, asked, status, deadline)
+        elif asked.kind == Kind.RELEASE and asked.lease == BY_HOLDER and self._level >= 5:
+            self._forget_token(tenant, asked)
+        elif asked.kind in (Kind.RELEASE, Kind.FINISH):
+            # Also by somebody else: whoever has the token may let go for the holder, unless an object believes in it.
+            self._forget_token(tenant, asked, client)
+        elif asked.kind == Kind.SETTLE and status == Status.OK and first:
+            self._settled(tenant, asked, client)
+        elif asked.kind == Kind.RENEW and asked.options.session and status == Status.OK:
+            # Likewise: the session has it now, and whoever ends that.
+            self._given[tenant, asked.token] = False
+            self._forget_token(tenant, asked)
+        elif asked.kind == Kind.FORCE and asked.options.now:
+            self._forget_name(tenant, asked.name)
+        elif asked.kind == Kind.CANCEL:
+            self._held.pop((tenant, client, asked.lease or asked.token), None)
+        elif asked.kind == Kind.END and (not asked.options.session or asked.options.now):
+            self._end(lease, whole_tenant=bool(asked.options.session))
+
+    def _end(self, lease: LeaseKey, *, whole_tenant: bool) -> None:
+        """Whose session another ended is not known here: then nobody of the tenant counts on anything any more."""
+        self._held.pop(lease, None)
+        if whole_tenant:
+            self._held = {key: held for key, held in self._held.items() if key[0] != lease[0]}
+
+    def _alive(self, clock: int, lease: LeaseKey, asked: Asked, status: int, deadline: int) -> None:
+        held = self._held.get(lease, {})
+        if status == Status.OK and asked.token == self.known(lease):
+            for belief in held.values():
+                if not belief.leaving:
+                    belief.until = max(belief.until, clock + deadline)
+            return
+        view = self._holds_of(*lease)
+        self._change[lease] = view.change
+        tenant, client, _ = lease
+        rows = {row.token: self._asked[tenant, client, row.seq] + row.deadline_ms for row in view.held if row.seq}
+        self._held[lease] = {
+            row.token: Belief(tenant, row.name, row.token, rows[row.token], row.last_token, bool(row.leaving))
+            for row in view.held
+            if row.token in held and row.seq
+        }
+
+    def _settled(self, tenant: int, asked: Asked, client: int) -> None:
+        """Whoever relies on a delegated hold relies on this token of it; and leaves it to others if it said so."""
+        for (_, holder, _), held in self._held.items():
+            for belief in list(held.values()):
+                if (belief.tenant, belief.name) != (tenant, asked.name) or not belief.has(asked.token):
+                    continue
+                owner = self._owners.pop((tenant, belief.token), 0)
+                if owner and not (holder == client and asked.lease != BELIEVED):
+                    self._owners[tenant, asked.token] = owner
+                del held[belief.token]
+                belief.token, belief.last_token = asked.token, 0
+                held[asked.token] = belief
+                self._given[tenant, asked.token] = True
+
+    def _forget_token(self, tenant: int, asked: Asked, client: int = 0) -> None:
+        for (_, holder, _), held in self._held.items():
+            for belief in list(held.values()):
+                if (belief.tenant, belief.name) != (tenant, asked.name) or not belief.has(asked.token):
+                    continue
+                owner = self._owners.get((tenant, belief.token), client) if client else 0
+                if not holder == owner != client:
+                    del held[belief.token]
+
+    def _forget_name(self, tenant: int, name: str) -> None:
+        for held in self._held.values():
+            for token in [token for token, belief in held.items() if (belief.tenant, belief.name) == (tenant, name)]:
+                del held[token]

@@ -1,0 +1,174 @@
+"""What is true of a lock machine's rows between any two entries."""
+
+from __future__ import annotations
+
+from itertools import combinations, compress
+
+from holdfast.protocol.frames import BELIEVED, Mode
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.deadlines import NEVER
+from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine.rows import OFFER, POOLS, DelegatedHold, Hold, Lease, Lock, Mark, Session, Tenant, Waiter
+from holdfast_shard.machine.work import SERVE
+from tests.shard.machine.reference_book import are_nested
+
+
+def check(machine: LockMachine) -> None:
+    """For a machine whose shares were never lowered below what is used."""
+    check_rows(machine)
+    for tenant in machine._lock_table.tenants.values():
+        assert tenant.held <= tenant.held_max
+        assert tenant.waiters <= tenant.waiters_max
+
+
+def deadlines(machine: LockMachine) -> dict[Lease | Mark, int]:
+    """Return when each lease and each mark ends."""
+    lock_table = machine._lock_table
+    clients = [client for bucket in filter(None, lock_table.clients) for client in bucket.values()]
+    locks = [lock for table in filter(None, lock_table.tables) for names in table.values() for lock in names.values()]
+    leases = {lease: lease.deadline for client in clients for lease in client.leases.values()}
+    return leases | {mark: mark.until or NEVER for lock in locks for mark in (lock.marks or {}).values()}
+
+
+def is_behind(lock_table: LockTable, tenant: Tenant) -> bool:
+    """Return whether the tenant has passed deadlines that are not marked yet."""
+    return tenant.timers.has_due(lock_table.clock)
+
+
+def has_backlog(lock_table: LockTable, tenant: Tenant) -> bool:
+    return bool(lock_table.unfreed) or tenant.number in lock_table.work.deferred or is_behind(lock_table, tenant)
+
+
+def check_rows(machine: LockMachine) -> None:
+    lock_table = machine._lock_table
+    assert not lock_table.woken
+    assert not lock_table.unblocked
+    assert not lock_table.sweeps
+    marked = {item for queue in lock_table.unfreed.values() for item in queue}
+    rows: dict[int, list[Lock]] = {}
+    held: dict[int, int] = {}
+    waiting: dict[int, int] = {}
+    handed_over: dict[tuple[int, int, int], Hold] = {}
+    delegated: dict[int, set[Hold]] = {}
+    for slot, table in compress(enumerate(lock_table.tables), lock_table.tables):
+        for tenant, names in table.items():
+            for name, lock in names.items():
+                assert (lock.slot, lock.tenant.number, lock.name) == (slot, tenant, name)
+                assert lock_table.tenants.get(tenant) is lock.tenant
+                assert lock.is_closed == (lock.bucket is not None)
+                assert lock.is_closed == (lock.closed_until > lock_table.clock) or is_behind(lock_table, lock.tenant)
+                assert lock.holders or lock.queue or lock.marks or lock.is_closed, "a free lock leaves no row"
+                rows.setdefault(tenant, []).append(lock)
+                held[tenant] = held.get(tenant, 0) + len(lock.marks or ())
+                tokens = [hold.token for hold in lock.holders]
+                assert tokens == sorted(set(tokens))
+                assert all(0 < token <= lock.tenant.last_token for token in tokens)
+                modes = {hold.mode for hold in lock.holders}
+                assert len(modes) <= 1
+                assert Mode.EXCLUSIVE not in modes or len(lock.holders) == 1, "never two holders"
+                assert lock.used == sum(hold.permits for hold in lock.holders if hold.mode == Mode.PERMITS)
+                assert Mode.PERMITS not in modes or lock.used <= lock.capacity
+                for hold in lock.holders:
+                    if isinstance(hold.lease, Session) and hold.token in hold.lease.origins:
+                        handed_over[(tenant, *hold.lease.origins[hold.token])] = hold
+                    assert hold in hold.lease.holds()
+                    if isinstance(hold, DelegatedHold):
+                        assert hold.token <= hold.last_token <= lock.tenant.last_token
+                        assert hold.flags & BELIEVED, "nobody else ends it"
+                        if not hold.answer_until:
+                            delegated.setdefault(tenant, set()).add(hold)
+                    assert hold.counted == (hold.mode != Mode.CACHE) or (lock.mark(OFFER) and not hold.counted)
+                    assert hold.uses_quota == (hold.counted and not hold.lease.dead and hold not in marked)
+                    assert not (hold.uses_quota and lock_table.is_over(hold)) or is_behind(lock_table, lock.tenant)
+                    if hold.uses_quota:
+                        held[tenant] = held.get(tenant, 0) + 1
+                queue = list(lock.queue.values()) if lock.queue is not None else []
+                for waiter in queue:
+                    assert waiter in waiter.lease.waiters()
+                    assert waiter.uses_quota != lock_table.is_void(waiter) or is_behind(lock_table, lock.tenant)
+                    if waiter.uses_quota:
+                        waiting[tenant] = waiting.get(tenant, 0) + 1
+                if queue and not has_backlog(lock_table, lock.tenant) and lock.closed_until <= lock_table.clock:
+                    assert not lock_table.is_void(queue[0])
+                    assert queue[0].order or not lock_table.fits(lock, queue[0].mode, queue[0].permits), (
+                        "whoever can be granted is granted"
+                    )
+    assert lock_table.handed_over == handed_over
+    for number, tenant_row in lock_table.tenants.items():
+        assert tenant_row.held == held.get(number, 0)
+        assert list(tenant_row.delegated) == sorted(delegated.get(number, ()), key=lambda hold: hold.token)
+        assert tenant_row.waiters == waiting.get(number, 0)
+        assert tenant_row.sessions == len(lock_table.sessions.get(number, {}))
+        locks = rows.get(number, [])
+        assert set(tenant_row.awaited) == {lock for lock in locks if lock.queue}
+        assert tenant_row.account.holding == sum(hold.mode != Mode.CACHE for lock in locks for hold in lock.holders)
+        _check_claims(lock_table, tenant_row, locks)
+        _check_tree(lock_table, tenant_row, [lock for lock in locks if lock.slot != POOLS])
+    clients: dict[int, int] = {}
+    for bucket in lock_table.clients:
+        for key, client in bucket.items():
+            assert key == (client.tenant.number, client.number)
+            assert lock_table.tenants[client.tenant.number] is client.tenant
+            clients[client.tenant.number] = clients.get(client.tenant.number, 0) + 1
+            assert 0 < client.number <= client.tenant.last_client
+            assert all(seq >= client.watermark for seq in client.answers)
+            for lease in client.leases.values():
+                is_late = not lease.dead and lease.deadline <= lock_table.clock
+                assert not is_late or is_behind(lock_table, client.tenant), "what has run out is marked"
+                if isinstance(lease, Session):
+                    _check_session(lease)
+                assert lease.session or lease.size() == 1, "a plain lease goes with what it has"
+    for number, tenant_row in lock_table.tenants.items():
+        assert tenant_row.clients == clients.get(number, 0)
+        assert (tenant_row.bucket is not None) == tenant_row.is_gone
+
+
+def _check_session(session: Session) -> None:
+    assert session.held_by_seq == {hold.seq: hold for hold in session.holds() if hold.seq}
+    assert session.dead or session.uncounted_holds == sum(not hold.uses_quota for hold in session.holds())
+    if not session.dead and not session.revoked:
+        assert session.uncounted_waiters == sum(not waiter.uses_quota for waiter in session.waiters())
+
+
+def _check_claims(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:
+    marks = [mark for lock in locks for mark in (lock.marks or {}).values()]
+    unserved = {name for kind, _, name in lock_table.work.deferred.get(tenant.number, ()) if kind == SERVE}
+    offered: dict[str, int] = {}
+    for mark in sorted(marks, key=lambda mark: mark.order):
+        assert not mark.until or mark.until > lock_table.clock or is_behind(lock_table, tenant)
+        assert mark.bucket is not None
+        is_free = mark.kind == OFFER and lock_table.is_free(mark.lock)
+        assert bool(mark.order) == is_free or (is_free and mark.lock.name in unserved), "free offers are in line"
+        for end, letter in enumerate(mark.lock.name, start=1):
+            if mark.order and letter in "/:":
+                offered.setdefault(mark.lock.name[:end], mark.order)
+    assert tenant.offers == {mark.order: mark for mark in marks if mark.order}
+    assert {prefix: tenant.offered.earliest_under(prefix) for prefix in offered} == offered
+    assert tenant.pools == {lock.name: lock for lock in locks if lock.slot == POOLS}
+    assert not any(pool.holders or pool.marks for pool in tenant.pools.values())
+    wanted: dict[str, set[Lock]] = {}
+    for key, pool in tenant.pools.items():
+        for name in key.split("\n")[1:]:
+            wanted.setdefault(name, set()).add(pool)
+    assert {name: set(tenant.pools_wanting(name)) for name in tenant.wanted} == wanted
+    assert offered.keys().isdisjoint(tenant.pools), "no claim waits while an offer is free"
+    taken = {lock.name for lock in locks if not lock_table.is_free(lock)}
+    assert set(wanted) <= taken | unserved, "nor while a name is free"
+    for hold in tenant.delegated:
+        assert lock_table.is_over(hold) or not lock_table.is_claimable(hold.lock), "no agent keeps what claims want"
+
+
+def _check_tree(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:
+    items: list[Hold | Waiter] = [item for lock in locks for item in (*lock.holders, *(lock.queue or {}).values())]
+    requests = sorted((item for item in items if item.order), key=lambda item: item.order)
+    assert tenant.tree.names == {item.order: item.lock.name for item in requests}
+    blocked = {
+        later
+        for earlier, later in combinations(requests, 2)
+        if are_nested((0, earlier.lock.name), (0, later.lock.name)) and Mode.EXCLUSIVE in (earlier.mode, later.mode)
+    }
+    assert not any(isinstance(item, Hold) for item in blocked), "no tree lock is held beside an earlier rival"
+    for lock in locks:
+        if lock.queue and not has_backlog(lock_table, lock.tenant) and lock.closed_until <= lock_table.clock:
+            head = next(iter(lock.queue.values()))
+            assert head in blocked or not lock_table.fits(lock, head.mode, head.permits), "nobody waits for nothing"

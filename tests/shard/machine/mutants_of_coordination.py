@@ -1,0 +1,225 @@
+"""Seeded bugs of the lock machine: of marks, claims, tree locks and accounts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from holdfast.protocol.frames import Answers, MarkKind, Stamped
+from holdfast_shard.machine import marks, snapshot, tree
+from holdfast_shard.machine.account import Account
+from holdfast_shard.machine.backlog import Backlog
+from holdfast_shard.machine.claims import Claims
+from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine.marks import Marks
+from holdfast_shard.machine.operations import Operations
+from holdfast_shard.machine.rows import OFFER, Answer, Client, Hold, Lock, Mark, Waiter
+from holdfast_shard.machine.tree import Tree
+from tests.shard.machine.seeding import Mutants
+
+MUTANTS = Mutants()
+
+
+def during(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, *patched: Any) -> None:
+    """Patch something only while ``method`` runs."""
+    real = getattr(owner, method)
+
+    def run(*given: Any) -> Any:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(*patched)
+            return real(*given)
+
+    monkeypatch.setattr(owner, method, run)
+
+
+# Marks.
+
+
+@MUTANTS.add
+def window_passes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(marks, "WINDOW", -1)
+
+
+@MUTANTS.add
+def gate_falls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The late token is refused, but remembered."""
+    real = Marks._mark
+
+    def mark(self: Marks, client: Client, seq: int, slot: int, name: str, kind: int, value: int, *more: Any) -> Answer:
+        answer = real(self, client, seq, slot, name, kind, value, *more)
+        lock = self._lock_table.find(client.tenant, slot, name)
+        if kind == MarkKind.GATE and lock and (gate := lock.mark(kind)):
+            gate.value = value
+        return answer
+
+    monkeypatch.setattr(Marks, "_mark", mark)
+
+
+@MUTANTS.add
+def life_of_a_mark_shortened(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = LockTable.raise_mark
+
+    def raise_mark(self: LockTable, mark: Mark, value: int, until: int) -> None:
+        mark.until = mark.until and until
+        real(self, mark, value, until)
+
+    monkeypatch.setattr(LockTable, "raise_mark", raise_mark)
+
+
+@MUTANTS.add
+def mark_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = snapshot._lock_row
+    monkeypatch.setattr(snapshot, "_lock_row", lambda lock, level: real(lock, level)[:6])
+
+
+@MUTANTS.add
+def mark_written_after_its_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, LockTable, "raise_mark", LockTable, "touch", lambda self, lock: None)
+
+
+@MUTANTS.add
+def repeated_offer_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = LockTable.raise_mark
+
+    def raise_mark(self: LockTable, mark: Mark, value: int, until: int) -> None:
+        real(self, mark, mark.value if mark.kind == OFFER else value, until)
+
+    monkeypatch.setattr(LockTable, "raise_mark", raise_mark)
+
+
+# Claims.
+
+
+@MUTANTS.add
+def claim_of_a_held_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An offer stays in line although its name was acquired."""
+    during(monkeypatch, LockTable, "grant", LockTable, "_unlist", lambda self, offer: None)
+
+
+@MUTANTS.add
+def claim_ignores_the_lock_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, Claims, "_serve_name", LockTable, "is_free", lambda self, lock: not (lock.held or lock.queue))
+
+
+@MUTANTS.add
+def claim_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, LockTable, "release_dead", LockTable, "wake", lambda self, lock: None)
+
+
+@MUTANTS.add
+def claims_out_of_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = Claims._oldest
+    monkeypatch.setattr(Claims, "_oldest", lambda self, pools, has_room: real(self, pools[-1:], has_room))
+
+
+@MUTANTS.add
+def new_claim_overtakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, Claims, "claim", Backlog, "serve", lambda self: None)
+
+
+@MUTANTS.add
+def dead_claim_served(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, Claims, "_oldest", LockTable, "is_void", lambda self, waiter: False)
+
+
+@MUTANTS.add
+def claimed_offer_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Claims, "_take_offer", lambda self, hold: None)
+
+
+@MUTANTS.add
+def claim_recalls_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, Claims, "claim", LockTable, "recall_unused", lambda self, lock: None)
+
+
+# Tree locks.
+
+
+@MUTANTS.add
+def folder_beside_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the nearest folder knows of a lock."""
+    real = tree.folders_of
+    monkeypatch.setattr(tree, "folders_of", lambda name: real(name)[-1:])
+
+
+@MUTANTS.add
+def folder_starved(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new lock passes a folder that waits for what is below it."""
+    real = Tree.blocks
+
+    def blocks(self: Tree, name: str, order: int, exclusive: bool) -> bool:
+        below, at = self._all.index.earliest_under, self._all.index.earliest_at
+        passes = any(below(folder + "/") < at(folder) < order for folder in tree.folders_of(name))
+        return real(self, name, order, exclusive) and not passes
+
+    monkeypatch.setattr(Tree, "blocks", blocks)
+
+
+@MUTANTS.add
+def file_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Tree, "is_awaited_below", lambda self, name: False)
+
+
+@MUTANTS.add
+def cancelled_folder_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, LockTable, "dequeue", LockTable, "_leave_tree", lambda self, lock, order, mode: None)
+
+
+@MUTANTS.add
+def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = snapshot._Import._globals
+
+    def read_globals(self: snapshot._Import, row: snapshot.GlobalsRow) -> None:
+        for tenant in row.tenants:
+            tenant.last_order = 0
+        real(self, row)
+
+    monkeypatch.setattr(snapshot._Import, "_globals", read_globals)
+
+
+# Metadata, callers and accounts.
+
+
+@MUTANTS.add
+def stale_proclaim(monkeypatch: pytest.MonkeyPatch) -> None:
+    during(monkeypatch, Operations, "_proclaim", Lock, "hold_of", lambda self, token: next(iter(self.holders), None))
+
+
+@MUTANTS.add
+def hold_attributed_to_who_released(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = LockTable.grant_ticket
+
+    def grant_ticket(self: LockTable, lock: Lock, waiter: Waiter) -> Hold:
+        waiter.caller = self.caller
+        return real(self, lock, waiter)
+
+    monkeypatch.setattr(LockTable, "grant_ticket", grant_ticket)
+
+
+@MUTANTS.add
+def repeated_write_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = Operations.apply
+
+    def operate(self: Operations, client: Client, stamped: Stamped) -> Answers:
+        client.tenant.account.writes += sum(seq in client.answers for seq in stamped.batch.seqs)
+        return real(self, client, stamped)
+
+    monkeypatch.setattr(Operations, "apply", operate)
+
+
+@MUTANTS.add
+def lock_time_counted_twice_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = Account.restore
+    monkeypatch.setattr(Account, "restore", lambda self, totals, clock: real(self, totals, 0))
+
+
+@MUTANTS.add
+def lock_time_from_before_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = Account.__init__
+    monkeypatch.setattr(Account, "__init__", lambda self, holding=0, clock=0: real(self, holding))
+
+
+@MUTANTS.add
+def history_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "_history_rows", lambda lock_table: [])

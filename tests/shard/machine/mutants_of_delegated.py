@@ -1,0 +1,103 @@
+"""Seeded bugs of the lock machine: of delegated holds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from holdfast.protocol.frames import Options
+from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine.operations import DONE, Acquire, Operations
+from holdfast_shard.machine.rows import CACHE, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session
+from tests.shard.machine.seeding import Mutants
+
+MUTANTS = Mutants()
+
+
+@MUTANTS.add
+def delegated_hold_refuses_tries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nobody may use the lock."""
+    monkeypatch.setattr(LockTable, "unsettled", lambda self, lock: None)
+
+
+@MUTANTS.add
+def range_used_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = LockTable.delegate
+
+    def delegate(self: LockTable, lock: Lock, lease: Lease, seq: int, tokens: int) -> DelegatedHold:
+        hold = real(self, lock, lease, seq, tokens)
+        lock.tenant.last_token = hold.token
+        return hold
+
+    monkeypatch.setattr(LockTable, "delegate", delegate)
+
+
+@MUTANTS.add
+def any_token_of_the_range_releases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also one that its user let go of long ago, whoever says it."""
+    real = Operations._release
+
+    def release(self: Operations, client: Client, seq: int, slot: int, name: str, *more: Any) -> Answer:
+        lock = self._lock_table.find(client.tenant, slot, name)
+        hold = None if lock is None else lock.hold_of(more[1])
+        if lock is None or not isinstance(hold, DelegatedHold) or self._lock_table.is_over(hold):
+            return real(self, client, seq, slot, name, *more)
+        self._lock_table.free(hold, 1)
+        self._lock_table.pass_on(lock)
+        return DONE
+
+    monkeypatch.setattr(Operations, "_release", release)
+
+
+@MUTANTS.add
+def awaited_hold_extended(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its client never heard that others wait, and has no reason to look."""
+    real = Operations._keepalive
+
+    def keepalive(self: Operations, client: Client, seq: int, slot: int, name: str, number: int, *more: Any) -> Answer:
+        lease = client.leases.get(number)
+        hold = None if lease is None else lease.only
+        if not isinstance(hold, DelegatedHold):
+            return real(self, client, seq, slot, name, number, *more)
+        until, hold.answer_until = hold.answer_until, 0
+        answer = real(self, client, seq, slot, name, number, *more)
+        hold.answer_until = until
+        return answer
+
+    monkeypatch.setattr(Operations, "_keepalive", keepalive)
+
+
+@MUTANTS.add
+def second_token_settled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What one process has, another may claim, too."""
+    real = Operations._settle
+
+    def settle(
+        self: Operations, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        lock = self._lock_table.find(client.tenant, slot, name)
+        hold = lock.held if lock is not None else None
+        known = isinstance(hold, Hold) and not isinstance(hold, DelegatedHold)
+        return real(self, client, seq, slot, name, number, hold.token if known else token, ttl, wait, options)
+
+    monkeypatch.setattr(Operations, "_settle", settle)
+
+
+@MUTANTS.add
+def free_lock_refused_to_who_may_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its client is never asked for it."""
+    real = Acquire._contend
+
+    def contend(self: Acquire, lock: Lock, client: Client, session: Session | None, *more: Any) -> Answer:
+        if self._lock_table.unsettled(lock) is None or more[3].steal or more[3].mode == CACHE:
+            return real(self, lock, client, session, *more)
+        return self.queue(lock, client, session, *more)
+
+    monkeypatch.setattr(Acquire, "_contend", contend)
+
+
+@MUTANTS.add
+def used_up_share_stays_delegated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LockTable, "recall_all", lambda self, tenant: None)

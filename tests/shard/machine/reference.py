@@ -1,0 +1,833 @@
+"""The naive reference of the lock machine: entries in, answers and events out (``docs/locks.md``).
+
+It takes what an entry means, not its bytes. Of ``INVALID`` it says no reason, for the words are the machine's own.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+from math import inf
+
+import msgspec
+
+from holdfast.protocol.errors import InvalidName
+from holdfast.protocol.frames import (
+    BELIEVED,
+    BY_HOLDER,
+    EACH_CALLER,
+    FOR_OTHER,
+    GONE,
+    LEFT,
+    Attributed,
+    Kind,
+    MarkKind,
+    Mode,
+    OperationBatch,
+    Options,
+    QuotaShare,
+    Reason,
+    Stamped,
+    Status,
+)
+from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS
+from holdfast.protocol.limits import (
+    ANSWERS_PER_CLIENT_MAX,
+    CACHE_TTL_MS_MAX,
+    DELEGATED_TOKENS_MAX,
+    DELEGATED_TTL_MS_MAX,
+    LOCK_DELAY_MS_MAX,
+    MARK_TTL_MS_MAX,
+    METADATA_BYTES_MAX,
+    PERMITS_MAX,
+    REASON_BYTES_MAX,
+    SESSION_ID_BYTES,
+    TOKEN_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+    WAIT_MS_MAX,
+)
+from holdfast.protocol.names import check_name, slot_of
+from holdfast_shard.machine import Control, Genesis
+from tests.shard.machine.reference_book import Book
+from tests.shard.machine.reference_rows import Allotted, Client, Hold, Lease, Mark, Name, Waiter
+
+Answer = tuple[int, int, int, object]
+"""(status, token, deadline, detail)."""
+
+DONE: Answer = (Status.OK, 0, 0, None)
+INVALID: Answer = (Status.INVALID, 0, 0, None)
+NOT_HELD: Answer = (Status.NOT_HELD, 0, 0, None)
+ASK_AGAIN: Answer = (Status.MOVED, 0, 0, None)
+CANCELLED: Answer = (Status.CANCELLED, 0, 0, None)
+LIMITS = (Status.TOO_MANY_WAITERS, Status.QUOTA_TTL, Status.QUOTA_METADATA)
+
+
+@dataclass(frozen=True, slots=True)
+class Asked:
+    """One operation out of its columns."""
+
+    kind: int
+    seq: int
+    name: str
+    lease: int
+    token: int
+    ttl: int
+    wait: int
+    options: Options
+    caller: str = ""
+    tree: int = 0
+    """Of a tree lock: its turn."""
+
+
+class Reference(Book):
+    def __init__(self, freed_max: int, genesis: Genesis) -> None:
+        super().__init__(freed_max)
+        self.owned = frozenset(genesis.slots)
+        for quota_share in genesis.quota_shares:
+            self._allot(quota_share)
+        self.term = 0
+        self.base = 0
+
+    # Entries.
+
+    def apply(
+        self, term: int, stamp: int | None, elapsed_ms: int, frames: list[list[Stamped]], control: Control | None = None
+    ) -> tuple[list[list[list[Answer]]], list[object]] | None:
+        """Answers by frame and section, and events; None when the entry is refused. No stamp: a term's first entry."""
+        if term > self.term:
+            self.term, self.base = term, self.clock
+        if stamp is None:
+            return [], []
+        if stamp != term:
+            return None
+        self.advance(max(self.clock, self.base + elapsed_ms))
+        if control is not None:
+            self._obey(control)
+        answers = [[self._section(stamped) for stamped in sections] for sections in frames]
+        self.settle()
+        self.serve()
+        events: list[object] = list(self.events)
+        self.events = []
+        return answers, events
+
+    def _obey(self, control: Control) -> None:
+        before, self.level = self.level, max(self.level, control.level)
+        if before == 1 < self.level:
+            for lease in self.leases:
+                lease.lost = [(lease.change, name, token, reason) for _, name, token, reason in lease.lost]
+        if before < 3 <= self.level:
+            self.stamped_ms = self.clock
+        if before < 4 <= self.level:
+            self.diaries.clear()
+        if before < 5 <= self.level:
+            for lease in self.leases:
+                lease.forgotten = min([row[0] - 1 for row in lease.lost], default=lease.change) * (not lease.dead)
+        if self.level >= 2 and control.stamp > self.stamp:
+            self.stamp, self.stamped_ms = control.stamp, self.clock
+
+    def owns(self, name: Name) -> bool:
+        return name[1] != "" and slot_of(*name) in self.owned
+
+    def _section(self, stamped: Stamped) -> list[Answer]:
+        section = stamped.batch
+        if stamped.tenant < 0:
+            return [INVALID] * len(section.kinds)
+        if stamped.tenant == 0:
+            return [self._system(asked) for asked in operations_of(section)]
+        if section.client == 0:
+            if section.kinds != bytes([Kind.REGISTER]):
+                return [(Status.UNREGISTERED, 0, 0, None)] * len(section.kinds)
+            if self.quota_share(stamped.tenant).version == GONE:
+                return [(Status.UNREGISTERED, 0, 0, None)]
+            lowest = self.stamp << CLIENTS_PER_SECOND_BITS
+            number = 1 + max([*self.client_numbers.get(stamped.tenant, []), lowest])
+            self.client_numbers.setdefault(stamped.tenant, []).append(number)
+            self.clients.append(Client(number, stamped.tenant, self.clock))
+            return [(Status.OK, number, 0, None)]
+        client = self.client(stamped.tenant, section.client)
+        if client is None:
+            return [(Status.UNREGISTERED, 0, 0, None)] * len(section.kinds)
+        client.seen = self.clock
+        client.watermark = max(client.watermark, section.watermark)
+        client.answers = {seq: answer for seq, answer in client.answers.items() if seq >= client.watermark}
+        caller = stamped.caller if isinstance(stamped, Attributed) else ""
+        return [self._once(client, asked) for asked in operations_of(section, caller)]
+
+    def _system(self, asked: Asked) -> Answer:
+        quota_share = asked.options.quota_share
+        if asked.kind == Kind.RECALL and self.level >= 3:
+            for hold in self.holders((asked.token, asked.name)):
+                self.recall(hold)
+            return DONE
+        if asked.kind != Kind.ALLOT or quota_share is None or quota_share.tenant <= 0:
+            return INVALID
+        self._allot(quota_share)
+        return DONE
+
+    def _allot(self, quota_share: QuotaShare) -> None:
+        if quota_share.version > self.quota_share(quota_share.tenant).version:
+            self.allotted[quota_share.tenant] = Allotted(*msgspec.structs.astuple(quota_share)[1:])
+            if quota_share.version == GONE:
+                self.gone[quota_share.tenant] = self.clock
+        if self.held(quota_share.tenant) > self.quota_share(quota_share.tenant).held:
+            self.recall_all(quota_share.tenant)
+
+    def _once(self, client: Client, asked: Asked) -> Answer:
+        if asked.seq in client.answers:
+            return client.answers[asked.seq]
+        if asked.seq < client.watermark:
+            return (Status.STALE, 0, 0, None)
+        if asked.seq >= client.watermark + ANSWERS_PER_CLIENT_MAX:
+            return (Status.TOO_FAR, 0, 0, None)
+        operation = {
+            Kind.OPEN: self._open, Kind.ACQUIRE: self._acquire, Kind.RELEASE: self._release,
+            Kind.KEEPALIVE: self._keepalive, Kind.CANCEL: self._cancel, Kind.FORCE: self._force, Kind.END: self._end,
+            Kind.RENEW: self._renew, Kind.SETTLE: self._settle_hold,
+            Kind.MARK: self._mark, Kind.WITHDRAW: self._withdraw, Kind.UNMARK: self._unmark, Kind.CLAIM: self._claim,
+            Kind.PROCLAIM: self._proclaim, Kind.FINISH: self._finish, Kind.SEAL: self._seal,
+        }.get(Kind(asked.kind))  # fmt: skip
+        since = 5 if asked.kind >= Kind.FINISH else 4 if asked.kind >= Kind.MARK else 3 * (asked.kind == Kind.SETTLE)
+        if operation is None or self.level < since:
+            return INVALID
+        named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM, Kind.SEAL)
+        if named and not self.owns((client.tenant, asked.name)):
+            return (Status.MOVED, 0, 0, None)
+        answer = operation(client, asked)
+        client.answers[asked.seq] = answer
+        self.diaries[client.tenant].writes += 1
+        if answer[0] in LIMITS:
+            self.diaries[client.tenant].refusals.append(answer[0])
+        return answer
+
+    # Limits of the tenant.
+
+    def _long(self, tenant: int, ttl: int) -> Answer | None:
+        ttl_max = self.quota_share(tenant).ttl_ms
+        return (Status.QUOTA_TTL, 0, 0, ttl_max) if ttl > ttl_max else None
+
+    def _text(self, tenant: int, options: Options) -> Answer | None:
+        if not good_texts(options):
+            return INVALID
+        metadata_max = self.quota_share(tenant).metadata_bytes
+        return (Status.QUOTA_METADATA, 0, 0, metadata_max) if len(options.metadata) > metadata_max else None
+
+    # Leases.
+
+    def _open(self, client: Client, asked: Asked) -> Answer:
+        options, number = asked.options, asked.lease or asked.seq
+        if len(options.session) != SESSION_ID_BYTES or not good_ttl(asked.ttl):
+            return INVALID
+        wrong = self._long(client.tenant, asked.ttl) or self._text(client.tenant, options)
+        if wrong is not None:
+            return wrong
+        if self.lease(client, number) or self.session(client.tenant, options.session):
+            return INVALID
+        sessions_max = self.quota_share(client.tenant).sessions
+        if len(self.sessions(client.tenant)) >= sessions_max:
+            return self.refuse(client.tenant, Status.QUOTA_SESSIONS, sessions_max)
+        deadline = self.clock + asked.ttl
+        self.leases.append(Lease(client, number, deadline, options.session, asked.ttl, options.metadata))
+        return (Status.OK, 0, asked.ttl, None)
+
+    def _seal(self, client: Client, asked: Asked) -> Answer:
+        if len(asked.options.session) != 24:
+            return INVALID
+        part = self.session(client.tenant, asked.options.session[:16])
+        if part is not None and (part.client.number, part.number) == (asked.token, asked.lease):
+            part.incarnation = part.incarnation or asked.options.session[16:]
+        return self._keepalive(client, replace(asked, lease=0, token=0))
+
+    def _keepalive(self, client: Client, asked: Asked) -> Answer:
+        by_id = asked.options.session
+        lease = self.session(client.tenant, by_id) if by_id else self.lease(client, asked.lease)
+        if lease is None or lease.dead or lease.revoked:
+            return self._ended(client, asked.lease, lease)
+        if not good_ttl(asked.ttl):
+            return INVALID
+        own = [] if lease.session else self.holds_of(lease)
+        if own and own[0].revocation:
+            return (Status.CHANGED, 0, lease.deadline - self.clock, None)
+        if own and own[0].mode == Mode.CACHE:
+            return INVALID
+        if own and own[0].answer_until:
+            return (Status.CHANGED, 0, lease.deadline - self.clock, None)
+        for hold in own:
+            hold.kept = None
+        lease.ttl = min(asked.ttl, self.quota_share(client.tenant).ttl_ms)
+        lease.deadline = max(lease.deadline, self.clock + lease.ttl)
+        if self.level >= 5:
+            lease.forgotten = max([lease.forgotten, *(row[0] for row in lease.lost if row[0] <= asked.token)])
+        if self.level >= 2:
+            lease.lost = [row for row in lease.lost if row[0] > asked.token]
+        status = Status.OK if asked.token == lease.change else Status.CHANGED
+        return (status, 0, lease.deadline - self.clock, None)
+
+    def _ended(self, client: Client, number: int, lease: Lease | None) -> Answer:
+        if lease is not None:
+            return (Status.LEASE_ENDED, 0, 0, [lease.dead or lease.revoked, lease.text])
+        known = next((row for row in client.ended if row[1] == number), (0, 0, 0, ""))
+        return (Status.LEASE_ENDED, 0, 0, [known[2], known[3]])
+
+    def _end(self, client: Client, asked: Asked) -> Answer:
+        options = asked.options
+        if not options.session:
+            lease = self.lease(client, asked.lease)
+            if lease is None or lease.dead:
+                return self._ended(client, asked.lease, lease)
+            if lease.session or not any(hold.told for hold in self.holds_of(lease)):
+                self.end_lease(lease, Reason.RELEASED)
+            return DONE
+        wrong = self._text(client.tenant, options)
+        if wrong is not None:
+            return wrong
+        session = self.session(client.tenant, options.session)
+        if session is None:
+            return self._ended(client, 0, None)
+        if options.now:
+            self.end_lease(session, Reason.SESSION_ENDED, options.reason)
+        elif not session.revoked:
+            self.revoke_session(session, Reason.SESSION_ENDED, options.reason)
+        return DONE
+
+    def _renew(self, client: Client, asked: Asked) -> Answer:
+        name, by_id = (client.tenant, asked.name), asked.options.session
+        if (not by_id and not good_ttl(asked.ttl)) or not good_name(asked.name):
+            return INVALID
+        hold = next((hold for hold in self.holders(name) if hold.has(asked.token)), None)
+        if hold is None:
+            return NOT_HELD
+        if self.is_over(hold):
+            self.release_dead(hold)
+            return NOT_HELD
+        lease = hold.lease
+        if hold.mode == Mode.CACHE:
+            return INVALID
+        if hold.last_token and not hold.revocation:
+            self.recall(hold)
+            return ASK_AGAIN
+        if by_id:
+            session = self.session(client.tenant, by_id)
+            if session is None or session.revoked:
+                return self._ended(client, 0, session)
+            if lease is not session and not lease.session and hold.believed and lease.client is not client:
+                return INVALID
+            if lease is session and not hold.revocation:
+                return (Status.OK, hold.token, session.deadline - self.clock, None)
+            if lease is not session and not lease.session and not hold.revocation:
+                if self.level >= 2:
+                    hold.origin = (lease.client.number, hold.seq)
+                hold.lease, hold.seq, hold.kept = session, 0, None
+                session.deadline = max(session.deadline, lease.deadline)
+                self.remove_lease(lease)
+                session.change += 1
+                return (Status.OK, hold.token, session.deadline - self.clock, None)
+        if lease.session and not (by_id and lease.session == by_id[:16]):
+            return INVALID
+        if hold.revocation:
+            return (Status.CHANGED, 0, hold.revocation[1] - self.clock, [hold.revocation[0], hold.revocation_text])
+        if lease.client is client:
+            hold.kept = None
+        elif hold.believed and self.level >= 3 and (hold.kept is None or hold.kept[0] != client.number):
+            # Everybody else was told this deadline at most.
+            hold.kept = (client.number, lease.deadline)
+        ttl = min(asked.ttl, self.quota_share(client.tenant).ttl_ms)
+        lease.deadline = max(lease.deadline, self.clock + ttl)
+        return (Status.OK, hold.token, lease.deadline - self.clock, None)
+
+    # Letting go.
+
+    def _release(self, client: Client, asked: Asked) -> Answer:
+        name = (client.tenant, asked.name)
+        if not good_name(asked.name):
+            return INVALID
+        hold = next((hold for hold in self.holders(name) if hold.has(asked.token)), None)
+        if hold is None:
+            return NOT_HELD
+        if self.is_over(hold):
+            self.release_dead(hold)
+            return NOT_HELD
+        for_other = self.level >= 5 and asked.lease == FOR_OTHER
+        is_foreign = for_other or hold.lease.client is not client
+        if hold.last_token and not hold.revocation and is_foreign:
+            self.recall(hold)
+            return ASK_AGAIN
+        if hold.believed and is_foreign and not (self.level >= 5 and asked.lease == BY_HOLDER):
+            is_keeper = hold.kept is not None and hold.kept[0] == client.number and not for_other
+            until = hold.kept[1] if hold.kept is not None and is_keeper else hold.lease.deadline
+            if until > self.clock:
+                self.revoke(hold, Reason.RELEASED, "", until)
+                return (Status.OK, 0, 0, self.ends(hold) - self.clock)
+        if hold.count > 1:
+            hold.count -= 1
+            return DONE
+        if hold.lease.client is not client or hold.seq == 0:
+            self.lose(hold, Reason.RELEASED)
+        self.free(hold, Reason.RELEASED)
+        self.pass_on(name)
+        return DONE
+
+    def _force(self, client: Client, asked: Asked) -> Answer:
+        name = (client.tenant, asked.name)
+        wrong = self._text(client.tenant, asked.options)
+        if wrong is not None:
+            return wrong
+        if not good_name(asked.name):
+            return INVALID
+        self.free_dead(name)
+        victims = [hold for hold in self.holders(name) if not asked.token or hold.has(asked.token)]
+        victims = [hold for hold in victims if hold.mode != Mode.CACHE]
+        if victims and self.unsettled(name):
+            self.recall(victims[0])
+            return ASK_AGAIN
+        for hold in victims:
+            (self.break_now if asked.options.now else self.revoke)(hold, Reason.FORCED, asked.options.reason)
+        if not victims:
+            return NOT_HELD
+        self.pass_on(name)
+        return DONE
+
+    def _cancel(self, client: Client, asked: Asked) -> Answer:
+        target = asked.token
+        if not 0 < target < asked.seq:
+            return INVALID
+        given = client.answers.get(target)
+        if target >= client.watermark:
+            client.answers[target] = CANCELLED
+            if given is None or given[0] not in (Status.OK, Status.QUEUED):
+                return DONE
+        lease = self.lease(client, asked.lease or target)
+        for waiter in self.waiters_of(lease) if lease else []:
+            if waiter.seq == target:
+                self.dequeue(waiter)
+                if not waiter.lease.session:
+                    self.remove_lease(waiter.lease)
+                self.pass_on(waiter.name)
+                return DONE
+        for hold in self.holds_of(lease) if lease else []:
+            if hold.seq == target or (given is not None and hold.token == given[1] and hold.name[1] == asked.name):
+                if hold.told:
+                    return DONE
+                if hold.count > 1:
+                    hold.count -= 1
+                else:
+                    self.free(hold, Reason.CANCELLED)
+                    self.pass_on(hold.name)
+                return DONE
+        for hold in self.holders((client.tenant, asked.name)):
+            if hold.origin == (client.number, target) and not hold.told:
+                # A session has it by now.
+                if hold.count > 1:
+                    hold.count -= 1
+                    return DONE
+                self.lose(hold, Reason.CANCELLED)
+                self.free(hold, Reason.CANCELLED)
+                self.pass_on(hold.name)
+        return DONE
+
+    def _settle_hold(self, client: Client, asked: Asked) -> Answer:
+        name = (client.tenant, asked.name)
+        if len(asked.options.metadata) > METADATA_BYTES_MAX or not good_name(asked.name):
+            return INVALID
+        hold = next((hold for hold in self.holders(name) if hold.has(asked.token)), None)
+        if hold is None or hold.mode == Mode.CACHE:
+            return NOT_HELD
+        if self.is_over(hold):
+            self.release_dead(hold)
+            return NOT_HELD
+        if hold.revocation:
+            return (Status.CHANGED, 0, hold.revocation[1] - self.clock, [hold.revocation[0], hold.revocation_text])
+        if hold.last_token:
+            hold.token, hold.last_token, hold.answer_until = asked.token, 0, 0
+            hold.since = max(hold.since, self.clock - max(asked.ttl, 0))
+            if len(asked.options.metadata) <= self.quota_share(client.tenant).metadata_bytes:
+                hold.metadata = asked.options.metadata
+            for waiter in [waiter for waiter in self.queue(name) if not waiter.patient]:
+                self.end_ticket(waiter, Reason.TIMED_OUT)
+        if asked.lease == BELIEVED and hold.kept == (0, 0):
+            hold.kept = (client.number, 0)
+        is_keeper = hold.kept and hold.kept[0] == client.number and hold.kept[1] <= self.clock
+        if asked.lease != BELIEVED and (hold.lease.client is client or is_keeper):
+            if asked.lease != LEFT:
+                hold.believed = False
+            elif hold.believed:
+                hold.kept = (0, 0)
+        return (Status.OK, hold.token, hold.lease.deadline - self.clock, None)
+
+    def _living(self, name: Name, token: int) -> Hold | None:
+        holds = [hold for hold in self.holders(name) if hold.mode != Mode.CACHE and not self.is_over(hold)]
+        return next((hold for hold in holds if hold.has(token)), None)
+
+    def _proclaim(self, client: Client, asked: Asked) -> Answer:
+        wrong = self._text(client.tenant, asked.options) if good_name(asked.name) else INVALID
+        if wrong is not None:
+            return wrong
+        hold = self._living((client.tenant, asked.name), asked.token)
+        if hold is None or hold.revocation or hold.lease.revoked:
+            return NOT_HELD
+        if hold.last_token:
+            self.recall(hold)
+            return ASK_AGAIN
+        hold.metadata = asked.options.metadata
+        return DONE
+
+    # Marks.
+
+    def _mark(self, client: Client, asked: Asked) -> Answer:
+        tenant, name, kind, value = client.tenant, (client.tenant, asked.name), asked.lease, asked.token
+        if not good_name(asked.name) or kind not in list(MarkKind):
+            return INVALID
+        if not 0 <= value <= TOKEN_MAX or not 0 <= asked.ttl <= MARK_TTL_MS_MAX:
+            return INVALID
+        if kind == MarkKind.OFFER:
+            if "/" not in asked.name and ":" not in asked.name:
+                return INVALID
+            value = self.token(tenant, 0) - 1
+        until, mark = self.clock + (asked.ttl or inf), self.mark(name, kind)
+        if mark is not None:
+            if (kind == MarkKind.GATE and value < mark.value) or (kind == MarkKind.WINDOW and value <= mark.value):
+                return (Status.BUSY, mark.value, 0, None)
+            mark.value, mark.until = value, max(mark.until, until)
+            return DONE
+        if self.held(tenant) >= self.quota_share(tenant).held:
+            return self.refuse(tenant, Status.QUOTA_HELD, self.quota_share(tenant).held)
+        self.marks.append(Mark(name, kind, value, until))
+        if kind == MarkKind.OFFER:
+            self.free_since[name] = next(self.turns)
+            self.recall_unused(name)
+        return (Status.OK, 1, 0, None)
+
+    def _withdraw(self, client: Client, asked: Asked) -> Answer:
+        name = (client.tenant, asked.name)
+        if not good_name(asked.name):
+            return INVALID
+        offer = self.mark(name, MarkKind.OFFER)
+        if not (self._living(name, asked.token) if asked.token else offer):
+            return NOT_HELD
+        if offer is not None:
+            if 0 < asked.token <= offer.value:
+                return (Status.CHANGED, 0, 0, None)
+            self.marks.remove(offer)
+        return DONE
+
+    def _finish(self, client: Client, asked: Asked) -> Answer:
+        name, window = (client.tenant, asked.name), asked.wait
+        if asked.lease not in (MarkKind.WINDOW, MarkKind.OFFER) or not good_name(asked.name):
+            return INVALID
+        if asked.lease == MarkKind.WINDOW and not (0 <= window <= TOKEN_MAX and 0 <= asked.ttl <= MARK_TTL_MS_MAX):
+            return INVALID
+        hold = self._living(name, asked.token)
+        if hold is None:
+            return NOT_HELD
+        if hold.last_token and not hold.revocation:
+            self.recall(hold)
+            return ASK_AGAIN
+        until, mark = self.clock + (asked.ttl or inf), self.mark(name, asked.lease)
+        if asked.lease == MarkKind.OFFER:
+            self._withdraw(client, asked)
+        elif mark is None:
+            self.marks.append(Mark(name, MarkKind.WINDOW, window, until))
+        elif mark.value < window:
+            mark.value, mark.until = window, max(mark.until, until)
+        return self._release(client, replace(asked, lease=0))
+
+    def _unmark(self, client: Client, asked: Asked) -> Answer:
+        if not good_name(asked.name):
+            return INVALID
+        before, self.marks = self.marks, [mark for mark in self.marks if mark.name != (client.tenant, asked.name)]
+        return DONE if before != self.marks else NOT_HELD
+
+    # Claims.
+
+    def _claim(self, client: Client, asked: Asked) -> Answer:
+        tenant, options = client.tenant, asked.options
+        if any([asked.lease, options.mode, options.session, options.request, options.steal, options.reentrant]):
+            return INVALID
+        wrong = self._wrong_request(client, asked)
+        if wrong is not None:
+            return wrong
+        names = [(tenant, name) for name in options.cursor.split("\n")] if options.cursor else []
+        if not all(good_name(name[1]) and name[1].startswith(asked.name) and self.owns(name) for name in names):
+            return INVALID
+        if not names and not (good_name(asked.name) and asked.name[-1] in "/:"):
+            return INVALID
+        self.serve()
+        offered = [name for name in self.free_names() if name[0] == tenant and self.matches(asked.name, name)]
+        name = next(filter(self.is_free, names or offered), None)
+        if name is not None:
+            if not self.has_room_for_claim(name):
+                return self.refuse(tenant, Status.QUOTA_HELD, self.quota_share(tenant).held)
+            hold = self._hold(name, self._lease_for(client, None, asked), asked, "free")
+            hold.offer = self.mark(name, MarkKind.OFFER)
+            return (Status.OK, hold.token, asked.ttl, name[1])
+        if not asked.wait:
+            return (Status.BUSY, 0, 0, [0, 0, 0, [at for at, name in enumerate(names) if self._may_be_unused(name)]])
+        unasked = [name for name in dict.fromkeys(names) if not self.queue(name) and not self.is_claimable(name)]
+        answer = self._queue((tenant, f"\0{sorted(set(names)) or asked.name}"), client, None, asked, asked.wait)
+        if answer[0] == Status.QUEUED:
+            self.waiters[-1].wants = frozenset(name for _, name in names) or asked.name
+            for name in unasked:
+                self.recall_unused(name)
+        return answer
+
+    def _may_be_unused(self, name: Name) -> bool:
+        is_cached = any(hold.mode == Mode.CACHE for hold in self.holders(name))
+        return not self.queue(name) and (is_cached or self.unsettled(name))
+
+    # Acquiring.
+
+    def _wrong_request(self, client: Client, asked: Asked) -> Answer | None:
+        if not asked.lease:
+            wrong = INVALID if not good_ttl(asked.ttl) else self._long(client.tenant, asked.ttl)
+            if wrong is not None:
+                return wrong
+            if self.lease(client, asked.seq):
+                return INVALID
+        if not 0 <= asked.wait <= WAIT_MS_MAX or not good_options(asked.options, asked, self.level):
+            return INVALID
+        return self._text(client.tenant, asked.options)
+
+    def _acquire(self, client: Client, asked: Asked) -> Answer:
+        options, session = asked.options, None
+        if asked.lease:
+            session = self.lease(client, asked.lease)
+            if session is None or not session.session or session.dead or session.revoked:
+                return self._ended(client, asked.lease, session)
+        tokens = asked.token - BELIEVED if self.level >= 3 else 0
+        wrong = INVALID if tokens > DELEGATED_TOKENS_MAX else self._wrong_request(client, asked)
+        if wrong is not None:
+            return wrong
+        name = (client.tenant, asked.name)
+        part = self.session(client.tenant, options.session) if options.session and session is None else None
+        if options.session and session is None and (part is None or part.revoked):
+            return self._ended(client, 0, part)
+        if not good_name(asked.name):
+            return INVALID
+        self.free_dead(name)
+        again = self._again(name, options.request) if options.request else None
+        if again is not None:
+            return again
+        holders, queue = self.holders(name), self.queue(name)
+        if (name, options.request) in self.ended_requests:
+            return NOT_HELD
+        if (name, options.request) in self.robberies:
+            steal = options.steal and all(hold.revocation for hold in holders)
+            options = msgspec.structs.replace(options, steal=steal, now=False)
+            asked = replace(asked, options=options)
+        if options.mode >= Mode.TREE:
+            if not good_path(asked.name):
+                return INVALID
+            mode = Mode.EXCLUSIVE if options.mode == Mode.TREE else Mode.SHARED
+            options = msgspec.structs.replace(options, mode=mode)
+            asked = replace(asked, options=options, tree=next(self.turns))
+        if asked.tree or self.is_claimable(name):
+            tokens = 0
+            if options.mode == Mode.CACHE:
+                return (Status.BUSY, 0, 0, self._obstacle(name, len(queue)))
+        if options.mode == Mode.PERMITS and self.capacity(name) not in (0, options.capacity):
+            return (Status.CAPACITY_MISMATCH, 0, 0, [self.capacity(name), options.capacity])
+        for hold in holders:
+            if session is not None and hold.lease is session and hold.revocation is None:
+                if not options.reentrant or options.mode != hold.mode:
+                    return (Status.ALREADY_HELD, 0, 0, hold.token)
+                hold.count += 1
+                return (Status.OK, hold.token, session.deadline - self.clock, None)
+        if session is not None and any(waiter.lease is session for waiter in queue):
+            return (Status.ALREADY_HELD, 0, 0, 0)
+        for hold in holders:
+            if part is not None and hold.lease is part and hold.revocation is None:
+                return (Status.ALREADY_HELD, 0, 0, hold.token)
+        if self.is_blocked(name, options.mode, asked.tree):
+            return self._wait(name, client, session, asked)
+        if self.unsettled(name):
+            if not options.steal and options.mode != Mode.CACHE:
+                queued = self._queue(name, client, session, asked, asked.wait)
+                if queued[0] == Status.QUEUED:
+                    return queued
+            self.recall(holders[0])
+            if options.mode == Mode.CACHE:
+                return (Status.BUSY, 0, 0, self._obstacle(name, len(queue)))
+            return ASK_AGAIN
+        cached = bool(holders) and holders[0].mode == Mode.CACHE
+        if not self.is_closed(name) and (not queue or options.steal):
+            if tokens > 0 and not holders and not queue and session is None and is_plain(options, asked.ttl):
+                return self._delegate(name, client, asked, tokens)
+            if self.fits(name, options.mode, options.permits):
+                return self._grant(name, client, session, asked, "free")
+            if cached:
+                return self._queue(name, client, session, asked, asked.wait)
+        if options.steal and not cached:
+            return self._steal(name, client, session, asked)
+        if options.mode == Mode.CACHE:
+            return (Status.BUSY, 0, 0, self._obstacle(name, len(queue)))
+        return self._wait(name, client, session, asked)
+
+    def _wait(self, name: Name, client: Client, session: Lease | None, asked: Asked) -> Answer:
+        if asked.wait:
+            return self._queue(name, client, session, asked, asked.wait)
+        self.diaries[client.tenant].contention.append((self.clock, asked.name, None))
+        return (Status.BUSY, 0, 0, self._obstacle(name, len(self.queue(name))))
+
+    def _again(self, name: Name, request: bytes) -> Answer | None:
+        """The same request, through whichever client: its hold is answered again, its place in the queue given up."""
+        for hold in self.holders(name):
+            if hold.request == request and hold.revocation is None:
+                hold.told = self.level >= 2
+                hold.kept = None if self.level >= 5 else hold.kept
+                return (Status.OK, hold.token, hold.lease.deadline - self.clock, None)
+        for waiter in self.queue(name):
+            if waiter.request == request and not self.is_void(waiter):
+                self.end_ticket(waiter, Reason.CANCELLED)
+                self.pass_on(name)
+        return None
+
+    def _lease_for(self, client: Client, session: Lease | None, asked: Asked) -> Lease:
+        if session is not None:
+            return session
+        lease = Lease(client, asked.seq, self.clock + asked.ttl)
+        self.leases.append(lease)
+        return lease
+
+    def _grant(self, name: Name, client: Client, session: Lease | None, asked: Asked, why: str) -> Answer:
+        options, held_max = asked.options, self.quota_share(client.tenant).held
+        if options.mode != Mode.CACHE and self.held(client.tenant) >= held_max:
+            return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
+        lease = self._lease_for(client, session, asked)
+        self._note_steal(name, options, robs=False)
+        return (Status.OK, self._hold(name, lease, asked, why).token, lease.deadline - self.clock, None)
+
+    def _hold(self, name: Name, lease: Lease, asked: Asked, why: str) -> Hold:
+        options = asked.options
+        permits = options.permits if options.mode == Mode.PERMITS else 1
+        hold = Hold(
+            name, lease, asked.seq, self.token(name[0]), options.mode, permits, options.capacity, self.clock,
+            self.clock, options.metadata, options.lock_delay_ms, why, options.request, self._is_believed(asked),
+            caller=asked.caller, tree=asked.tree,
+        )  # fmt: skip
+        self.add_hold(hold)
+        return hold
+
+    def _delegate(self, name: Name, client: Client, asked: Asked, tokens: int) -> Answer:
+        held_max = self.quota_share(client.tenant).held
+        if self.held(client.tenant) >= held_max:
+            return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
+        lease, first = self._lease_for(client, None, asked), self.token(client.tenant, tokens)
+        hold = Hold(
+            name, lease, asked.seq, first, Mode.EXCLUSIVE, 1, 1, self.clock, self.clock, b"", 0, "free", believed=True,
+            last_token=first + tokens - 1, caller=asked.caller,
+        )  # fmt: skip
+        self.add_hold(hold)
+        return (Status.OK, first, asked.ttl, hold.last_token)
+
+    def _is_believed(self, asked: Asked) -> bool:
+        return (self.level >= 2 and asked.token == BELIEVED) or (self.level >= 3 and asked.token > BELIEVED)
+
+    def _queue(self, name: Name, client: Client, session: Lease | None, asked: Asked, wait: int) -> Answer:
+        options, waiters_max = asked.options, self.quota_share(client.tenant).waiters
+        per_lock = self.quota_share(client.tenant).waiters_per_lock
+        if len(self.queue(name)) >= per_lock:
+            return (Status.TOO_MANY_WAITERS, 0, 0, per_lock)
+        if self.waiting(client.tenant) >= waiters_max:
+            return self.refuse(client.tenant, Status.QUOTA_WAITERS, waiters_max)
+        ahead = 0 if options.steal else len(self.queue(name))
+        obstacle = self._obstacle(name, ahead)
+        lease = self._lease_for(client, session, asked)
+        self._note_steal(name, options, robs=False)
+        # A try waits for cachers alone, and they are gone before this.
+        until = self.clock + (wait or 2 * CACHE_TTL_MS_MAX)
+        permits = options.permits if options.mode == Mode.PERMITS else 1
+        self.enqueue(
+            Waiter(
+                name, lease, asked.seq, self.clock, until, options.mode, permits, options.capacity, options.metadata,
+                options.lock_delay_ms, options.steal, wait > 0, options.request, self._is_believed(asked),
+                asked.caller, asked.tree,
+            )
+        )  # fmt: skip
+        return (Status.QUEUED, 0, lease.deadline - self.clock, obstacle)
+
+    def _obstacle(self, name: Name, ahead: int) -> list[int]:
+        """[waiters ahead, until the first holder's lease ends, of the lock delay]."""
+        first = min((self.ends(hold) for hold in self.holders(name)), default=self.clock)
+        return [ahead, max(first - self.clock, 0), max(self.closed.get(name, 0) - self.clock, 0)]
+
+    def _steal(self, name: Name, client: Client, session: Lease | None, asked: Asked) -> Answer:
+        holders, held_max = self.holders(name), self.quota_share(client.tenant).held
+        if not asked.options.now:
+            answer = self._queue(name, client, session, asked, asked.wait or WAIT_MS_MAX)
+            for hold in holders if answer[0] == Status.QUEUED else []:
+                self._note_steal(name, asked.options, robs=not hold.revocation)
+                self.revoke(hold, Reason.STOLEN, asked.options.reason)
+            return answer
+        if self.held(client.tenant) - sum(map(self.counts, holders)) >= held_max:
+            return self.refuse(client.tenant, Status.QUOTA_HELD, held_max)
+        for hold in holders:
+            self._note_steal(name, asked.options, robs=True)
+            self.break_now(hold, Reason.STOLEN, asked.options.reason)
+        self.closed.pop(name, None)
+        answer = self._grant(name, client, session, asked, "stolen")
+        self.pass_on(name)
+        return answer
+
+    def _note_steal(self, name: Name, options: Options, *, robs: bool) -> None:
+        key = (name, options.request)
+        if self.level >= 5 and options.steal and options.request and (robs or key in self.robberies):
+            self.robberies[key] = self.clock
+
+
+def operations_of(section: OperationBatch, caller: str = "") -> list[Asked]:
+    columns = zip(
+        section.kinds, section.seqs, section.names, section.leases, section.tokens, section.ttls, section.waits,
+        strict=True,
+    )  # fmt: skip
+    found = []
+    for at, row in enumerate(columns):
+        options = section.options.get(at, Options())
+        found.append(Asked(*row, options, options.change.decode() if caller == EACH_CALLER else caller))
+    return found
+
+
+def good_ttl(ttl: int) -> bool:
+    return TTL_MS_MIN <= ttl <= TTL_MS_MAX
+
+
+def good_texts(options: Options) -> bool:
+    return len(options.metadata) <= METADATA_BYTES_MAX and len(options.reason.encode()) <= REASON_BYTES_MAX
+
+
+def good_name(name: str) -> bool:
+    try:
+        check_name(name)
+    except InvalidName:
+        return False
+    return True
+
+
+def good_path(name: str) -> bool:
+    """A tag, and after it no folder that is empty, ``.`` or ``..``."""
+    tagged = re.fullmatch(r"[^{]*\{[^}]+\}(.*)", name)
+    return tagged is not None and not re.search(r"/\.{0,2}(/|$)", tagged[1])
+
+
+def is_plain(options: Options, ttl: int) -> bool:
+    """Whether what is asked for may be delegated."""
+    plain = Options(
+        permits=options.permits, capacity=options.capacity, metadata=options.metadata, now=options.now,
+        reason=options.reason, cursor=options.cursor, limit=options.limit, change=options.change,
+    )  # fmt: skip
+    return options == plain and ttl <= DELEGATED_TTL_MS_MAX
+
+
+def good_options(options: Options, asked: Asked, level: int) -> bool:
+    if not 0 <= options.mode <= Mode.TREE_SHARED or not 0 <= options.lock_delay_ms <= LOCK_DELAY_MS_MAX:
+        return False
+    if options.mode >= Mode.TREE and (level < 4 or options.steal or options.reentrant or options.lock_delay_ms):
+        return False
+    if options.mode == Mode.PERMITS and not 1 <= options.permits <= options.capacity <= PERMITS_MAX:
+        return False
+    if len(options.request) not in (0, 16):
+        return False
+    if options.mode == Mode.CACHE:
+        takes = options.steal or options.reentrant or options.lock_delay_ms or options.request
+        if asked.lease or asked.ttl > CACHE_TTL_MS_MAX or takes:
+            return False
+    return True

@@ -1,0 +1,538 @@
+"""Who holds what, as the contract words it (``docs/locks.md``): plain lists, scanned whole for every question.
+
+Nothing here is kept that can be counted or searched, so that nothing can be forgotten when something else changes. What
+the machine keeps in wheels, indices and counters is judged by it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import count
+from math import inf
+
+from holdfast.protocol.frames import EventKind, MarkKind, Mode, Reason, Status
+from holdfast.protocol.levels import TOKENS_PER_SECOND_BITS
+from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, REQUEST_ID_MS, SETTLE_MS_MAX
+from holdfast_shard.machine.expiry import FREED_PER_TURN
+from tests.shard.machine.reference_rows import Allotted, Client, Diary, Ended, Hold, Lease, Mark, Name, Waiter
+
+
+def _tenant_of(item: Lease | Hold | Waiter) -> int:
+    return item.client.tenant if isinstance(item, Lease) else item.name[0]
+
+
+def are_nested(one: Name, other: Name) -> bool:
+    """Whether one of two tree locks is above the other."""
+    return one[0] == other[0] and (one[1].startswith(other[1] + "/") or other[1].startswith(one[1] + "/"))
+
+
+class Book:
+    def __init__(self, freed_max: int) -> None:
+        self.level = 1
+        self.stamp = self.stamped_ms = 0
+        self.freed_max = freed_max
+        self.freed_left = 0
+        self.served = 0
+        self.clock = 0
+        self.tokens: dict[int, list[int]] = {}
+        """By tenant, each that was ever given."""
+        self.client_numbers: dict[int, list[int]] = {}
+        """Likewise."""
+        self.clients: list[Client] = []
+        self.leases: list[Lease] = []
+        self.holds: list[Hold] = []
+        """Those of one tenant in the order of their tokens."""
+        self.waiters: list[Waiter] = []
+        """Of all names; those of one name in the order of its queue."""
+        self.closed: dict[Name, int] = {}
+        """Lock delays: until when nobody gets the name."""
+        self.allotted: dict[int, Allotted] = {}
+        self.gone: dict[int, int] = {}
+        """Tenants that were deleted -> when that was said, or was looked last whether anything is left."""
+        self.over: list[Lease | Hold | Waiter] = []
+        """Marked, and to be freed in this order."""
+        self.events: list[tuple[int, int, int, int, int, str, int, int, int, int, str]] = []
+        self.marks: list[Mark] = []
+        self.turns = count(1)
+        self.free_since: dict[Name, int] = {}
+        """The turn at which a name was last passed on, or newly offered."""
+        self.diaries: dict[int, Diary] = defaultdict(Diary)
+        self.ended_requests: dict[tuple[Name, bytes], int] = {}
+        """When the hold of a request id ended."""
+        self.robberies: dict[tuple[Name, bytes], int] = {}
+        """When a steal that has robbed a holder was last accepted."""
+
+    # Questions.
+
+    def client(self, tenant: int, number: int) -> Client | None:
+        return next((client for client in self.clients if (client.tenant, client.number) == (tenant, number)), None)
+
+    def lease(self, client: Client, number: int) -> Lease | None:
+        return next((lease for lease in self.leases if lease.client is client and lease.number == number), None)
+
+    def session(self, tenant: int, session: bytes) -> Lease | None:
+        parts = self.sessions(tenant)
+        return next((lease for lease in parts if session in (lease.session, lease.session + lease.incarnation)), None)
+
+    def sessions(self, tenant: int) -> list[Lease]:
+        return [lease for lease in self.leases if lease.session and not lease.dead and lease.client.tenant == tenant]
+
+    def holders(self, name: Name) -> list[Hold]:
+        return [hold for hold in self.holds if hold.name == name]
+
+    def queue(self, name: Name) -> list[Waiter]:
+        return [waiter for waiter in self.waiters if waiter.name == name]
+
+    def holds_of(self, lease: Lease) -> list[Hold]:
+        return sorted((hold for hold in self.holds if hold.lease is lease), key=lambda hold: hold.token)
+
+    def waiters_of(self, lease: Lease) -> list[Waiter]:
+        return sorted((waiter for waiter in self.waiters if waiter.lease is lease), key=lambda waiter: waiter.seq)
+
+    def has(self, lease: Lease) -> int:
+        return len(self.holds_of(lease)) + len(self.waiters_of(lease))
+
+    def is_over(self, hold: Hold) -> bool:
+        return hold.lease.dead != 0 or (hold.revocation is not None and hold.revocation[1] <= self.clock)
+
+    def is_void(self, waiter: Waiter) -> bool:
+        return waiter.lease.dead != 0 or waiter.lease.revoked != 0 or waiter.until <= self.clock
+
+    def is_closed(self, name: Name) -> bool:
+        return self.closed.get(name, 0) > self.clock
+
+    def ends(self, hold: Hold) -> int:
+        """The last deadline its holder was told."""
+        return hold.revocation[1] if hold.revocation is not None else hold.lease.deadline
+
+    def held(self, tenant: int) -> int:
+        holds = [hold for hold in self.holds if hold.name[0] == tenant and self.counts(hold)]
+        return len(holds) + sum(mark.name[0] == tenant for mark in self.marks)
+
+    def counts(self, hold: Hold) -> bool:
+        """A claimed name and its offer count as one."""
+        return hold.mode != Mode.CACHE and not self.is_over(hold) and hold.offer not in self.marks
+
+    def is_free(self, name: Name) -> bool:
+        return not self.holders(name) and not self.queue(name) and not self.is_closed(name)
+
+    def mark(self, name: Name, kind: int) -> Mark | None:
+        return next((mark for mark in self.marks if (mark.name, mark.kind) == (name, kind)), None)
+
+    def wall_ms(self) -> int:
+        return self.stamp * 1000 + self.clock - self.stamped_ms
+
+    def waiting(self, tenant: int) -> int:
+        return sum(waiter.name[0] == tenant and not self.is_void(waiter) for waiter in self.waiters)
+
+    def quota_share(self, tenant: int) -> Allotted:
+        return self.allotted.get(tenant, Allotted())
+
+    def capacity(self, name: Name) -> int:
+        """A semaphore has one while anybody holds or awaits permits of it."""
+        items: list[Hold | Waiter] = [*self.holders(name), *self.queue(name)]
+        return next((item.capacity for item in items if item.mode == Mode.PERMITS), 0)
+
+    def fits(self, name: Name, mode: int, permits: int) -> bool:
+        holders = self.holders(name)
+        if not holders:
+            return True
+        if Mode.EXCLUSIVE in (mode, holders[0].mode) or mode != holders[0].mode or len(holders) >= HOLDERS_PER_LOCK_MAX:
+            return False
+        return mode != Mode.PERMITS or sum(hold.permits for hold in holders) + permits <= self.capacity(name)
+
+    def due(self) -> int | None:
+        """When the next thing runs out."""
+        times = [client.seen + CLIENT_IDLE_MS for client in self.clients]
+        times += [when + CLIENT_IDLE_MS for when in self.gone.values()]
+        times += [lease.deadline for lease in self.leases if not lease.dead]
+        times += [waiter.until for waiter in self.waiters if waiter.until > self.clock]
+        times += [
+            hold.revocation[1] for hold in self.holds if hold.revocation is not None and hold.revocation[1] > self.clock
+        ]
+        times += [until for until in self.closed.values() if until > self.clock]
+        times += [int(mark.until) for mark in self.marks if mark.until < inf]
+        return min(times, default=None)
+
+    def backlog(self) -> bool:
+        return any(item in self.leases or item in self.holds or item in self.waiters for item in self.over)
+
+    # What time does.
+
+    def advance(self, clock: int) -> None:
+        """First everything that has run out is marked; then what it had passes on."""
+        for hold in self.holds:
+            if hold.mode != Mode.CACHE:
+                self.diaries[hold.name[0]].lock_ms += clock - self.clock
+        self.clock, self.freed_left = clock, self.freed_max
+        for client in [client for client in self.clients if client.seen + CLIENT_IDLE_MS <= clock]:
+            if any(lease.client is client for lease in self.leases):
+                client.seen = clock
+            else:
+                self.clients.remove(client)
+        for tenant in [tenant for tenant, when in self.gone.items() if when + CLIENT_IDLE_MS <= clock]:
+            if any(client.tenant == tenant for client in self.clients):
+                self.gone[tenant] = clock
+            else:
+                for rows in (self.gone, self.allotted, self.tokens, self.client_numbers, self.diaries):
+                    rows.pop(tenant, None)
+                self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
+        for times in (self.ended_requests, self.robberies):
+            for key in [key for key, when in times.items() if when + REQUEST_ID_MS <= clock]:
+                del times[key]
+        single: list[tuple[tuple[int, int, int, int, int], Hold | Waiter]] = [
+            ((waiter.until, 1, waiter.name[0], waiter.lease.client.number, waiter.seq), waiter)
+            for waiter in self.waiters
+            if waiter.until <= clock and waiter not in self.over
+        ]
+        single += [
+            ((hold.revocation[1], 2, hold.name[0], hold.lease.client.number, hold.token), hold)
+            for hold in self.holds
+            if hold.revocation is not None and hold.revocation[1] <= clock and hold not in self.over
+        ]
+        self.over += [item for _, item in sorted(single, key=lambda pair: pair[0])]
+        ended = [lease for lease in self.leases if not lease.dead and lease.deadline <= clock]
+        for lease in sorted(ended, key=lambda lease: (lease.deadline, *lease.client.known_as, lease.number)):
+            self.end_lease(lease, lease.revoked or Reason.EXPIRED)
+        opened = sorted((until, name) for name, until in self.closed.items() if until <= clock)
+        for _, name in opened:
+            del self.closed[name]
+        for _, name in opened:
+            self.pass_on(name)
+        self.marks = [mark for mark in self.marks if mark.until > clock]
+        self.settle()
+
+    def settle(self) -> None:
+        """Free what is marked, so many holds and waiters for one entry; the rest waits for the next."""
+        while self.over and self.freed_left > 0:
+            if self.level == 1:
+                self._settle(self.over, 0)
+                continue
+            # Tenants in turn, beginning behind the one that was served last.
+            numbers = sorted(
+                {_tenant_of(item) for item in self.over}, key=lambda number: (number <= self.served, number)
+            )
+            for number in numbers:
+                before = self.freed_left
+                self._settle([item for item in self.over if _tenant_of(item) == number], before - FREED_PER_TURN)
+                if self.freed_left < before:
+                    self.served = number
+                if self.freed_left <= 0:
+                    return
+
+    def _settle(self, items: list[Lease | Hold | Waiter], left: int) -> None:
+        left = max(left, 0)
+        for item in list(items):
+            if self.freed_left <= left:
+                return
+            if isinstance(item, Lease):
+                if not self._drain(item, left):
+                    return
+            elif isinstance(item, Hold):
+                if item in self.holds:
+                    self.freed_left -= 1
+                    self.release_dead(item)
+            elif item in self.waiters:
+                self._drop(item, Reason.TIMED_OUT)
+            self.over.remove(item)
+
+    def _drain(self, lease: Lease, left: int) -> bool:
+        for waiter in self.waiters_of(lease):
+            if self.freed_left <= left:
+                return False
+            self._drop(waiter, lease.dead or lease.revoked)
+        for hold in self.holds_of(lease) if lease.dead else []:
+            if self.freed_left <= left:
+                return False
+            self.freed_left -= 1
+            self.release_dead(hold)
+        if lease.dead and lease in self.leases:
+            self.remove_lease(lease)
+        return True
+
+    def _drop(self, waiter: Waiter, reason: int) -> None:
+        self.freed_left -= 1
+        self.end_ticket(waiter, reason)
+        self.pass_on(waiter.name)
+
+    # Ends of leases.
+
+    def end_lease(self, lease: Lease, reason: int, text: str = "") -> None:
+        """From here on the lease has nothing, though what it had may be freed later."""
+        if lease.dead:
+            return
+        lease.dead = int(reason)
+        self.over.append(lease)
+        if not lease.session:
+            lease.dead = next((hold.revocation[0] for hold in self.holds_of(lease) if hold.revocation), lease.dead)
+        elif reason != Reason.RELEASED:
+            lease.text = text or lease.text
+            self.remember(lease.client, lease.number, reason, lease.text)
+            if not lease.revoked:
+                lease.change += 1
+                self.tell(EventKind.LOST, lease, reason=reason, text=lease.text)
+
+    def revoke_session(self, lease: Lease, reason: int, text: str) -> None:
+        """It is told, gets nothing more and dies at the last deadline it was told."""
+        lease.revoked, lease.text = int(reason), text
+        lease.change += 1
+        self.tell(EventKind.LOST, lease, reason=reason, text=text)
+        if self.waiters_of(lease):
+            self.over.append(lease)
+
+    def remove_lease(self, lease: Lease) -> None:
+        self.leases.remove(lease)
+        lease.client.seen = self.clock
+
+    def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
+        """Sixty seconds at least; the old ones go when a new one comes."""
+        kept = [row for row in client.ended if row[1] != number and row[0] >= self.clock - ENDED_REASON_MS]
+        client.ended = [*kept, (self.clock, number, int(reason), text)]
+
+    # Ends of holds.
+
+    def _record(self, hold: Hold, reason: int, text: str) -> None:
+        """History tells what first took the hold away."""
+        if hold.revocation:
+            reason, text = hold.revocation[0], hold.revocation_text
+        elif hold.lease.session and (hold.lease.revoked or hold.lease.dead):
+            reason, text = hold.lease.revoked or reason, hold.lease.text
+        self.diaries[hold.name[0]].ended.append(Ended(hold, self.clock - hold.since, self.wall_ms(), reason, text))
+
+    def free(self, hold: Hold, reason: int, text: str = "") -> None:
+        lease = hold.lease
+        self.holds.remove(hold)
+        if self.level >= 5 and hold.request and reason != Reason.CANCELLED:
+            self.ended_requests[hold.name, hold.request] = self.clock
+        if self.level >= 4 and hold.mode != Mode.CACHE:
+            self._record(hold, reason, text)
+        if hold.lock_delay and reason == Reason.EXPIRED:
+            self.closed[hold.name] = max(self.closed.get(hold.name, 0), self.clock + hold.lock_delay)
+        if not lease.session or (lease.dead and not self.has(lease)):
+            self.remove_lease(lease)
+
+    def lose(self, hold: Hold, reason: int, text: str = "") -> None:
+        if hold.mode == Mode.CACHE:
+            return
+        lease = hold.lease
+        lease.change += 1
+        if lease.session:
+            since = self.clock if self.level == 1 else lease.change
+            lease.lost.append((since, hold.name[1], hold.token, int(reason)))
+        else:
+            self.remember(lease.client, lease.number, reason, text)
+        self.tell(EventKind.LOST, lease, hold.seq, hold.name[1], hold.token, reason=reason, text=text)
+
+    def revoke(self, hold: Hold, reason: int, text: str, until: int | None = None) -> None:
+        if hold.revocation is None:
+            self.lose(hold, reason, text)
+            hold.revocation = (int(reason), hold.lease.deadline if until is None else until)
+            hold.revocation_text = text
+            if self.level >= 5 and hold.request:
+                self.ended_requests[hold.name, hold.request] = self.clock
+
+    def break_now(self, hold: Hold, reason: int, text: str) -> None:
+        if hold.revocation is None:
+            self.lose(hold, reason, text)
+        self.free(hold, reason, text)
+
+    def release_dead(self, hold: Hold) -> None:
+        reason = hold.revocation[0] if hold.revocation is not None else hold.lease.dead
+        if hold.revocation is None and reason != Reason.RELEASED and not hold.lease.session:
+            self.lose(hold, reason)
+        self.free(hold, reason)
+        self.pass_on(hold.name)
+
+    def free_dead(self, name: Name) -> None:
+        """An operation that meets what is over frees it first."""
+        for hold in [hold for hold in self.holders(name) if self.is_over(hold)]:
+            self.release_dead(hold)
+        queue = self.queue(name)
+        if queue and self.is_void(queue[0]):
+            self.pass_on(name)
+
+    # Delegated holds.
+
+    def unsettled(self, name: Name) -> bool:
+        """Whether its client is still to say who has the lock."""
+        return any(
+            hold.last_token and not hold.revocation and (not hold.answer_until or self.clock < hold.answer_until)
+            for hold in self.holders(name)
+        )
+
+    def recall(self, hold: Hold) -> None:
+        if hold.last_token and not hold.answer_until and not self.is_over(hold):
+            hold.answer_until = self.clock + SETTLE_MS_MAX
+            self.tell(EventKind.RECALL, hold.lease, hold.seq, hold.name[1], hold.token)
+
+    def recall_all(self, tenant: int) -> None:
+        """The tenant has used up its share: what nobody uses makes room."""
+        for hold in self.holds:
+            if hold.name[0] == tenant:
+                self.recall(hold)
+
+    def recall_unused(self, name: Name) -> None:
+        for hold in self.holders(name):
+            if hold.mode == Mode.CACHE:
+                self.tell(EventKind.RECALL, hold.lease, hold.seq, hold.name[1], hold.token)
+            self.recall(hold)
+
+    def refuse(self, tenant: int, status: Status, share: int) -> tuple[int, int, int, object]:
+        """One of the tenant's shares is used up."""
+        self.diaries[tenant].refusals.append(status)
+        if status == Status.QUOTA_HELD:
+            self.recall_all(tenant)
+        return (status, 0, 0, share)
+
+    # Tree locks and claims.
+
+    def is_blocked(self, name: Name, mode: int, turn: int) -> bool:
+        """Whether an earlier request for a tree lock, granted or waiting, conflicts from above or below."""
+        requests: list[Hold | Waiter] = [*self.holds, *self.waiters]
+        return any(
+            0 < other.tree < turn and are_nested(name, other.name) and Mode.EXCLUSIVE in (mode, other.mode)
+            for other in requests
+        )
+
+    def matches(self, wants: str | frozenset[str] | None, name: Name) -> bool:
+        if isinstance(wants, str):
+            return name[1].startswith(wants) and self.mark(name, MarkKind.OFFER) is not None
+        return wants is not None and name[1] in wants
+
+    def claims_for(self, name: Name) -> list[Waiter]:
+        """Oldest first."""
+        return [waiter for waiter in self.waiters if waiter.name[0] == name[0] and self.matches(waiter.wants, name)]
+
+    def is_claimable(self, name: Name) -> bool:
+        return bool(self.mark(name, MarkKind.OFFER) or self.claims_for(name))
+
+    def has_room_for_claim(self, name: Name) -> bool:
+        if self.mark(name, MarkKind.OFFER):
+            return name[0] not in self.gone
+        return self.held(name[0]) < self.quota_share(name[0]).held
+
+    def free_names(self) -> list[Name]:
+        """All that were ever used and are free now, longest free first."""
+        return sorted(filter(self.is_free, self.free_since), key=self.free_since.__getitem__)
+
+    def serve(self) -> None:
+        """Look at every tree lock that waits, then at every free name. So no wake-up can get lost."""
+        while ready := [waiter for waiter in self.waiters if waiter.tree and self._may_go(waiter)]:
+            for waiter in sorted(ready, key=lambda waiter: (waiter.name[0], waiter.tree)):
+                self.pass_on(waiter.name)
+        for name in self.free_names():
+            for claim in self.claims_for(name):
+                if self.is_void(claim):
+                    self.end_ticket(claim, Reason.TIMED_OUT)
+                elif not self.has_room_for_claim(name):
+                    self._refuse_ticket(claim)
+                else:
+                    self._grant_ticket(claim, name).offer = self.mark(name, MarkKind.OFFER)
+                    break
+
+    def _may_go(self, waiter: Waiter) -> bool:
+        name = waiter.name
+        if self.queue(name)[0] is not waiter or self.is_void(waiter) or self.is_closed(name):
+            return False
+        return self.fits(name, waiter.mode, 1) and not self.is_blocked(name, waiter.mode, waiter.tree)
+
+    # Queues.
+
+    def enqueue(self, waiter: Waiter) -> None:
+        queue = self.queue(waiter.name)
+        if waiter.steals and queue:
+            self.waiters.insert(self.waiters.index(queue[0]), waiter)
+        else:
+            self.waiters.append(waiter)
+        if not queue:
+            self.recall_unused(waiter.name)
+
+    def dequeue(self, waiter: Waiter) -> None:
+        self.waiters.remove(waiter)
+        if waiter.wants is None:
+            self.diaries[waiter.name[0]].contention.append((self.clock, waiter.name[1], self.clock - waiter.asked))
+
+    def end_ticket(self, waiter: Waiter, reason: int) -> None:
+        lease = waiter.lease
+        reason = lease.dead or reason
+        self.dequeue(waiter)
+        if reason != Reason.RELEASED and not (lease.session and (lease.dead or lease.revoked)):
+            lease.change += 1
+            self.remember(lease.client, waiter.seq, reason)
+            self.tell(EventKind.ENDED, lease, waiter.seq, "" if waiter.wants else waiter.name[1], reason=reason)
+        if not lease.session:
+            self.remove_lease(lease)
+
+    def pass_on(self, name: Name) -> None:
+        """To the living at the head of the queue, as far as it fits."""
+        self.free_since[name] = next(self.turns)
+        while self.queue(name) and not self.is_closed(name):
+            waiter = self.queue(name)[0]
+            if self.is_void(waiter):
+                if self.freed_left <= 0:
+                    return
+                self.freed_left -= 1
+                self.end_ticket(waiter, Reason.TIMED_OUT)
+            elif waiter.wants or self.is_blocked(name, waiter.mode, waiter.tree):
+                return
+            elif not self.fits(name, waiter.mode, waiter.permits):
+                if waiter.patient or self.holders(name)[0].mode == Mode.CACHE or self.unsettled(name):
+                    return
+                self.end_ticket(waiter, Reason.TIMED_OUT)
+            elif self.held(name[0]) >= self.quota_share(name[0]).held:
+                self._refuse_ticket(waiter)
+            else:
+                self._grant_ticket(waiter, name)
+
+    def _refuse_ticket(self, waiter: Waiter) -> None:
+        self.refuse(waiter.name[0], Status.QUOTA_HELD, 0)
+        self.end_ticket(waiter, Reason.REFUSED)
+
+    def _grant_ticket(self, waiter: Waiter, name: Name) -> Hold:
+        lease = waiter.lease
+        self.dequeue(waiter)
+        hold = Hold(
+            name, lease, waiter.seq, self.token(name[0]), waiter.mode, waiter.permits, waiter.capacity,
+            self.clock, waiter.asked, waiter.metadata, waiter.lock_delay, "stolen" if waiter.steals else "queued",
+            waiter.request, waiter.believed, caller=waiter.caller, tree=waiter.tree,
+        )  # fmt: skip
+        self.add_hold(hold)
+        lease.change += 1
+        deadline = lease.deadline - waiter.asked
+        self.tell(EventKind.GRANTED, lease, waiter.seq, name[1], hold.token, deadline)
+        return hold
+
+    def add_hold(self, hold: Hold) -> None:
+        self.holds.append(hold)
+        hold.waited_ms = self.clock - hold.asked
+        if hold.mode != Mode.CACHE:
+            self.diaries[hold.name[0]].waits.append(hold.waited_ms)
+
+    # Numbers and events.
+
+    def token(self, tenant: int, count: int = 1) -> int:
+        """The next one, of this tenant's alone; the first of ``count``."""
+        given = self.tokens.setdefault(tenant, [])
+        first = 1 + max([*given, self.stamp << TOKENS_PER_SECOND_BITS])
+        given += range(first, first + count)
+        return first
+
+    def tell(
+        self,
+        kind: EventKind,
+        lease: Lease,
+        seq: int = 0,
+        name: str = "",
+        token: int = 0,
+        deadline: int = 0,
+        *,
+        reason: int = 0,
+        text: str = "",
+    ) -> None:
+        client = lease.client
+        self.events.append(
+            (
+                client.tenant, client.number, int(kind), seq, lease.number, name, token, deadline, lease.change,
+                int(reason), text,
+            )
+        )  # fmt: skip

@@ -1,0 +1,174 @@
+"""With a budget of one or two steps, nearly every entry leaves work for the next. The guarantees hold all the same.
+
+The reference model has no budget of steps, so these traces are judged by the invariants of the rows, by what clients
+were told, and by replicas that were restored in the middle of a backlog.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from holdfast.protocol import limits
+from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
+from holdfast_shard.machine import name_index, snapshot, work
+from tests.shard.machine import invariants
+from tests.shard.machine.driver import Client, Cluster, Op
+from tests.shard.machine.lockstep import World
+from tests.shard.machine.steps import Do, Export, Rise
+from tests.shard.machine.traces import coordinating_trace, trace
+
+
+class CheckedWorld(World):
+    def _apply(self, *given, **named):
+        before = invariants.deadlines(self.machine)
+        answers = super()._apply(*given, **named)
+        invariants.check_rows(self.machine)
+        for row, deadline in invariants.deadlines(self.machine).items():
+            old = before.get(row, deadline)
+            assert old == deadline or self.machine.clock_ms < old < deadline, "only what still lives is extended"
+        return answers
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [range(40), pytest.param(range(40, 1500), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600)))],
+)
+def test_traces_with_tiny_budgets_keep_all_invariants(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "CHUNK_ROWS", 1)
+    monkeypatch.setattr(name_index, "PAGE_MAX", 2)
+    for seed in seeds:
+        rng = Random(seed)
+        freed_max = rng.choice([1, 2, 1000])
+        monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", freed_max)
+        monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", rng.choice([1, 1, 2, 5]))
+        monkeypatch.setattr(work, "CROWD_MAX", rng.choice([1, 2, 32]))
+        steps = [Rise()]
+        for step in rng.choice([trace, coordinating_trace, coordinating_trace])(rng, 80):
+            steps.append(replace(step, closes=False) if isinstance(step, Do) and seed % 3 == 0 else step)
+            steps += [Export(rng.choice([0, 1, 3]))] if rng.random() < 0.08 else []
+        world = CheckedWorld(freed_max, compared=False)
+        try:
+            world.run(steps)
+        except Exception as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+
+@pytest.fixture
+def behind(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the first tenant 50 gates that expire at 100 ms, and let an entry mark only one deadline."""
+    monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 1)
+    one.batch([Op(Kind.MARK, 0, f"early/{at}", MarkKind.GATE, ttl=100) for at in range(50)])
+
+
+def overdue(cluster: Cluster) -> None:
+    cluster.elapsed += 300
+    cluster.entry()
+    assert cluster.machine.backlog
+
+
+@pytest.mark.usefixtures("behind")
+class TestBeforeItsDeadlineIsMarked:
+    def test_an_expired_gate_is_neither_shown_nor_compared(self, cluster: Cluster, one: Client) -> None:
+        one.mark("gate", MarkKind.GATE, 9, ttl=200)
+        overdue(cluster)
+        assert one.view("gate").marks == ()
+        assert one.look(Kind.LIST).detail[0] == []
+        assert one.mark("gate", MarkKind.GATE, 1).status == Status.OK
+
+    def test_an_expired_offer_is_not_claimed(self, cluster: Cluster, one: Client) -> None:
+        one.mark("q/old", MarkKind.OFFER, ttl=200)
+        one.mark("q/new", MarkKind.OFFER)
+        overdue(cluster)
+        answers = [one.op(Kind.CLAIM, "q/") for _ in range(2)]
+        assert [answer.detail for answer in answers if answer.status == Status.OK] == ["q/new"]
+
+    def test_an_expired_lease_holds_nothing_and_is_not_extended(self, cluster: Cluster, one: Client) -> None:
+        first, lease = one.acquire("a", ttl=200), one.seq
+        second = one.acquire("b", ttl=200)
+        one.acquire("c", ttl=200)
+        overdue(cluster)
+        assert not one.check("a", first.token)
+        assert one.holds(lease)[1] == Reason.EXPIRED
+        assert one.keepalive(lease).status == Status.LEASE_ENDED
+        assert one.op(Kind.RENEW, "b", token=second.token).status == Status.NOT_HELD
+        assert one.acquire("c").status == Status.OK
+
+    def test_an_expired_session_acquires_nothing(self, cluster: Cluster, one: Client) -> None:
+        lease = one.open(b"s" * 16, ttl=200)
+        one.open(b"t" * 16, ttl=200)
+        overdue(cluster)
+        assert one.look(Kind.SESSIONS).detail[0] == []
+        assert one.acquire("a", lease=lease).status == Status.LEASE_ENDED
+        assert one.acquire("a", session=b"t" * 16).status == Status.LEASE_ENDED
+
+    def test_an_expired_session_is_not_revived_by_its_seal(self, cluster: Cluster, one: Client) -> None:
+        lease = one.open(b"s" * 16, ttl=200)
+        overdue(cluster)
+        other = cluster.client()
+        sealed = other.op(Kind.SEAL, token=one.number, lease=lease, options=Options(session=b"s" * 24))
+        assert sealed.status == Status.LEASE_ENDED
+
+    def test_a_withdrawal_does_not_overtake_an_offer_that_is_put_off(self, cluster: Cluster, one: Client) -> None:
+        cluster.allow(held=10)
+        overdue(cluster)
+        offer, withdrawal = Op(Kind.MARK, 0, "q/a", MarkKind.OFFER, ttl=0), Op(Kind.WITHDRAW, 0, "q/a")
+        answers = one.batch([offer, withdrawal, Op(Kind.WITHDRAW, 0, "q/b")])
+        assert [answer.status for answer in answers] == [Status.MOVED, Status.MOVED, Status.NOT_HELD]
+        assert one.batch([withdrawal])[0].status == Status.NOT_HELD
+
+    def test_an_expired_waiter_is_passed_over(self, cluster: Cluster, one: Client) -> None:
+        token = one.acquire("a").token
+        one.acquire("a", ttl=200, wait=5000)
+        one.acquire("a", wait=5000)
+        living = one.seq
+        overdue(cluster)
+        one.release("a", token)
+        assert [event.seq for event in cluster.events if event.token] == [living]
+
+    def test_expired_marks_cause_no_refusal_by_the_quota(self, cluster: Cluster, one: Client) -> None:
+        cluster.allow(held=10)
+        overdue(cluster)
+        assert one.acquire("a").status == Status.MOVED
+        cluster.pass_time(0)
+        assert one.acquire("a").status == Status.OK
+
+    def test_the_lock_of_another_tenant_passes_on_at_once(self, cluster: Cluster) -> None:
+        other = cluster.client(2)
+        other.acquire("a", ttl=200)
+        other.acquire("a", wait=5000)
+        overdue(cluster)
+        assert cluster.granted() == ["a"]
+
+
+def test_a_newcomer_does_not_overtake_deferred_grants(
+    cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 1)
+    token = one.acquire("a").token
+    one.batch([Op(Kind.ACQUIRE, 0, "a", wait=5000, options=Options(mode=Mode.SHARED)) for _ in range(20)])
+    waiting = list(range(one.seq - 19, one.seq + 1))
+    one.release("a", token)
+    assert one.shared("a", wait=5000).status == Status.QUEUED
+    cluster.restart()
+    cluster.pass_time(0)
+    assert [event.seq for event in cluster.events] == [*waiting, one.seq]
+
+
+def test_a_new_claim_does_not_overtake_one_behind_expired_claims(
+    cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = one.acquire("a").token
+    for wait in [100] * 20 + [5000]:
+        one.op(Kind.CLAIM, wait=wait, options=Options(cursor="a"))
+    oldest = one.seq
+    monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 1)
+    monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 1)
+    overdue(cluster)
+    one.release("a", token)
+    assert one.op(Kind.CLAIM, wait=5000, options=Options(cursor="a")).status == Status.QUEUED
+    cluster.pass_time(0)
+    assert [event.seq for event in cluster.events if event.token] == [oldest]

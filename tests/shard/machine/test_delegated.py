@@ -1,0 +1,435 @@
+"""Delegated holds: who has the lock is known to its client alone, until somebody else needs to know."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from holdfast.protocol.frames import BELIEVED, LEFT, EventKind, Kind, Mode, Options, QuotaShare, Reason, Status
+from holdfast.protocol.levels import DELEGATING, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.limits import (
+    DELEGATED_HOLDS_MAX,
+    DELEGATED_TOKENS_MAX,
+    DELEGATED_TTL_MS_MAX,
+    METADATA_BYTES_MAX,
+    SETTLE_MS_MAX,
+)
+from holdfast_shard.machine import Control, LockMachine, build_entry
+from tests.shard.machine.driver import GENESIS, Answer, Client, Cluster, Op, frame, section
+
+MINUTE = 60_000
+
+
+def delegated(client: Client, name: str = "a", tokens: int = 16, ttl: int = MINUTE, **options: Any) -> Answer:
+    return client.op(
+        Kind.ACQUIRE, name, token=BELIEVED + tokens, ttl=ttl, options=Options(**options) if options else None
+    )
+
+
+def settle(client: Client, token: int, metadata: bytes = b"", *, ttl: int = 0, mark: int = BELIEVED) -> Answer:
+    return client.op(
+        Kind.SETTLE, "a", token=token, lease=mark, ttl=ttl, options=Options(metadata=metadata) if metadata else None
+    )
+
+
+def recalls(cluster: Cluster) -> list[tuple[int, str, int]]:
+    return [(event.client, event.name, event.token) for event in cluster.take_events(EventKind.RECALL)]
+
+
+def look(client: Client, kind: Kind = Kind.GET, **fields: Any) -> Answer:
+    """As a leader does: what the read would like to be recalled is proposed next."""
+    answer = client.look(kind, "a", **fields)
+    for recall in client.cluster.machine.take_recalls():
+        client.cluster.entry(recall)
+    return answer
+
+
+# Granted.
+
+
+def test_a_free_name_comes_with_a_range_of_tokens(one: Client, two: Client) -> None:
+    first = delegated(one)
+    assert (first.status, first.deadline, first.detail) == (Status.OK, MINUTE, first.token + 15)
+    assert two.acquire("b").token == first.detail + 1
+    row = one.holds(one.seq)[2][0]
+    assert (row[1], row[5], row[6]) == (first.token, first.detail, False)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"lock_delay_ms": 1}, {"request": b"r" * 16}, {"steal": True}, {"mode": int(Mode.SHARED)},
+        {"mode": int(Mode.PERMITS)}, {"reentrant": True}, {"session": b"s" * 16},
+    ],
+)  # fmt: skip
+def test_only_plain_exclusive_locks_are_delegated(one: Client, options: dict[str, Any]) -> None:
+    one.open(b"s" * 16)
+    answer = delegated(one, **options)
+    assert (answer.status, answer.detail) == (Status.OK, None)
+
+
+def test_limits(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert delegated(one, "long", ttl=DELEGATED_TTL_MS_MAX + 1).detail is None
+    most = delegated(one, "most", DELEGATED_TOKENS_MAX)
+    assert most.detail == most.token + DELEGATED_TOKENS_MAX - 1
+    assert delegated(one, "more", DELEGATED_TOKENS_MAX + 1).status == Status.INVALID
+    for number in range(DELEGATED_HOLDS_MAX - 1):
+        one.seq += 1
+        body = frame(1, section(one.number, one.seq, [Op(Kind.ACQUIRE, one.seq, f"n{number}", token=BELIEVED + 1)]))
+        cluster.entry(body)
+    one.watermark = one.seq + 1
+    assert delegated(one, "one too many").detail is None
+
+
+def test_ranges_leave_room_for_the_tokens_of_the_next_stamp(cluster: Cluster, one: Client) -> None:
+    """A group that was put back goes on above the stamp: no range may reach beyond."""
+    second = 1 << TOKENS_PER_SECOND_BITS
+    for number in range(second // DELEGATED_TOKENS_MAX):
+        assert delegated(one, f"n{number}", DELEGATED_TOKENS_MAX).status == Status.OK
+    last = delegated(one, "short", DELEGATED_TOKENS_MAX)
+    assert last.detail == last.token > second
+    cluster.pass_time(1000)
+    again = delegated(one, "long", DELEGATED_TOKENS_MAX)
+    assert again.detail == again.token + DELEGATED_TOKENS_MAX - 1
+
+
+def test_below_its_level_a_group_delegates_nothing_and_settles_nothing() -> None:
+    cluster = Cluster(LockMachine(type(GENESIS)("cluster", 1, GENESIS.slots, GENESIS.quota_shares, DELEGATING - 1)))
+    one = cluster.client()
+    held = delegated(one)
+    assert (held.status, held.detail) == (Status.OK, None)
+    refused = settle(one, held.token)
+    assert (refused.status, refused.detail) == (Status.INVALID, "kind 14 is no operation of a client")
+    recall = section(0, 0, [Op(Kind.RECALL, 0, "a", token=1)])
+    assert cluster.entry(frame(0, recall)).events == []
+    cluster.append(build_entry(cluster.term, cluster.elapsed, [], Control(DELEGATING)))
+    assert delegated(one, "b").detail
+    assert settle(one, held.token).status == Status.OK
+
+
+# Others need it.
+
+
+def test_a_try_waits_for_the_answer_and_gets_what_nobody_uses(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    assert two.acquire("a").status == Status.QUEUED
+    assert recalls(cluster) == [(one.number, "a", first.token)]
+    assert one.release("a", first.token + 3).status == Status.OK
+    (granted,) = cluster.take_events(EventKind.GRANTED)
+    assert (granted.client, granted.token) == (two.number, first.detail + 1)
+
+
+def test_a_try_is_refused_once_somebody_is_known_to_have_the_lock(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    tries = [two.acquire("a").status, two.acquire("a").status]
+    waiting = two.acquire("a", wait=MINUTE)
+    assert [*tries, waiting.status] == [Status.QUEUED] * 3
+    assert len(recalls(cluster)) == 1
+    settled = settle(one, first.token + 3, b"job 7")
+    assert (settled.status, settled.token, settled.deadline) == (Status.OK, first.token + 3, MINUTE)
+    ended = cluster.take_events(EventKind.ENDED)
+    assert [(event.client, event.reason) for event in ended] == [(two.number, Reason.TIMED_OUT)] * 2
+    assert two.acquire("a").status == Status.BUSY
+    one.release("a", first.token + 3)
+    assert [event.client for event in cluster.take_events(EventKind.GRANTED)] == [two.number]
+
+
+def test_a_try_waits_two_seconds_for_a_silent_client_and_later_ones_not_at_all(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
+    delegated(one)
+    two.acquire("a")
+    cluster.pass_time(SETTLE_MS_MAX - 1)
+    assert two.acquire("a").status == Status.QUEUED
+    assert not cluster.take_events(EventKind.ENDED)
+    cluster.pass_time(1)
+    assert [event.client for event in cluster.take_events(EventKind.ENDED)][:1] == [two.number]
+    assert two.acquire("a").status == Status.BUSY
+
+
+@pytest.mark.parametrize("limits", [(0, 100), (100, 0)], ids=["waiters", "waiters_per_lock"])
+def test_who_may_not_wait_is_not_refused_a_free_lock(
+    cluster: Cluster, one: Client, two: Client, limits: tuple[int, int]
+) -> None:
+    waiters, per_lock = limits
+    share = QuotaShare(1, 2, 100, waiters, 100, waiters_per_lock=per_lock)
+    cluster.entry(stamped_frame(Op(Kind.ALLOT, options=Options(quota_share=share))))
+    first = delegated(one)
+    assert two.acquire("a").status == Status.MOVED
+    assert len(recalls(cluster)) == 1
+    one.release("a", first.token)
+    assert two.acquire("a").status == Status.OK
+    assert one.acquire("a").status == Status.BUSY
+    assert one.acquire("a", wait=MINUTE).status in (Status.QUOTA_WAITERS, Status.TOO_MANY_WAITERS)
+
+
+def test_one_who_gives_up_ends_nobody_elses_try(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    two.acquire("a", wait=MINUTE)
+    waiting = two.seq
+    two.acquire("a")
+    two.op(Kind.CANCEL, "a", token=waiting)
+    assert not cluster.take_events(EventKind.ENDED)
+    one.release("a", first.token)
+    assert len(cluster.take_events(EventKind.GRANTED)) == 1
+
+
+def test_nobody_remembers_that_it_is_free(cluster: Cluster, one: Client, two: Client) -> None:
+    delegated(one)
+    assert two.cache("a").status == Status.BUSY
+    assert len(recalls(cluster)) == 1
+
+
+def test_a_recalled_hold_is_not_extended_until_it_is_settled(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one, ttl=1000)
+    lease = one.seq
+    cluster.pass_time(300)
+    assert one.keepalive(lease, ttl=1000).deadline == 1000
+    two.acquire("a", wait=MINUTE)
+    cluster.pass_time(300)
+    awaited = one.keepalive(lease, ttl=1000)
+    assert (awaited.status, awaited.deadline) == (Status.CHANGED, 700)
+    assert one.holds(lease)[2][0][6], "it says that it is recalled"
+    assert one.look(Kind.TICKETS, "a", lease=lease, token=lease).detail[7]
+    settle(one, first.token)
+    extended = one.keepalive(lease, ttl=1000)
+    assert (extended.status, extended.deadline) == (Status.OK, 1000)
+
+
+# Settled.
+
+
+def test_a_settled_hold_is_an_ordinary_one_under_its_users_token(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    cluster.pass_time(5000)
+    settle(one, first.token + 2, b"job 7", ttl=1200)
+    holder = two.look(Kind.GET, "a").detail[3][0]
+    assert (holder[0], holder[6], holder[7], holder[12]) == (first.token + 2, b"job 7", 1200, False)
+    for other in (first.token, first.token + 1, first.token + 3):
+        assert settle(one, other).status == Status.NOT_HELD
+        assert one.release("a", other).status == Status.NOT_HELD
+    assert settle(two, first.token + 2, b"not mine").status == Status.OK
+    assert two.look(Kind.GET, "a").detail[3][0][6] == b"job 7"
+    assert one.holds(1 + 0)[2] == [["a", first.token + 2, 1, MINUTE, 0, 0, False]]
+
+
+def test_any_client_settles_what_a_dead_one_had(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    assert settle(two, first.token + 1).status == Status.OK
+    assert two.op(Kind.RENEW, "a", token=first.token + 1, ttl=MINUTE).status == Status.OK
+    # The object that relied on it may do so still.
+    assert two.release("a", first.token + 1).detail == MINUTE
+    assert two.acquire("a").status == Status.BUSY
+
+
+def test_whoever_keeps_a_dead_clients_hold_alive_frees_it_once_nobody_else_relies_on_it(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
+    three = cluster.client()
+    first = delegated(one, ttl=10_000)
+    settle(two, first.token)
+    for _ in range(3):
+        cluster.pass_time(4_000)
+        assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.OK
+    assert three.release("a", first.token).detail == 10_000, "the second client relies on it"
+    assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.CHANGED
+    held = one.op(Kind.ACQUIRE, "b", token=BELIEVED, ttl=10_000).token
+    two.op(Kind.RENEW, "b", token=held, ttl=MINUTE)
+    cluster.pass_time(4_000)
+    assert two.release("b", held).detail == 6_000, "the first client may rely on it"
+    held = one.op(Kind.ACQUIRE, "c", token=BELIEVED, ttl=10_000).token
+    two.op(Kind.RENEW, "c", token=held, ttl=MINUTE)
+    cluster.pass_time(10_000)
+    assert two.release("c", held).detail is None
+    assert two.acquire("c").status == Status.OK
+
+
+def test_what_its_client_leaves_to_the_token_anybody_releases(one: Client, two: Client) -> None:
+    first = delegated(one)
+    settle(one, first.token, mark=0)
+    assert two.release("a", first.token).status == Status.OK
+    assert two.acquire("a").status == Status.OK
+    held = one.op(Kind.ACQUIRE, "b", token=BELIEVED).token
+    assert one.op(Kind.SETTLE, "b", token=held).status == Status.OK
+    assert two.release("b", held).status == Status.OK
+    assert two.acquire("b").status == Status.OK
+
+
+def test_who_takes_over_what_was_left_is_told_before_others_free_it(cluster: Cluster, one: Client, two: Client) -> None:
+    three = cluster.client()
+    for is_taken in (False, True):
+        first = delegated(one, ttl=10_000)
+        settle(one, first.token, mark=LEFT)
+        if is_taken:
+            settle(two, first.token)
+            assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.OK
+        assert three.release("a", first.token).detail == 10_000
+        assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.CHANGED
+        assert three.acquire("a").status == Status.BUSY
+        cluster.pass_time(10_000)
+
+
+@pytest.mark.parametrize("is_left_again", [False, True])
+def test_who_takes_over_what_was_left_frees_it_at_once(
+    cluster: Cluster, one: Client, two: Client, is_left_again: bool
+) -> None:
+    first = delegated(one)
+    settle(one, first.token, mark=LEFT)
+    settle(two, first.token)
+    assert two.op(Kind.RENEW, "a", token=first.token, ttl=MINUTE).status == Status.OK
+    last = two
+    if is_left_again:
+        settle(two, first.token, mark=LEFT)
+        last = cluster.client()
+        settle(last, first.token)
+    assert last.release("a", first.token).detail is None
+    assert one.acquire("a").status == Status.OK
+
+
+def test_what_users_say_of_themselves_costs_nobody_the_lock(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    assert settle(one, first.token, b"m" * (METADATA_BYTES_MAX + 1)).status == Status.INVALID
+    narrow = QuotaShare(1, 2, 100, 100, 100, metadata_bytes=3)
+    cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=Options(quota_share=narrow))])))
+    assert settle(one, first.token, b"four").status == Status.OK
+    assert two.look(Kind.GET, "a").detail[3][0][6] == b""
+
+
+# By token, from others.
+
+
+@pytest.mark.parametrize("kind", [Kind.RELEASE, Kind.RENEW, Kind.FORCE])
+def test_others_ask_again_until_it_is_settled(cluster: Cluster, one: Client, two: Client, kind: Kind) -> None:
+    before = two.acquire("b").token
+    first = delegated(one)
+    assert two.op(kind, "a", token=before).status == Status.NOT_HELD
+    assert two.op(kind, "a", token=first.detail + 1).status == Status.NOT_HELD
+    assert recalls(cluster) == []
+    assert two.op(kind, "a", token=first.token + 1).status == Status.MOVED
+    assert two.op(kind, "a", token=first.token + 1).status == Status.MOVED
+    assert recalls(cluster) == [(one.number, "a", first.token)]
+    settle(one, first.token + 1)
+    assert two.op(kind, "a", token=first.token).status == Status.NOT_HELD
+    assert two.op(kind, "a", token=first.token + 1).status == Status.OK
+
+
+def test_no_other_client_ever_frees_it(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    for _ in range(3):
+        assert two.release("a", first.token).status == Status.MOVED
+        cluster.pass_time(SETTLE_MS_MAX)
+    assert two.acquire("a").status == Status.BUSY
+
+
+def steal(client: Client, *, now: bool) -> Answer:
+    return client.acquire("a", wait=0, steal=True, now=now, reason="mine")
+
+
+def force(client: Client, *, now: bool) -> Answer:
+    return client.op(Kind.FORCE, "a", options=Options(now=now, reason="mine"))
+
+
+@pytest.mark.parametrize("take", [steal, force])
+@pytest.mark.parametrize("now", [False, True])
+def test_it_is_taken_away_as_a_whole_when_its_client_is_silent(
+    cluster: Cluster, one: Client, two: Client, take: Any, now: bool
+) -> None:
+    first = delegated(one, ttl=10_000)
+    assert take(two, now=now).status == Status.MOVED
+    assert recalls(cluster) == [(one.number, "a", first.token)]
+    cluster.pass_time(SETTLE_MS_MAX)
+    assert take(two, now=now).status == (Status.QUEUED if take is steal and not now else Status.OK)
+    (lost,) = cluster.take_events(EventKind.LOST)
+    assert (lost.client, lost.token, lost.text) == (one.number, first.token, "mine")
+    if now:
+        assert settle(one, first.token).status == Status.NOT_HELD
+    else:
+        assert settle(one, first.token).status == Status.CHANGED
+        assert two.acquire("a").status == Status.BUSY, "its client may rely on it until then"
+        cluster.pass_time(10_000 - SETTLE_MS_MAX)
+        assert one.release("a", first.token).status == Status.NOT_HELD
+
+
+# Looking.
+
+
+def test_a_look_waits_until_the_client_has_said_who_uses_it(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    assert look(two).status == Status.MOVED
+    assert recalls(cluster) == [(one.number, "a", first.token)]
+    assert look(two).status == Status.MOVED
+    assert recalls(cluster) == []
+    settle(one, first.token)
+    assert look(two).detail[3][0][0] == first.token
+
+
+def test_a_silent_clients_hold_is_shown_as_delegated(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one, metadata=b"the first of its users")
+    (listed,) = two.look(Kind.LIST).detail[0]
+    assert listed[3][0][12]
+    assert recalls(cluster) == [], "a list asks nobody"
+    look(two)
+    cluster.pass_time(SETTLE_MS_MAX)
+    holder = look(two).detail[3][0]
+    assert (holder[0], holder[6], holder[12]) == (first.token, b"", True)
+
+
+def test_whether_a_token_has_the_lock_is_never_guessed(cluster: Cluster, one: Client, two: Client) -> None:
+    first = delegated(one)
+    assert look(two, Kind.CHECK, token=first.token - 1).status == Status.NOT_HELD
+    assert look(two, Kind.CHECK, token=first.token + 1).status == Status.MOVED
+    cluster.pass_time(SETTLE_MS_MAX)
+    assert look(two, Kind.CHECK, token=first.token + 1).status == Status.MOVED
+    settle(one, first.token + 1)
+    assert two.check("a", first.token + 1)
+    assert not two.check("a", first.token)
+
+
+# Quotas.
+
+
+def allot(cluster: Cluster, version: int, held: int) -> None:
+    share = QuotaShare(1, version, held, 100, 100)
+    cluster.entry(stamped_frame(Op(Kind.ALLOT, options=Options(quota_share=share))))
+
+
+def stamped_frame(op: Op) -> bytes:
+    return frame(0, section(0, 0, [op]))
+
+
+def test_they_count_and_make_room_when_the_share_is_used_up(cluster: Cluster, one: Client, two: Client) -> None:
+    allot(cluster, 2, 3)
+    tokens = [delegated(one, name).token for name in ("a", "b")]
+    two.acquire("c")
+    assert recalls(cluster) == []
+    assert two.acquire("d").status == Status.QUOTA_HELD
+    assert recalls(cluster) == [(one.number, "a", tokens[0]), (one.number, "b", tokens[1])]
+    assert two.acquire("d").status == Status.QUOTA_HELD
+    assert recalls(cluster) == []
+    one.release("b", tokens[1])
+    assert two.acquire("d").status == Status.OK
+
+
+def test_they_make_room_when_the_share_shrinks_below_what_is_held(cluster: Cluster, one: Client) -> None:
+    token = delegated(one).token
+    allot(cluster, 2, 1)
+    assert recalls(cluster) == []
+    allot(cluster, 3, 0)
+    assert recalls(cluster) == [(one.number, "a", token)]
+
+
+# Snapshots.
+
+
+def test_a_snapshot_keeps_range_and_recall(cluster: Cluster, one: Client, two: Client) -> None:
+    first, other = delegated(one), delegated(one, "b")
+    two.acquire("a", wait=MINUTE)
+    restored = LockMachine(GENESIS)
+    restored.restore(list(cluster.machine.export()))
+    assert restored.rows_digest() == cluster.machine.rows_digest()
+    cluster.machine = restored
+    cluster.take_events()
+    assert settle(one, first.token + 5).status == Status.OK
+    allot(cluster, 2, 0)
+    assert recalls(cluster) == [(one.number, "b", other.token)]

@@ -1,0 +1,79 @@
+"""Gates, windows and offers (``docs/locks.md``, Marks)."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Status
+from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.limits import CLIENT_IDLE_MS, DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
+from holdfast_shard.machine import Genesis, LockMachine
+from tests.shard.machine.driver import ALL_SLOTS, GENESIS, Client, Cluster
+
+GATE, WINDOW, OFFER = MarkKind
+
+
+def test_a_gate_passes_the_same_token_again_and_no_lower_one(one: Client, two: Client) -> None:
+    assert [one.mark("db", GATE, token).status for token in (5, 5, 7)] == [Status.OK] * 3
+    late = two.mark("db", GATE, 6)
+    assert (late.status, late.token) == (Status.BUSY, 7)
+
+
+def test_a_window_passes_once_and_outlives_its_client(cluster: Cluster, one: Client) -> None:
+    assert one.mark("job", WINDOW, 60).status == Status.OK
+    cluster.pass_time(CLIENT_IDLE_MS)
+    cluster.restart()
+    other = cluster.client()
+    assert [other.mark("job", WINDOW, start).status for start in (60, 120)] == [Status.BUSY, Status.OK]
+    assert cluster.client(2).mark("job", WINDOW, 60).status == Status.OK
+
+
+def test_the_life_of_a_mark_only_gets_longer(cluster: Cluster, one: Client) -> None:
+    for name, ttl in [("a", 500), ("a", 1000), ("a", 100), ("b", 100), ("b", 0), ("b", 100)]:
+        one.mark(name, GATE, 1, ttl)
+    cluster.pass_time(999)
+    assert one.view("a").marks[0].remaining_ms == 1
+    cluster.pass_time(1)
+    assert [len(one.view(name).marks) for name in "ab"] == [0, 1]
+
+
+def test_a_break_leaves_marks_and_their_removal_leaves_the_lock(one: Client) -> None:
+    one.mark("a", GATE, 1)
+    one.mark("a", WINDOW, 1)
+    one.acquire("a")
+    assert one.op(Kind.FORCE, "a", options=Options(now=True)).status == Status.OK
+    assert len(one.view("a").marks) == 2
+    token = one.acquire("a").token
+    assert [one.op(Kind.UNMARK, "a").status for _ in range(2)] == [Status.OK, Status.NOT_HELD]
+    assert one.check("a", token)
+
+
+def test_only_a_new_mark_needs_quota(cluster: Cluster, one: Client) -> None:
+    cluster.allow(held=1)
+    assert [one.mark(name, GATE, 1).status for name in "aab"] == [Status.OK, Status.OK, Status.QUOTA_HELD]
+
+
+@pytest.mark.parametrize(
+    ("field", "at", "beyond"),
+    [
+        ("value", TOKEN_MAX, TOKEN_MAX + 1),
+        ("value", 0, -1),
+        ("ttl", MARK_TTL_MS_MAX, MARK_TTL_MS_MAX + 1),
+        ("ttl", 0, -1),
+        ("kind", OFFER, OFFER + 1),
+        ("name", "a/" * DEPTH_MAX, "a/" * DEPTH_MAX + ":"),
+        ("name", "a:1", "a"),
+    ],
+)
+def test_limits_of_a_mark(cluster: Cluster, one: Client, field: str, at: object, beyond: object) -> None:
+    good = {"name": "a/1", "kind": OFFER}
+    assert one.mark(**{**good, field: beyond}).status == Status.INVALID
+    assert cluster.machine.counts()["held"] == 0
+    assert one.mark(**{**good, field: at}).status == Status.OK
+
+
+def test_a_group_below_level_4_refuses_its_operations() -> None:
+    one = Cluster(LockMachine(Genesis("cluster", 1, ALL_SLOTS, GENESIS.quota_shares, DELEGATING))).client()
+    for kind in (Kind.MARK, Kind.WITHDRAW, Kind.UNMARK, Kind.CLAIM, Kind.PROCLAIM):
+        assert one.op(kind, "a/").status == Status.INVALID
+    assert one.acquire("{t}/a", mode=Mode.TREE).status == Status.INVALID

@@ -1,0 +1,37 @@
+"""Reads that may look at many rows say at how many they did, for their tenant is charged by that."""
+
+from __future__ import annotations
+
+from holdfast.protocol.frames import Kind, Options, Status
+from holdfast.protocol.limits import READ_ROWS_PER_GROUP_REQUEST_MAX, SESSION_ID_BYTES, SLOTS
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.inspection import SLOTS_PER_ROW
+from tests.shard.machine.driver import GENESIS, Cluster
+
+NOTHING = SLOTS // SLOTS_PER_ROW + 1
+"""What a list costs besides what it finds."""
+
+
+def test_lists_and_holds_say_what_they_looked_at() -> None:
+    cluster = Cluster(LockMachine(GENESIS))
+    mine, theirs = cluster.client(), cluster.client(2)
+    assert mine.look(Kind.LIST).token == NOTHING
+    lease = mine.open(b"s" * SESSION_ID_BYTES)
+    for at in range(50):
+        mine.acquire(f"a{at}", lease=lease)
+    assert mine.look(Kind.LIST, "none").token == NOTHING + 50
+    assert mine.look(Kind.LIST, "a").token == NOTHING + 50 + 50, "each with its holder"
+    assert theirs.look(Kind.LIST).token == NOTHING, "nothing tells of another's"
+    assert mine.look(Kind.HOLDS, lease=lease).token == mine.look(Kind.SESSIONS).token + 49 == 51
+    assert mine.look(Kind.HOLDS, options=Options(session=b"s" * SESSION_ID_BYTES)).token == 51
+    assert mine.look(Kind.GET, "a1").token == mine.look(Kind.LIST, options=Options(cursor="x")).token - 1 == 0
+
+
+def test_a_list_cut_short_says_what_it_looked_at_until_then() -> None:
+    cluster = Cluster(LockMachine(GENESIS))
+    mine = cluster.client()
+    for at in range(3 * READ_ROWS_PER_GROUP_REQUEST_MAX // 2):
+        mine.acquire(f"a{at}")
+    page = mine.look(Kind.LIST, "none")
+    assert page.status == Status.OK
+    assert READ_ROWS_PER_GROUP_REQUEST_MAX <= page.token < READ_ROWS_PER_GROUP_REQUEST_MAX + 100

@@ -1,0 +1,213 @@
+"""Neither an entry nor a step of a snapshot does more work because a tenant holds more. Work is counted, not timed."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from holdfast.protocol import limits
+from holdfast.protocol.frames import BELIEVED, GONE, EventKind, Kind, MarkKind, Mode, Options, QuotaShare, Status
+from holdfast_shard.machine import LockMachine, snapshot
+from tests.shard.machine import invariants
+from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
+from tests.shard.machine.measures import bytes_of, work_max
+
+MANY = 500
+LONG_MS = 3_600_000
+SHARED, TREE = Options(mode=Mode.SHARED), Options(mode=Mode.TREE)
+
+
+class CountingCluster(Cluster):
+    """Notes the most work that an entry has done for the first tenant, and the most events."""
+
+    most = 0
+
+    def append(self, payload):
+        before = self.machine.work_of(1)
+        result = super().append(payload)
+        self.most = max(self.most, self.machine.work_of(1) - before, len(result.events))
+        return result
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> CountingCluster:
+    monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 20)
+    monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 20)
+    return CountingCluster()
+
+
+def many(client: Client, kind: Kind, name: str, **fields) -> list[int]:
+    """Send ``MANY`` operations, with their numbers in place of a ``#`` in the name. Return their seqs."""
+    fields.setdefault("ttl", LONG_MS)
+    answers = client.batch([Op(kind, 0, name.replace("#", str(at)), **fields) for at in range(MANY)])
+    assert {answer.status for answer in answers} <= {Status.OK, Status.QUEUED}
+    return list(range(client.seq - MANY + 1, client.seq + 1))
+
+
+def work_off(cluster: CountingCluster, ms: int = 0) -> None:
+    cluster.pass_time(ms)
+    assert 0 < cluster.most <= work_max(1) < MANY
+    invariants.check_rows(cluster.machine)
+
+
+def seqs(cluster: Cluster, kind: EventKind) -> list[int]:
+    return [event.seq for event in cluster.take_events(kind)]
+
+
+def test_a_released_folder_grants_its_files_in_bounded_entries_and_in_order(cluster, one) -> None:
+    token = one.acquire("{site}", mode=Mode.TREE).token
+    waiting = many(one, Kind.ACQUIRE, "{site}/a/b/#", wait=LONG_MS, options=TREE)
+    one.release("{site}", token)
+    cluster.restart()
+    work_off(cluster)
+    assert seqs(cluster, EventKind.GRANTED) == waiting
+
+
+def test_files_that_stay_blocked_are_examined_in_bounded_entries(cluster, one) -> None:
+    token = one.acquire("{site}", mode=Mode.TREE).token
+    one.acquire("{site}/a", mode=Mode.TREE, wait=5000)
+    many(one, Kind.ACQUIRE, "{site}/a/#", wait=LONG_MS, options=TREE)
+    one.acquire("{site}/b", mode=Mode.TREE, wait=5000)
+    one.release("{site}", token)
+    work_off(cluster)
+    assert cluster.granted() == ["{site}/a", "{site}/b"]
+
+
+def test_a_release_grants_shared_waiters_in_bounded_entries_and_in_order(cluster, one) -> None:
+    token = one.acquire("a").token
+    waiting = many(one, Kind.ACQUIRE, "a", wait=LONG_MS, options=SHARED)
+    one.release("a", token)
+    work_off(cluster)
+    assert seqs(cluster, EventKind.GRANTED) == waiting
+
+
+@pytest.mark.parametrize("kind", [Kind.ACQUIRE, Kind.CLAIM])
+def test_a_used_up_quota_refuses_waiters_in_bounded_entries(cluster, one, kind) -> None:
+    token = one.acquire("a").token
+    waiting = many(one, kind, "a", wait=LONG_MS, options=Options(cursor="a"))
+    cluster.allow(held=0)
+    one.release("a", token)
+    work_off(cluster)
+    assert seqs(cluster, EventKind.ENDED) == waiting
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        (Kind.MARK, {"lease": MarkKind.GATE}),
+        (Kind.MARK, {"lease": MarkKind.OFFER}),
+        (Kind.ACQUIRE, {}),
+        (Kind.ACQUIRE, {"options": Options(lock_delay_ms=100)}),
+        (Kind.CLAIM, {"wait": 100}),
+    ],
+    ids=["gates", "offers", "leases", "lock delays", "claims"],
+)
+def test_what_expires_together_is_removed_in_bounded_entries(cluster, one, kind, fields) -> None:
+    many(one, kind, "q/#/", ttl=100, **fields)
+    work_off(cluster, 100)
+    work_off(cluster, 100)
+    assert not any(cluster.machine._lock_table.tables)
+
+
+def test_a_large_session_ends_in_bounded_entries_and_frees_its_quota_at_once(cluster, one) -> None:
+    lease = one.open(b"s" * 16)
+    many(one, Kind.ACQUIRE, "a#", lease=lease)
+    one.op(Kind.END, lease=lease)
+    assert cluster.machine.usage_of(1) == (0, 0, 0)
+    work_off(cluster)
+    assert not any(cluster.machine._lock_table.tables)
+
+
+def test_delegated_holds_are_recalled_in_bounded_entries(cluster, one) -> None:
+    held = many(one, Kind.ACQUIRE, "a#", token=BELIEVED + 10, ttl=10_000)
+    cluster.allow(held=1)
+    cluster.restart()
+    work_off(cluster)
+    assert seqs(cluster, EventKind.RECALL) == held
+
+
+def test_the_offers_of_a_deleted_tenant_are_removed_in_bounded_entries(cluster, one) -> None:
+    many(one, Kind.MARK, "q/#", lease=MarkKind.OFFER, ttl=0)
+    gone = Options(quota_share=QuotaShare(1, GONE, 0, 0, 0))
+    cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=gone)])))
+    cluster.elapsed += limits.CLIENT_IDLE_MS
+    cluster.entry()
+    assert MANY - limits.STEPS_PER_ENTRY_MAX <= cluster.machine.counts()["held"] < MANY
+    cluster.restart()
+    work_off(cluster)
+    assert 1 not in cluster.machine.tenant_numbers()
+    assert not any(cluster.machine._lock_table.tables)
+
+
+def test_an_entry_breaks_one_crowded_lock_of_a_tenant_and_puts_off_the_next(cluster, one) -> None:
+    for name in "ab":
+        many(one, Kind.ACQUIRE, name, options=SHARED)
+    answers = one.batch([Op(Kind.FORCE, 0, "a"), Op(Kind.FORCE, 0, "b"), Op(Kind.ACQUIRE, 0, "c")])
+    assert [answer.status for answer in answers] == [Status.OK, Status.MOVED, Status.OK]
+    assert one.op(Kind.FORCE, "b").status == Status.OK
+
+
+def test_tenants_take_turns_at_deferred_grants(cluster, one, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 120)
+    other = cluster.client(2)
+    tokens = [client.acquire("a").token for client in (one, other)]
+    for _ in range(2):
+        many(one, Kind.ACQUIRE, "a", wait=LONG_MS, options=SHARED)
+    for _ in range(5):
+        other.shared("a", wait=5000)
+    batches = [
+        frame(client.tenant, section(client.number, 1, [Op(Kind.RELEASE, client.seq + 1, "a", token=token)]))
+        for client, token in zip((one, other), tokens, strict=True)
+    ]
+    assert sum(event.tenant == 2 for event in cluster.entry(*batches).events) == 5
+    assert cluster.machine.backlog
+
+
+@pytest.mark.parametrize("shape", ["offers", "sessions", "unfreed"])
+def test_a_snapshot_copies_single_rows_and_cuts_chunks_by_size(cluster, one, monkeypatch, shape) -> None:
+    monkeypatch.setattr(snapshot, "CHUNK_ROWS", 50)
+    if shape == "offers":
+        many(one, Kind.MARK, "{q}/#", lease=MarkKind.OFFER)
+    elif shape == "sessions":
+        one.batch([Op(Kind.OPEN, options=Options(session=at.to_bytes(16, "big"))) for at in range(MANY)])
+    else:
+        one.batch([Op(Kind.END, lease=lease) for lease in many(one, Kind.ACQUIRE, "{q}/#")])
+    encoded = []
+    monkeypatch.setattr(snapshot, "encode", lambda row: encoded.append(row) or msgspec.msgpack.encode(row))
+    rows, export = cluster.machine.rows_digest(), cluster.machine.export()
+    chunks = [next(export)]
+    assert len(chunks[0]) < limits.SLOTS + 1000
+    encoded.clear()
+    one.mark("{q}/7", MarkKind.OFFER)
+    one.mark("{q}/new", MarkKind.OFFER)
+    for chunk in export:
+        assert len(encoded) <= 100
+        chunks.append(chunk)
+        encoded.clear()
+        cluster.entry()
+    restored = LockMachine(GENESIS)
+    restored.restore(chunks)
+    assert restored.rows_digest() == rows
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [(Kind.MARK, {"lease": MarkKind.OFFER}), (Kind.ACQUIRE, {"options": TREE})],
+    ids=["offer", "tree lock"],
+)
+def test_the_deepest_name_takes_no_more_memory_than_a_flat_one_of_its_length(kind, fields) -> None:
+    sizes = []
+    for step in ("-folder-of-file", "/folder-of-file"):
+        cluster = Cluster()
+        many(cluster.client(), kind, "{t}/#" + step * 31, **fields)
+        sizes.append(bytes_of(cluster.machine, 1) // MANY)
+    assert sizes[0] == sizes[1] < 2500
+
+
+def test_a_waiting_claim_takes_memory_in_proportion_to_its_names(cluster, one) -> None:
+    names = [f"printer/{at:04}" for at in range(limits.CLAIM_NAMES_MAX)]
+    one.batch([Op(Kind.ACQUIRE, 0, name) for name in names])
+    one.acquire("raises the watermark")
+    before = bytes_of(cluster.machine, 1)
+    assert one.op(Kind.CLAIM, wait=5000, options=Options(cursor="\n".join(names))).status == Status.QUEUED
+    assert bytes_of(cluster.machine, 1) - before < sum(2 * len(name) + 110 for name in names)

@@ -1,0 +1,404 @@
+"""Random traces: few names, few clients, times near deadlines, and what arrives late or twice.
+
+Each trace has a leaning of its own (swarm testing: Groce et al., ISSTA'12): some never see a session, some live under a
+narrow quota_share, some hardly anything but steals. All at once would seldom get far in any one direction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from random import Random
+
+from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
+from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST
+from tests.shard.machine.steps import (
+    NAMES,
+    PATHS,
+    PREFIXES,
+    SESSIONS,
+    WIDE,
+    Again,
+    Allot,
+    Delete,
+    Do,
+    Elect,
+    Export,
+    Join,
+    Look,
+    Pass,
+    Rise,
+    Step,
+    Stray,
+    Swap,
+)
+
+REQUESTS = (b"r" * 16, b"q" * 16, b"short")
+SEALED = (SESSIONS[0] + b"1" * 8, SESSIONS[0] + b"2" * 8)
+"""Two incarnations of the first session."""
+LOOKS = (Kind.GET, Kind.CHECK, Kind.LIST, Kind.HOLDS, Kind.TICKETS, Kind.SESSIONS)
+
+
+@dataclass(frozen=True, slots=True)
+class Leaning:
+    kinds: list[Kind]
+    modes: list[int]
+    names: list[int]
+    waits: list[int]
+    ttls: list[int]
+    passes: list[int]
+    plain: float
+    steals: float
+    sloppy: float
+    """How often something is not as it should be."""
+    narrow: bool
+    behalf: float
+    """How often something is asked for on a session's behalf, or under a request id."""
+    delegates: bool
+    """Whether locks are mostly delegated."""
+    deleted: bool
+    """Whether tenants may be deleted, and come back by late words of them."""
+
+
+def trace(rng: Random, length: int) -> list[Step]:
+    leaning = _leaning(rng)
+    steps: list[Step] = [Rise(rng.choice([2, DELEGATING, COORDINATING, NEWEST, NEWEST]))] if rng.random() < 0.7 else []
+    if leaning.narrow:
+        steps.append(_allot(rng))
+    return _filled(rng, leaning, steps, length, [lambda: _do(rng, leaning)] * 22)
+
+
+def coordinating_trace(rng: Random, length: int) -> list[Step]:
+    """Marks, claims and tree locks among all the rest. Some traces rise to their level with holds in place."""
+    base, has_trees = _leaning(rng), rng.random() < 0.5
+    names = rng.sample(PATHS[:5] if has_trees else PATHS[1:7], rng.choice([2, 3, 3, 5]))
+    leaning = replace(base, names=list(map(NAMES.index, names)), narrow=rng.random() < 0.4)
+    kinds = rng.choice([[MarkKind.OFFER], [MarkKind.OFFER], list(MarkKind)])
+    makers: list[Callable[[], Step]] = [
+        *[lambda: _do(rng, leaning)] * rng.choice([6, 14]),
+        *[lambda: _like(rng, leaning, Kind.RELEASE)] * 3,
+        *[lambda: _tree_lock(rng, leaning)] * (rng.choice([4, 14]) if has_trees else 0),
+        *[lambda: _claim(rng, leaning)] * rng.choice([0, 3] if has_trees else [4, 10]),
+        *[lambda: _mark(rng, leaning, kinds)] * rng.choice([0, 3] if has_trees else [1, 4, 8]),
+        lambda: _proclaim(rng, leaning),
+        *[lambda: _finish(rng, leaning)] * 2,
+        *[lambda: _inspect(rng, leaning)] * 2,
+        *[lambda: rng.choice([Swap(), Export(0)])] * rng.choice([0, 0, 1]),
+    ]
+    steps: list[Step] = [_allot(rng)] if leaning.narrow else []
+    if rng.random() < 0.2:
+        steps = _filled(rng, leaning, [*steps, Rise(rng.choice([1, 2, DELEGATING, COORDINATING]))], length // 3, makers)
+    steps.append(Rise())
+    while len(steps) < length:
+        steps += rng.choice([_rival_claims, _marked_twice])(rng, leaning) if rng.random() < 0.6 else []
+        steps = _filled(rng, leaning, steps, min(len(steps) + 20, length), makers)
+    if rng.random() < 0.3:
+        # Long entries: operations meet names that have become free and are not yet served.
+        steps = [replace(step, closes=False) if isinstance(step, Do) else step for step in steps]
+    return [*steps, Delete(1), *[Pass(600_000)] * 3] if leaning.deleted else steps
+
+
+def _filled(
+    rng: Random, leaning: Leaning, steps: list[Step], length: int, operations: list[Callable[[], Step]]
+) -> list[Step]:
+    makers: list[Callable[[], Step]] = [
+        *operations,
+        *[lambda: Pass(rng.choice(leaning.passes), rng.random() < 0.7)] * 5,
+        *[lambda: Again(rng.choice([0, 0, 0, 1, 2, 5, 9]))] * 2,
+        *[lambda: Look(rng.choice(LOOKS), rng.randrange(4), rng.randrange(4), _back(rng), rng.randrange(3))] * 2,
+        lambda: _rare(rng, leaning),
+    ]
+    while len(steps) < length:
+        steps += rng.choice(FRAGMENTS)(rng, leaning) if rng.random() < 0.05 else [rng.choice(makers)()]
+    return steps
+
+
+def _leaning(rng: Random) -> Leaning:
+    letting_go = [Kind.RELEASE] * rng.choice([2, 5])
+    taking = [Kind.FORCE] * rng.choice([0, 0, 1, 3])
+    letting_go += [Kind.RENEW] * rng.choice([0, 0, 2]) + [Kind.SETTLE] * rng.choice([0, 1, 3])
+    sessions = [Kind.OPEN] * rng.choice([0, 1, 2]) + [Kind.END] * rng.choice([0, 1, 2])
+    rest = [Kind.KEEPALIVE] * rng.choice([0, 1, 3]) + [Kind.CANCEL] * rng.choice([0, 1, 2])
+    modes = rng.choice(
+        [[0], [0, 1], [0, 2], [2], [1, 2], [0, 3], [3, 3, 0, 1], [0, 1, 2, 3], [0, 1, 2, 3], [0, 0, 0, 1, 2, 3]]
+    )
+    delegates = rng.random() < 0.25
+    return Leaning(
+        kinds=[Kind.ACQUIRE] * 8 + letting_go + taking + sessions + rest,
+        modes=modes if not delegates else [0],
+        names=rng.choice([[0], [0, 0, 1], [0, 1, 2]]),
+        waits=rng.choice([[0, 60_000], [0, 200, 700], [60_000], [200, 700, 60_000]]),
+        ttls=rng.choice([[1000], [300, 1000], [100, 300], [100, 1000, 60_000], [60_000]]),
+        passes=rng.choice([[1, 99, 100], [100, 200, 700], [100, 300, 1000], [1, 100, 60_000], [100, 1000, 600_000]]),
+        plain=rng.choice([0.2, 0.5, 1.0]) if not delegates else 1.0,
+        steals=rng.choice([0.0, 0.1, 0.5]),
+        sloppy=rng.choice([0.0, 0.05, 0.2]),
+        narrow=rng.random() < 0.3,
+        behalf=rng.choice([0.0, 0.0, 0.3]),
+        delegates=delegates,
+        deleted=rng.random() < 0.1,
+    )
+
+
+def _back(rng: Random) -> int:
+    return rng.choice([0, 0, 0, 0, 1, 1, 2, 3])
+
+
+def _tokens(rng: Random, leaning: Leaning, sloppy: bool) -> int:
+    """Of an acquire, as ``lockstep`` reads it: whether it asks for a delegated hold."""
+    if leaning.delegates:
+        return rng.choice([0, 2, 2, 3, 3])
+    return 4 if sloppy else _back(rng)
+
+
+def _do(rng: Random, leaning: Leaning) -> Do:
+    kind = rng.choice(leaning.kinds)
+    sloppy = rng.random() < leaning.sloppy
+    ttls = [*leaning.ttls, 99] if sloppy else leaning.ttls
+    options = _options(rng, leaning, kind, sloppy)
+    if options is not None and options.mode == Mode.CACHE:
+        ttls = [100, 300, 1000]
+    return Do(
+        kind=rng.choice([kind, kind, Kind.GET]) if sloppy else kind,
+        who=rng.choice([0, 1, 2, 0, 1, 2, 3, 4]),
+        name=rng.randrange(6) if sloppy else rng.choice(leaning.names),
+        lease=0 if rng.random() < leaning.plain else rng.choice([1, 1, 2]),
+        back=_back(rng) if kind != Kind.ACQUIRE else _tokens(rng, leaning, sloppy),
+        ttl=rng.choice(ttls),
+        wait=-1 if sloppy and rng.random() < 0.1 else rng.choice(leaning.waits),
+        options=options,
+        unanswered=_back(rng),
+        late=rng.random() < 0.06,
+        closes=rng.random() < 0.75,
+    )
+
+
+def _options(rng: Random, leaning: Leaning, kind: Kind, sloppy: bool) -> Options | None:
+    reason = "r" * 257 if sloppy and rng.random() < 0.2 else rng.choice(["", "deploy"])
+    if kind in (Kind.FORCE, Kind.END):
+        session = b"" if kind == Kind.FORCE or rng.random() < 0.4 else rng.choice(SESSIONS[:3])
+        return Options(session=session, now=rng.random() < 0.5, reason=reason)
+    if kind in (Kind.RENEW, Kind.KEEPALIVE):
+        return Options(session=rng.choice(SESSIONS)) if rng.random() < 0.4 else None
+    if kind == Kind.OPEN and sloppy:
+        return Options(session=rng.choice(SESSIONS), metadata=b"m" * rng.choice([4, 1024, 1025]))
+    mode = rng.choice(leaning.modes)
+    if kind != Kind.ACQUIRE or (mode == Mode.EXCLUSIVE and rng.random() < (0.8 if leaning.delegates else 0.3)):
+        return None
+    return Options(
+        mode=mode if not sloppy else rng.choice([mode, 4, -1]),
+        permits=rng.choice([1, 1, 2, 3]),
+        capacity=3 if rng.random() < 0.9 else rng.choice([2, 4, 1_000_001]),
+        metadata=rng.choice([b"", b"host-1"]) if not sloppy else b"m" * 1025,
+        lock_delay_ms=rng.choice([0, 0, 150]) if mode != Mode.CACHE or sloppy else 0,
+        reentrant=mode != Mode.CACHE and rng.random() < 0.3,
+        steal=mode != Mode.CACHE and rng.random() < leaning.steals,
+        now=rng.random() < 0.4,
+        reason=reason,
+        session=rng.choice(SESSIONS) if rng.random() < leaning.behalf else b"",
+        request=rng.choice(REQUESTS) if mode != Mode.CACHE and rng.random() < leaning.behalf else b"",
+    )
+
+
+def _like(rng: Random, leaning: Leaning, kind: Kind) -> Do:
+    return _do(rng, replace(leaning, kinds=[kind]))
+
+
+def _tree_lock(rng: Random, leaning: Leaning) -> Do:
+    step = _like(rng, leaning, Kind.ACQUIRE)
+    given, mode = step.options or Options(), rng.choice([Mode.TREE, Mode.TREE_SHARED]).value
+    options = Options(mode=mode, session=given.session, request=given.request, change=rng.choice([b"", b"key web"]))
+    if rng.random() < leaning.sloppy:
+        options.steal, options.reentrant, options.lock_delay_ms = given.steal, given.reentrant, given.lock_delay_ms
+        step = replace(step, name=rng.randrange(len(NAMES)))
+    return replace(step, options=options)
+
+
+def _claim(rng: Random, leaning: Leaning) -> Do:
+    step = _like(rng, leaning, Kind.CLAIM)
+    names = [NAMES[name] for name in rng.choices(leaning.names, k=rng.choice([1, 2, 3]))]
+    options = Options(metadata=rng.choice([b"", b"worker"]), lock_delay_ms=rng.choice([0, 0, 150]))
+    if rng.random() < leaning.sloppy:
+        options.cursor, options.steal = "\n".join(rng.sample(NAMES, rng.randrange(3))), rng.random() < 0.2
+        return replace(step, name=rng.randrange(len(NAMES)), options=options)
+    prefixes = [prefix for prefix in PREFIXES if names[0].startswith(prefix)]
+    prefix = rng.choice(prefixes) if prefixes and rng.random() < 0.5 else ""
+    options.cursor = "" if prefix else "\n".join(names)
+    return replace(step, name=NAMES.index(prefix), lease=0, options=options)
+
+
+def _mark(rng: Random, leaning: Leaning, kinds: list[MarkKind]) -> Do:
+    step = _like(rng, leaning, rng.choice([Kind.MARK] * 8 + [Kind.WITHDRAW] * 3 + [Kind.UNMARK]))
+    if step.kind != Kind.MARK:
+        return replace(step, back=rng.choice([0, 1, 1, 1, 2]))
+    fields = {"lease": rng.choice(kinds).value, "back": rng.randrange(3), "ttl": rng.choice([0, 0, 1, 300, 60_000])}
+    if rng.random() < leaning.sloppy:
+        fields[rng.choice(list(fields))] = rng.choice([-1, -(1 << 63), (1 << 64) - 1])
+    return replace(step, **fields)
+
+
+def _finish(rng: Random, leaning: Leaning) -> Do:
+    kind = rng.choice([MarkKind.WINDOW, MarkKind.OFFER] * 4 + [MarkKind.GATE]).value
+    return replace(_like(rng, leaning, Kind.FINISH), lease=kind, wait=rng.choice([0, 1, 2, 3, -1]))
+
+
+def _proclaim(rng: Random, leaning: Leaning) -> Do:
+    return replace(_like(rng, leaning, Kind.PROCLAIM), options=Options(metadata=rng.choice([b"", b"v", b"value"])))
+
+
+def _inspect(rng: Random, leaning: Leaning) -> Look:
+    kind = rng.choice([Kind.GET, Kind.LIST, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED])
+    name = rng.choice(leaning.names) if rng.random() < 0.8 else rng.randrange(len(NAMES))
+    return Look(kind, rng.randrange(4), name, limit=rng.randrange(3))
+
+
+def _allot(rng: Random) -> Allot:
+    return Allot(
+        rng.choice([1, 1, 2]), rng.choice([1, 2, 3, 100]), rng.choice([1, 2, 100]), rng.choice([1, 2, 100]),
+        rng.random() < 0.8, rng.choice([WIDE, WIDE, (rng.choice([0, 1, 2]), 300, 3), (2, 2000, 4)]),
+    )  # fmt: skip
+
+
+def _stray(rng: Random) -> Stray:
+    quota_share = QuotaShare(rng.choice([0, 1, 2]), 1 << 40, 0, 0, 0) if rng.random() < 0.5 else None
+    kind = rng.choice([Kind.ACQUIRE, Kind.ALLOT])
+    if rng.random() < 0.7:
+        return Stray(kind, rng.choice([1, 2, -1]), rng.choice([None, 0, 3]), quota_share)
+    # The service itself may say one thing alone, a good quota share, and that has a step of its own.
+    return Stray(Kind.ACQUIRE, 0, None, quota_share)
+
+
+def _rare(rng: Random, leaning: Leaning) -> Step:
+    rare: list[Step] = [
+        Elect(rng.random() < 0.4), Elect(), Swap(), Export(rng.choice([1, 100, 1000, 4000])),
+        Rise(), Join(rng.choice([1, 2, 3])), _allot(rng) if leaning.narrow else Swap(), _stray(rng), _stray(rng),
+    ]  # fmt: skip
+    if leaning.deleted:
+        rare += [Delete(rng.choice([1, 2, 2])), Delete(2), Pass(600_000), Pass(600_000)]
+    return rng.choice(rare)
+
+
+# Fragments: what takes several steps in a row of one client, which chance alone seldom gives.
+
+
+def _early_cancel(rng: Random, leaning: Leaning) -> list[Step]:
+    """A cancel that overtakes its acquire."""
+    who, name, lease = rng.randrange(4), rng.choice(leaning.names), rng.choice([0, 0, 1])
+    acquire = Do(Kind.ACQUIRE, who, name, lease, wait=rng.choice(leaning.waits), late=True, unanswered=1)
+    cancel = Do(Kind.CANCEL, who, name, lease, unanswered=rng.choice([1, 1, 2, 0]))
+    return [acquire, cancel, Again(rng.choice([1, 1, 0]))]
+
+
+def _reentry(rng: Random, leaning: Leaning) -> list[Step]:
+    """A session takes one name twice and lets go of it once or twice."""
+    who, name = rng.randrange(4), rng.choice(leaning.names)
+    opening = Do(Kind.OPEN, who, back=rng.randrange(3), ttl=rng.choice(leaning.ttls))
+    acquire = Do(Kind.ACQUIRE, who, name, 1, options=Options(reentrant=True), unanswered=rng.choice([0, 3]))
+    letting_go = Do(rng.choice([Kind.RELEASE, Kind.CANCEL]), who, name, 1, unanswered=rng.choice([0, 4]))
+    again: Step = letting_go if rng.random() < 0.5 else Again(0)
+    return [opening, acquire, acquire, letting_go, again]
+
+
+def _robbed_session(rng: Random, leaning: Leaning) -> list[Step]:
+    """A session that goes on living while one of its names is taken away."""
+    who, name, ttl = rng.randrange(3), rng.choice(leaning.names), rng.choice(leaning.ttls)
+    theft = Do(Kind.ACQUIRE, who + 1, name, wait=60_000, ttl=60_000, options=Options(steal=True))
+    taking = rng.choice(
+        [theft, Do(Kind.FORCE, who + 1, name), Do(Kind.END, who + 1, options=Options(session=SESSIONS[0]))]
+    )
+    alive: list[Step] = [Pass(ttl // 2), Do(Kind.KEEPALIVE, who, lease=1, ttl=ttl), Pass(ttl // 2), Pass(ttl // 2)]
+    return [Do(Kind.OPEN, who, ttl=ttl), Do(Kind.ACQUIRE, who, name, 1), taking, *alive]
+
+
+def _ended_while_it_waits(rng: Random, leaning: Leaning) -> list[Step]:
+    """Several wait for a name through a session, which somebody else ends before the name is let go."""
+    who, name = rng.randrange(3), rng.choice(leaning.names)
+    held = Do(Kind.ACQUIRE, who + 1, name, ttl=60_000, options=Options(steal=True, now=True))
+    waiting = Do(Kind.ACQUIRE, who, name, 1, wait=60_000)
+    ending = Do(Kind.END, who + 1, options=Options(session=SESSIONS[0], now=rng.random() < 0.3), closes=False)
+    return [Do(Kind.OPEN, who, ttl=60_000), held, waiting, waiting, ending, Do(Kind.RELEASE, who + 1, name)]
+
+
+def _back_from_deletion(rng: Random, leaning: Leaning) -> list[Step]:
+    """A client of a tenant that has just been deleted comes for the first time."""
+    if not leaning.deleted:
+        return []
+    tenant = rng.choice([1, 2])
+    return [Delete(tenant), Join(tenant)]
+
+
+def _delegated(rng: Random, leaning: Leaning) -> list[Step]:
+    """A free name is delegated, others need it, and its client answers, or another says what it knows."""
+    who, name = rng.randrange(3), rng.choice(leaning.names)
+    others = [
+        Do(Kind.ACQUIRE, who + 1, name, wait=rng.choice([0, 0, 60_000])),
+        Do(Kind.ACQUIRE, who + 2, name, options=Options(steal=True, now=rng.random() < 0.5)),
+        Do(Kind.FORCE, who + 1, name, back=_back(rng), options=Options(now=rng.random() < 0.5)),
+        Do(Kind.RELEASE, who + 1, name, back=_back(rng)),
+        Look(Kind.GET, who + 1, name),
+        Look(Kind.CHECK, who + 1, name, back=_back(rng)),
+        Pass(rng.choice([1, 700, 2000])),
+        Do(Kind.KEEPALIVE, who, ttl=60_000),
+    ]
+    answer = Do(
+        rng.choice([Kind.SETTLE, Kind.SETTLE, Kind.RELEASE]), who + rng.choice([0, 0, 1]), name, back=_back(rng)
+    )
+    freeing = Do(Kind.ACQUIRE, who, name, options=Options(steal=True, now=True))
+    letting_go = Do(Kind.RELEASE, who, name)
+    delegated = Do(Kind.ACQUIRE, who, name, back=rng.choice([2, 3]), ttl=rng.choice([1000, 60_000, 60_001]))
+    return [freeing, letting_go, delegated, *rng.choices(others, k=rng.randrange(1, 4)), answer]
+
+
+def _kept_by_another(rng: Random, leaning: Leaning) -> list[Step]:
+    """One client keeps alive, and lets go of, what another had."""
+    who, name = rng.randrange(3), rng.choice(leaning.names)
+    renewal = Do(Kind.RENEW, who + 1, name, ttl=1000)
+    freeing = Do(Kind.ACQUIRE, who, name, options=Options(steal=True, now=True))
+    between = [Pass(700), renewal, Do(Kind.RENEW, who + 2, name, ttl=1000), Do(Kind.KEEPALIVE, who), Swap()]
+    return [freeing, renewal, *rng.choices(between, k=rng.randrange(4)), Pass(700), Do(Kind.RELEASE, who + 1, name)]
+
+
+def _sealed(rng: Random, leaning: Leaning) -> list[Step]:
+    """A session is sealed, and then used under its own incarnation and under another."""
+    who, name = rng.randrange(3), rng.choice(leaning.names)
+    kinds = rng.choices([Kind.SEAL, Kind.KEEPALIVE, Kind.ACQUIRE, Kind.RENEW, Kind.END], k=4)
+    uses = [Do(kind, who + 1, name, options=Options(session=rng.choice(SEALED))) for kind in kinds]
+    return [Do(Kind.OPEN, who), Do(Kind.SEAL, who, back=_back(rng), options=Options(session=SEALED[0])), *uses]
+
+
+def _late_copies(rng: Random, leaning: Leaning) -> list[Step]:
+    """Copies of one request come while its hold or ticket ends and others take the name."""
+    who, name = rng.randrange(2), rng.choice(leaning.names)
+    options = Options(steal=rng.random() < 0.7, now=rng.random() < 0.3, request=REQUESTS[0])
+    copy = Do(Kind.ACQUIRE, who, name, back=1, wait=rng.choice([0, 200]), options=options)
+    other = Do(Kind.ACQUIRE, 2, name, wait=60_000)
+    between = [
+        other,
+        Do(Kind.RELEASE, 2, name),
+        Do(Kind.CANCEL, who, name),
+        Do(Kind.FORCE, 2, name),
+        Pass(1000),
+        Swap(),
+    ]
+    return [*rng.choices([other], k=rng.randrange(2)), copy, *rng.choices(between, k=rng.randrange(1, 4)), other, copy]
+
+
+def _rival_claims(rng: Random, leaning: Leaning) -> list[Step]:
+    """Holders, agents and negative caches have two names, and several claims wait for them."""
+    few = replace(leaning, names=rng.sample(leaning.names, 2), waits=[200, 60_000, 60_000])
+    ways = [None, None, Options(mode=Mode.CACHE.value), Options(lock_delay_ms=150)]
+    taken = [Do(Kind.ACQUIRE, 0, name, back=rng.choice([0, 2]), options=rng.choice(ways)) for name in few.names]
+    others = [_mark(rng, few, [MarkKind.OFFER]), *(_claim(rng, few) for _ in range(4))]
+    freeing = rng.choice([Do(Kind.RELEASE, 0, few.names[0]), Pass(1000)])
+    return [*taken, *rng.sample(others, len(others)), freeing]
+
+
+def _marked_twice(rng: Random, leaning: Leaning) -> list[Step]:
+    name, kind = rng.choice(leaning.names), rng.choice(list(MarkKind)).value
+    return [Do(Kind.MARK, who, name, kind, rng.randrange(3), rng.choice([0, 300, 1000])) for who in range(2)]
+
+
+FRAGMENTS = (
+    _early_cancel, _reentry, _robbed_session, _ended_while_it_waits, _back_from_deletion, _delegated, _delegated,
+    _kept_by_another, _sealed, _late_copies,
+)  # fmt: skip

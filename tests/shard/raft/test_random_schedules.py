@@ -1,0 +1,87 @@
+"""Random faults against random proposals: what was acknowledged stays, and every replica applies the same."""
+
+from __future__ import annotations
+
+from functools import cache
+
+import pytest
+
+from holdfast_shard.raft.log import Durability
+from holdfast_shard.raft.replication import Follower
+from tests.shard.raft.schedules import Schedule
+
+SEEDS = 20
+LONG_SEEDS = 2000
+BLOCK = 20
+"""Of long seeds in one test: each test costs every run of pytest a millisecond, also where it is left out."""
+
+
+@cache
+def reached_by(seed: int) -> tuple[int, int, int, int]:
+    """What a schedule of three nodes came to: entries acknowledged, leaders, snapshots installed and taken."""
+    schedule = Schedule(seed)
+    schedule.run(120)
+    replicas = [replica for node in schedule.cluster.alive() for replica in node.host.replicas.values()]
+    return (
+        len(schedule.acknowledged),
+        len(schedule.cluster.leaders),
+        sum(replica.snapshot_transfer.installed for replica in replicas),
+        sum(replica.compaction.taken for replica in replicas),
+    )
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_schedule_of_three(seed: int) -> None:
+    reached_by(seed)
+
+
+@pytest.mark.parametrize("seed", range(10_000, 10_000 + SEEDS // 4))
+def test_schedule_of_five(seed: int) -> None:
+    Schedule(seed, size=5).run(120)
+
+
+@pytest.mark.parametrize("seed", range(20_000, 20_000 + SEEDS // 4))
+def test_schedule_of_several_groups_on_four_nodes(seed: int) -> None:
+    Schedule(seed, groups={1: [1, 2, 3], 2: [2, 3, 4], 3: [1, 3, 4], 4: [4]}).run(120)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(100_000, 100_000 + LONG_SEEDS, BLOCK))
+def test_many_schedules(first: int) -> None:
+    for seed in range(first, first + BLOCK):
+        try:
+            Schedule(seed, size=3 if seed % 3 else 5).run(150)
+        except Exception as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+
+def test_the_schedules_reach_what_they_are_meant_to_reach() -> None:
+    acknowledged, elections, installed, taken = map(sum, zip(*map(reached_by, range(15)), strict=True))
+    assert acknowledged > 1000
+    assert elections > 50
+    assert installed >= 3
+    assert taken >= 15
+
+
+@pytest.mark.seeds_bugs
+@pytest.mark.parametrize(
+    ("owner", "name", "replacement", "likely"),
+    [
+        (Follower, "committable", lambda self, term, commit: commit, 0),
+        (Durability, "term_is_durable", lambda self: True, 32),
+    ],
+    ids=["commits what was not matched", "votes before the vote is durable"],
+)
+def test_the_schedules_catch_a_mutant(
+    owner: type, name: str, replacement: object, likely: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """``likely`` is the first seed that found it when this was written."""
+    monkeypatch.setattr(owner, name, replacement)
+    for seed in (likely, *range(300)):
+        try:
+            Schedule(seed).run(120)
+        except AssertionError:
+            return
+    pytest.fail("300 schedules found nothing")

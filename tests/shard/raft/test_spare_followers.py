@@ -1,0 +1,106 @@
+"""Followers that the majority does without get entries in batches, and take over when they are needed."""
+
+from collections import Counter
+
+import pytest
+
+from holdfast_shard.raft.elections import LAGGING_ENTRIES
+from holdfast_shard.raft.messages import Append, decode
+from tests.shard.raft.cluster import TEST_CONFIG, Cluster
+
+LAG_S = TEST_CONFIG.spare_lag_s
+ROUND_TRIP_S = 0.00101
+
+
+def busy(size=3):
+    """A cluster in the midst of a row of entries, its leader, and its followers from the fastest to the slowest."""
+    cluster = Cluster(size)
+    leader = cluster.elect()
+    followers = [node for node in cluster.nodes.values() if node is not leader]
+    for node in followers[size // 2 :]:
+        node.sync_delay_s = 0.000001
+    cluster.settle()
+    cluster.run(LAG_S)
+    commit_times(cluster, 23)
+    assert followers[-1].host.replicas[1].last_index < leader.host.replicas[1].commit_index
+    return cluster, leader, followers
+
+
+def commit_times(cluster, count):
+    times = []
+    for _ in range(count):
+        began = cluster.now
+        cluster.put(b"x")
+        times.append(cluster.now - began)
+    return times
+
+
+@pytest.mark.parametrize("size", [3, 4, 5])
+def test_only_a_majority_gets_each_entry_alone_and_no_commit_waits(size):
+    cluster, _, followers = busy(size)
+    appends = Counter()
+
+    def count(source, target, message):
+        appends[target] += sum(isinstance(part, Append) for part in decode(message).messages)
+        return True
+
+    cluster.filter = count
+    assert max(commit_times(cluster, 100)) <= ROUND_TRIP_S
+    assert [appends[node.number] for node in followers[: size // 2]] == [100] * (size // 2)
+    assert all(9 <= appends[node.number] <= 11 for node in followers[size // 2 :])
+
+
+def test_a_spare_follower_gets_the_last_entries_in_time():
+    cluster, leader, (_, spare) = busy()
+    cluster.run(LAG_S)
+    assert spare.host.replicas[1].last_index == leader.host.replicas[1].last_index
+
+
+def test_after_a_pause_all_get_an_entry_at_once():
+    cluster, _, (_, spare) = busy()
+    cluster.run(2 * LAG_S)
+    assert cluster.put(b"y").index == spare.host.replicas[1].last_index
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_a_follower_that_falls_silent_delays_one_commit(size):
+    cluster, _, followers = busy(size)
+    cluster.isolate(followers[0].number)
+    first, *later = commit_times(cluster, 30)
+    assert first <= LAG_S + ROUND_TRIP_S
+    assert max(later) <= ROUND_TRIP_S
+
+
+def test_a_follower_whose_connection_breaks_delays_none():
+    cluster, _, (fast, _) = busy()
+    cluster.crash(fast.number)
+    assert max(commit_times(cluster, 30)) <= ROUND_TRIP_S
+
+
+def test_a_follower_that_becomes_slow_becomes_the_spare_one():
+    cluster, _, (fast, _) = busy()
+    fast.sync_delay_s = 0.002
+    assert max(commit_times(cluster, 40)[10:]) <= ROUND_TRIP_S
+
+
+def test_leadership_goes_to_a_spare_follower_without_its_lag():
+    cluster, leader, (_, spare) = busy()
+    leader.host.transfer(1, spare.number, cluster.now)
+    cluster.run_until(lambda: cluster.leader() is spare, 4 * ROUND_TRIP_S)
+
+
+def test_a_follower_with_a_backlog_does_not_wait_for_a_spare_one_to_be_elected(monkeypatch):
+    cluster, leader, (fast, spare) = busy()
+    monkeypatch.setattr(fast.host.replicas[1].durability, "appliable", lambda commit: 1)
+    commit_times(cluster, LAGGING_ENTRIES + 4)
+    assert spare.host.replicas[1].last_index < fast.host.replicas[1].last_index
+    cluster.crash(leader.number)
+    cluster.run_until(lambda: fast.host.replicas[1].engine.leading, TEST_CONFIG.broken_link_s + 3 * ROUND_TRIP_S)
+
+
+def test_what_a_spare_follower_lacks_survives_the_leader():
+    cluster, leader, (_, spare) = busy()
+    cluster.crash(leader.number)
+    cluster.elect(limit_s=2 * TEST_CONFIG.broken_link_s)
+    cluster.settle()
+    assert cluster.machine(spare.number).payloads() == [b"x"] * 23

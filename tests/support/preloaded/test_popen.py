@@ -1,0 +1,57 @@
+"""What a test starts of Holdfast's is a process like any other, though it is a copy of one."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from holdfast.cluster import Guardian
+from tests.cli.processes import gone, wait_until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere each is a new interpreter")
+
+WORDS = [sys.executable, "-m", "holdfast.bench.load"]
+"""Waits for a line on standard input."""
+
+
+def started(directory: Path, **options: object) -> subprocess.Popen[str]:
+    process: subprocess.Popen[str] = subprocess.Popen(  # type: ignore[call-overload]
+        WORDS, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=directory,
+        **options,
+    )  # fmt: skip
+    # A copy is what it is to be a moment after it was started, as is a new interpreter.
+    wait_until(lambda: Path(f"/proc/{process.pid}/cmdline").read_text().rstrip("\0").split("\0") == WORDS, "its words")
+    return process
+
+
+def test_it_is_a_child_with_words_directory_group_and_end_of_its_own(tmp_path: Path) -> None:
+    with started(tmp_path, start_new_session=True) as process:
+        about = Path(f"/proc/{process.pid}")
+        assert about.joinpath("cwd").resolve() == tmp_path
+        parent, group, session = about.joinpath("stat").read_text().rpartition(")")[2].split()[1:4]
+        assert (int(parent), int(group), int(session)) == (os.getpid(), process.pid, process.pid)
+        process.kill()
+        assert process.wait(15) == -signal.SIGKILL
+    with started(tmp_path, process_group=0) as process:
+        assert os.getpgid(process.pid) == process.pid
+        said, why = process.communicate("nonsense\n", timeout=10)
+        assert (process.returncode, said) == (1, "")
+        assert why.startswith("Traceback")
+        assert "JSON is malformed" in why
+
+
+def test_its_guardian_ends_it(tmp_path: Path) -> None:
+    guardian = Guardian()
+    with started(tmp_path, start_new_session=True, preexec_fn=guardian.enlist) as process:
+        guardian.close()
+        wait_until(lambda: gone(process.pid), "its end")
+
+
+def test_who_needs_an_interpreter_of_its_own_gets_one(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import os\n\nos._exit(7)\n")
+    assert subprocess.run(WORDS, env={**os.environ, "PYTHONPATH": str(tmp_path)}, check=False).returncode == 7

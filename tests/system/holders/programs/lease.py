@@ -1,0 +1,170 @@
+"""What the programs for HTTP and gRPC share. They follow ``docs/http.md`` and ``docs/grpc.md`` and use no SDK.
+
+SIGUSR1 after the end of the work sends a late copy of the acquire request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+import time
+import uuid
+
+from tests.system.holders.programs.report import CLEAN_UP_S, STEP_S, await_end_of_input, parser, report
+
+CALL_S = 5
+PAUSE_S = 0.1
+RENEW_S = 0.7
+PATIENCE_S = 15
+
+
+class TryAgain(Exception):
+    """There was no response, or one that asks the client to send the request again."""
+
+
+class Refused(Exception):
+    def __init__(self, code, definite):
+        super().__init__(code)
+        self.code = code
+        self.definite = definite
+
+
+def repeat(call, seconds):
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            return call()
+        except TryAgain:
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(PAUSE_S)
+
+
+class Lease:
+    """One lock and its deadline. Subclasses send the requests."""
+
+    def __init__(self, options):
+        self.options = options
+        self.request_id = uuid.uuid4().hex
+        self.token = 0
+        self.deadline = 0.0
+        self.loss = ""
+        self.is_over = threading.Event()
+
+    def open(self):
+        """Prepare the acquire."""
+
+    def acquire(self):
+        """Send the acquire request once, and set ``token``."""
+        raise NotImplementedError
+
+    def keep(self):
+        """Extend ``deadline`` once, or set ``loss``."""
+        raise NotImplementedError
+
+    def release(self):
+        raise NotImplementedError
+
+    def close(self):
+        self.is_over.set()
+
+    def extend(self, deadline):
+        self.deadline = max(self.deadline, deadline)
+
+    def start_keeping(self):
+        threading.Thread(target=self._keep_until_over, daemon=True).start()
+
+    def _keep_until_over(self):
+        while not self.is_over.is_set():
+            try:
+                self.keep()
+            except TryAgain:
+                time.sleep(PAUSE_S)
+            except Refused as error:
+                if error.code not in ("unauthenticated", "forbidden"):  # these leave the last deadline valid
+                    self.loss = error.code
+                return
+
+
+class SessionLease(Lease):
+    """A lock whose deadline is that of its session."""
+
+    def __init__(self, options):
+        super().__init__(options)
+        self.session = ""
+        self._lost = {}
+        self._granted_at = 0.0
+
+    def note_grant(self, token):
+        self._granted_at = time.monotonic()
+        self.token = token
+        self.loss = self.loss or self._lost.get(token, "")
+
+    def note_keepalive(self, sent_at, lost, more_lost, held):
+        """Apply the losses in a response. ``lost`` maps tokens to reasons, and ``held`` is a list of tokens."""
+        self._lost.update(lost)
+        if self.token in self._lost:
+            self.loss = self._lost[self.token]
+        elif more_lost and self.token and self._granted_at < sent_at and self.token not in held:
+            self.loss = "unlisted"
+
+
+def work(lease):
+    """Work under the lock, and return whether it was held to the end."""
+    while not lease.options.finish.exists():
+        now, deadline = time.monotonic(), lease.deadline
+        if lease.loss or now >= deadline:
+            reason = lease.loss or "expired"
+            report("lost", "response", "" if reason == "lock-lost" else reason)  # A refused renewal has no reason.
+            return False
+        report("relies", deadline, at=now)
+        time.sleep(STEP_S)
+    return True
+
+
+def hold(lease):
+    try:
+        repeat(lease.open, PATIENCE_S)
+        repeat(lease.acquire, lease.options.wait + PATIENCE_S)
+    except KeyboardInterrupt:
+        return "cancelled"
+    except Refused as error:
+        return "timeout" if error.code == "lock-timeout" and error.definite else f"error {error.code}"
+    report("granted", lease.token)
+    if not isinstance(lease, SessionLease):
+        lease.start_keeping()
+    was_kept = work(lease)
+    time.sleep(CLEAN_UP_S)
+    report("stopped")
+    try:
+        repeat(lease.release, PATIENCE_S)
+    except (TryAgain, Refused) as error:
+        if was_kept:
+            return f"error {error!r}"
+    return "ok" if was_kept else "lost"
+
+
+def send_late_copy(lease):
+    try:
+        repeat(lease.acquire, PATIENCE_S)
+    except Refused as error:
+        report("repeated", error.code)
+    else:
+        report("repeated", "granted", lease.token)
+
+
+def main(kinds):
+    arguments = parser()
+    arguments.add_argument("--kind", required=True, choices=kinds)
+    arguments.add_argument("--steal", action="store_true")
+    options = arguments.parse_args()
+    lease = kinds[options.kind](options)
+    outcome = hold(lease)
+    if not isinstance(lease, SessionLease):
+        lease.is_over.set()
+    signal.signal(signal.SIGUSR1, lambda *_: send_late_copy(lease))
+    report("ended", outcome)
+    await_end_of_input()
+    with contextlib.suppress(TryAgain, Refused):
+        lease.close()

@@ -1,0 +1,134 @@
+"""Hold a lock over gRPC."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from datetime import timedelta
+
+import grpc
+from google.rpc import error_details_pb2, status_pb2
+
+from holdfast.v1 import locks_pb2, locks_pb2_grpc, sessions_pb2, sessions_pb2_grpc, types_pb2
+from tests.system.holders.programs.lease import CALL_S, RENEW_S, Lease, Refused, SessionLease, TryAgain, main
+
+RECONNECT = [(f"grpc.{which}_reconnect_backoff_ms", 200) for which in ("initial", "max")]
+CHANNEL = grpc.insecure_channel(os.environ["HOLDFAST_GRPC"], [*RECONNECT, ("grpc.enable_http_proxy", 0)])
+LOCKS = locks_pb2_grpc.LockServiceStub(CHANNEL)
+SESSIONS = sessions_pb2_grpc.SessionServiceStub(CHANNEL)
+METADATA = [("authorization", f"Bearer {os.environ['HOLDFAST_API_KEY']}")]
+
+
+@contextlib.contextmanager
+def translated_errors():
+    try:
+        yield
+    except grpc.RpcError as error:
+        trailers = dict(error.trailing_metadata() or ())
+        may_pass = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+        if may_pass or "holdfast-code" not in trailers:
+            raise TryAgain from error
+        info = error_details_pb2.ErrorInfo()
+        for detail in status_pb2.Status.FromString(trailers["grpc-status-details-bin"]).details:
+            detail.Unpack(info)
+        raise Refused(trailers["holdfast-code"], info.metadata["definite"] == "true") from error
+
+
+def call(method, request, wait_s=0):
+    pending = method.future(request, timeout=wait_s + CALL_S, metadata=METADATA)
+    try:
+        with translated_errors():
+            return pending.result()
+    finally:
+        pending.cancel()
+
+
+def seconds(duration):
+    return duration.ToTimedelta().total_seconds()
+
+
+def acquire(lease, **fields):
+    options = lease.options
+    wait = timedelta(seconds=options.wait)
+    request = locks_pb2.AcquireRequest(
+        name=options.name, wait=wait, steal=options.steal, request_id=lease.request_id, **fields
+    )
+    grant = call(LOCKS.Acquire, request, options.wait).grant
+    return grant, types_pb2.GrantRef(lock_id=grant.lock_id)
+
+
+class Renewed(Lease):
+    """``Acquire``, ``Renew`` and ``Release``."""
+
+    def acquire(self):
+        sent_at = time.monotonic()
+        grant, self._grant = acquire(self, ttl=timedelta(seconds=self.options.ttl))
+        self.token = grant.token
+        self.extend(sent_at + seconds(grant.expires_in))
+
+    def keep(self):
+        sent_at = time.monotonic()
+        renewed = call(LOCKS.Renew, locks_pb2.RenewRequest(grant=self._grant, ttl=timedelta(seconds=self.options.ttl)))
+        self.extend(sent_at + seconds(renewed.expires_in))
+        self.is_over.wait(RENEW_S)
+
+    def release(self):
+        call(LOCKS.Release, locks_pb2.ReleaseRequest(grant=self._grant))
+
+
+class KeptAlive(SessionLease):
+    """A session that ``KeepAlive`` extends."""
+
+    def open(self):
+        sent_at, ttl = time.monotonic(), timedelta(seconds=self.options.ttl)
+        created = call(SESSIONS.Create, sessions_pb2.CreateRequest(ttl=ttl, request_id=f"session-{self.request_id}"))
+        self.session, self._seen = created.session, created.seen
+        self.extend(sent_at + seconds(created.expires_in))
+        self.start_keeping()
+
+    def acquire(self):
+        grant, self._grant = acquire(self, session=self.session)
+        self.note_grant(grant.token)
+
+    def keep(self):
+        sent_at = time.monotonic()
+        kept = call(SESSIONS.KeepAlive, sessions_pb2.KeepAliveRequest(session=self.session, seen=self._seen))
+        self._note_losses(sent_at, kept)
+        self._seen = kept.seen
+        self.extend(sent_at + seconds(kept.expires_in))
+        self.is_over.wait(RENEW_S)
+
+    def _note_losses(self, sent_at, response):
+        lost = {lock.token: types_pb2.EndReason.Name(lock.reason).split("_", 2)[2].lower() for lock in response.lost}
+        self.note_keepalive(sent_at, lost, response.more_lost, [lock.token for lock in response.held.locks])
+
+    def release(self):
+        call(LOCKS.Release, locks_pb2.ReleaseRequest(grant=self._grant))
+
+    def close(self):
+        super().close()
+        call(SESSIONS.End, sessions_pb2.EndRequest(session=self.session))
+
+
+class Attached(KeptAlive):
+    """A session that an ``Attach`` stream extends. When the stream breaks, it attaches again."""
+
+    def keep(self):
+        sent_at = []
+
+        def numbered_messages():
+            while True:
+                sent_at.append(time.monotonic())
+                yield sessions_pb2.AttachRequest(session=self.session, number=len(sent_at))
+                if self.is_over.wait(RENEW_S):
+                    return
+
+        with translated_errors():
+            for response in SESSIONS.Attach(numbered_messages(), metadata=METADATA):
+                self._note_losses(sent_at[0], response)
+                self.extend(sent_at[response.number - 1] + seconds(response.expires_in))
+
+
+if __name__ == "__main__":
+    main({"renew": Renewed, "keepalive": KeptAlive, "attach": Attached})

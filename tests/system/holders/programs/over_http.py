@@ -1,0 +1,188 @@
+"""Hold a lock over HTTP."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import time
+from http.client import HTTPConnection, HTTPException
+
+from tests.system.holders.programs.lease import CALL_S, RENEW_S, Lease, Refused, SessionLease, TryAgain, main
+
+DELIVERY_S = 1.0
+"""How long an event may be under way. A hold that hanging up releases is safe only if there is such a bound."""
+
+
+def connect(timeout_s):
+    return HTTPConnection(os.environ["HOLDFAST_HTTP_URL"].removeprefix("http://"), timeout=timeout_s)
+
+
+@contextlib.contextmanager
+def network_errors():
+    try:
+        yield
+    except (OSError, HTTPException) as error:
+        raise TryAgain from error
+
+
+def send(connection, path, body, request_id="", method="POST"):
+    headers = {"Authorization": f"Bearer {os.environ['HOLDFAST_API_KEY']}", "Content-Type": "application/json"}
+    if request_id:
+        headers["Idempotency-Key"] = request_id
+    connection.request(method, path, None if body is None else json.dumps(body), headers)
+    response = connection.getresponse()
+    if response.status in (429, 503, 504):
+        raise TryAgain(response.read())
+    if response.status >= 400:
+        problem = json.load(response)
+        raise Refused(problem["code"], problem["definite"])
+    return response
+
+
+def call(path, body, request_id="", *, wait_s=0, method="POST"):
+    with network_errors(), contextlib.closing(connect(wait_s + CALL_S)) as connection:
+        return json.load(send(connection, path, body, request_id, method))
+
+
+def acquire_request(options, **fields):
+    return {"name": options.name, "wait_ms": options.wait * 1000, "steal": options.steal, **fields}
+
+
+class Renewed(Lease):
+    """``/v1/acquire``, ``/v1/renew`` and ``/v1/release``."""
+
+    def acquire(self):
+        sent_at, request = time.monotonic(), acquire_request(self.options, ttl_ms=self.options.ttl * 1000)
+        grant = call("/v1/acquire", request, self.request_id, wait_s=self.options.wait)
+        self.token, self._lock_id = grant["token"], grant["lock_id"]
+        self.extend(sent_at + grant["expires_in_ms"] / 1000)
+
+    def keep(self):
+        sent_at = time.monotonic()
+        renewed = call("/v1/renew", {"lock_id": self._lock_id, "ttl_ms": self.options.ttl * 1000})
+        self.extend(sent_at + renewed["expires_in_ms"] / 1000)
+        self.is_over.wait(RENEW_S)
+
+    def release(self):
+        call("/v1/release", {"lock_id": self._lock_id})
+
+
+class Session(SessionLease):
+    def open(self):
+        sent_at = time.monotonic()
+        created = call("/v1/sessions", {"ttl_ms": self.options.ttl * 1000}, f"session-{self.request_id}")
+        self.session, self._seen = created["session"], created["seen"]
+        self.extend(sent_at + created["expires_in_ms"] / 1000)
+        self.start_keeping()
+
+    def acquire(self):
+        request = acquire_request(self.options, session=self.session)
+        grant = call("/v1/acquire", request, self.request_id, wait_s=self.options.wait)
+        self._lock_id = grant["lock_id"]
+        self.note_grant(grant["token"])
+
+    def keep(self):
+        sent_at = time.monotonic()
+        kept = call(f"/v1/sessions/{self.session}/keepalive", {"seen": self._seen})
+        lost = {lock["token"]: lock["reason"] for lock in kept.get("lost", ())}
+        self.note_keepalive(sent_at, lost, kept.get("more_lost"), [lock["token"] for lock in kept.get("locks") or ()])
+        self._seen = kept["seen"]
+        self.extend(sent_at + kept["expires_in_ms"] / 1000)
+        self.is_over.wait(RENEW_S)
+
+    def release(self):
+        call("/v1/release", {"lock_id": self._lock_id})
+
+    def close(self):
+        super().close()
+        call(f"/v1/sessions/{self.session}", None, method="DELETE")
+
+
+class Stream:
+    """The server-sent events in the response to one request."""
+
+    def __init__(self, path, body, request_id="", *, wait_s=0):
+        self.sent_at = time.monotonic()
+        self._connection = connect(wait_s + CALL_S)
+        with network_errors(), contextlib.ExitStack() as unless_open:
+            unless_open.callback(self._connection.close)
+            self._connection.connect()
+            self._socket = self._connection.sock
+            self._response = send(self._connection, path, body, request_id)
+            unless_open.pop_all()
+
+    def next_event(self, timeout_s):
+        event = ""
+        with network_errors():
+            self._socket.settimeout(timeout_s)
+            for line in self._response:
+                field, _, value = line.decode().strip().partition(": ")
+                if field == "event":
+                    event = value
+                elif field == "data":
+                    return event, json.loads(value)
+        raise TryAgain("the stream has ended")
+
+    def hang_up(self):
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+
+def check_kept(event, data):
+    if event != "kept":
+        raise Refused(data.get("reason") or data["code"], definite=False)
+
+
+class HangUp(Lease):
+    """``/v1/hold`` in the mode in which hanging up releases the lock. Times count from the arrival of an event."""
+
+    def acquire(self):
+        request = acquire_request(self.options, ttl_ms=self.options.ttl * 1000)
+        self._stream = Stream("/v1/hold", request, wait_s=self.options.wait)
+        _, grant = self._stream.next_event(CALL_S)
+        self.token = grant["token"]
+        self.extend(time.monotonic() - DELIVERY_S + min(grant["expires_in_ms"] / 1000, self.options.ttl))
+
+    def keep(self):
+        try:
+            event, data = self._stream.next_event(self.options.ttl)
+        except TryAgain:
+            raise Refused("disconnected", definite=False) from None
+        check_kept(event, data)
+        self.extend(time.monotonic() - DELIVERY_S + data["expires_in_ms"] / 1000)
+
+    def release(self):
+        self._stream.hang_up()
+
+
+class Resumable(Lease):
+    """``/v1/hold`` in the mode in which the hold outlasts its connection. Times count from the stream's request."""
+
+    def acquire(self):
+        request = acquire_request(self.options, ttl_ms=self.options.ttl * 1000, resumable=True)
+        self._stream = Stream("/v1/hold", request, self.request_id, wait_s=self.options.wait)
+        _, grant = self._stream.next_event(CALL_S)
+        self.token, self._proof = grant["token"], {"lock_id": grant["lock_id"], "secret": grant["secret"]}
+        self.extend(self._stream.sent_at + grant["expires_in_ms"] / 1000)
+
+    def keep(self):
+        stream, self._stream = self._stream, None
+        stream = stream or Stream("/v1/hold/resume", {**self._proof, "ttl_ms": self.options.ttl * 1000})
+        try:
+            while not self.is_over.is_set():
+                event, data = stream.next_event(max((self.deadline - time.monotonic()) / 2, RENEW_S))
+                if data.get("reason") == "left":
+                    return
+                check_kept(event, data)
+                self.extend(stream.sent_at + data["expires_in_ms"] / 1000)
+        finally:
+            stream.hang_up()
+
+    def release(self):
+        call("/v1/release", self._proof)
+
+
+if __name__ == "__main__":
+    main({"renew": Renewed, "session": Session, "hang_up": HangUp, "resumable": Resumable})

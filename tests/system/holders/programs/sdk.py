@@ -1,0 +1,202 @@
+"""Hold a lock, a session's lock or a recipe with the SDK.
+
+SIGUSR1 closes the client from another thread or task. After SIGUSR2, other threads or tasks use other locks through the
+same client, and the program then reports ``shared``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import holdfast
+import holdfast.sync
+from tests.system.holders.programs.report import CLEAN_UP_S, STEP_S, await_end_of_input, parser, report
+
+TIMEOUT_S = 15
+OTHER_NAMES = [f"other/{number}" for number in range(20)]
+WINDOW_S = 0.2
+"""Shorter than any run, so that every caller of ``once`` is due."""
+SIGNALS_S = 3
+"""How long a program that has seen a loss waits for the other signals of that loss."""
+
+
+def make_lock(client, session, options):
+    name, times = options.name, {"ttl": options.ttl, "wait": options.wait}
+    match options.kind:
+        case "session":
+            return session.lock(name, wait=options.wait)
+        case "once" | "once_without_retry":
+            return client.once(name, every=WINDOW_S, retry=options.kind == "once", **times)
+        case "claim":
+            return client.claim_any(prefix=name.rpartition("/")[0] + "/", **times)
+        case "claim_by_name":
+            return client.claim_any([name], **times)
+        case "lock_all":
+            return client.lock_all([name, "another"], **times)
+        case "election":
+            return client.election(name, ttl=options.ttl).campaign(wait=options.wait)
+        case _:
+            return client.lock(name, tree=options.kind == "tree", **times)
+
+
+def report_grant(lock, options):
+    report("granted", lock.tokens[options.name] if options.kind == "lock_all" else lock.token)
+
+
+def check_held(lock):
+    now = time.monotonic()
+    if left := lock.held and lock.remaining():
+        report("relies", now + left, at=now)
+        return True
+    report("lost", "held")
+    return False
+
+
+def on_lost(reason):
+    report("lost", "on_lost", reason.name.lower())
+
+
+@contextlib.contextmanager
+def reporting_outcome():
+    try:
+        yield
+    except holdfast.LockLost as error:
+        report("ended", "lost", error.reason.name.lower())
+    except holdfast.LockTimeout as error:
+        report("ended", "timeout" if error.definite else "error: the timeout is not definite")
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        report("ended", "cancelled")
+    except holdfast.HoldfastError as error:
+        report("ended", "error", repr(error))
+    else:
+        report("ended", "ok")
+
+
+async def work_in_task(lock, options):
+    report_grant(lock, options)
+    lock.on_lost(on_lost)
+
+    async def await_loss(lost):
+        reason = await lost
+        report("lost", "lost", reason.name.lower())
+
+    listener = asyncio.create_task(await_loss(lock.lost))
+    try:
+        while not options.finish.exists():
+            if not check_held(lock):
+                await asyncio.sleep(SIGNALS_S)
+                break
+            await asyncio.sleep(STEP_S)
+        await asyncio.sleep(CLEAN_UP_S)
+    except asyncio.CancelledError:
+        report("lost", "cancellation")
+        check_held(lock)
+        await asyncio.sleep(CLEAN_UP_S)
+        raise
+    finally:
+        listener.cancel()
+        report("stopped")
+    if options.kind == "claim":
+        await lock.done()
+
+
+async def run_tasks(options):
+    async def hold():
+        with reporting_outcome():
+            async with make_lock(client, session, options) as lock:
+                await work_in_task(lock, options)
+
+    async def use_lock(name):
+        async with client.lock(name, ttl=options.ttl):
+            await asyncio.sleep(STEP_S / 10)
+
+    async def share():
+        await asyncio.gather(*map(use_lock, OTHER_NAMES))
+        report("shared")
+
+    loop, tasks = asyncio.get_running_loop(), []
+    client = await holdfast.connect(timeout=TIMEOUT_S)
+    session = client.session(ttl=options.ttl) if options.kind == "session" else None
+    holding = asyncio.create_task(hold())
+    loop.add_signal_handler(signal.SIGINT, holding.cancel)
+    loop.add_signal_handler(signal.SIGUSR1, lambda: tasks.append(asyncio.create_task(client.close())))
+    loop.add_signal_handler(signal.SIGUSR2, lambda: tasks.append(asyncio.create_task(share())))
+    await holding
+    await asyncio.to_thread(await_end_of_input)
+    await client.close()
+
+
+def work_in_thread(lock, options):
+    """A program that polls or listens does only that until the loss, because each can hide a fault of the other."""
+    report_grant(lock, options)
+    if options.style == "polls":
+        while (is_held := check_held(lock)) and not options.finish.exists():
+            time.sleep(STEP_S)
+        if not is_held:
+            lock.on_lost(on_lost)
+            if lock.lost.wait(SIGNALS_S):
+                report("lost", "lost")
+    else:
+        lock.on_lost(on_lost)
+        lost = lock.lost
+        check_held(lock)
+        while not (is_lost := lost.wait(STEP_S)) and not options.finish.exists():
+            if options.style == "both" and not check_held(lock):
+                is_lost = lost.wait(SIGNALS_S)
+                break
+        if is_lost:
+            report("lost", "lost")
+            check_held(lock)
+    time.sleep(CLEAN_UP_S)
+    report("stopped")
+    if options.kind == "claim":
+        lock.done()
+
+
+def run_threads(options):
+    def use_lock(name):
+        with client.lock(name, ttl=options.ttl):
+            time.sleep(STEP_S / 10)
+
+    def act_on_signal():
+        if signal.sigwait(signals) == signal.SIGUSR1:
+            client.close()
+            return
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(use_lock, OTHER_NAMES))
+        report("shared")
+
+    signals = {signal.SIGUSR1, signal.SIGUSR2}
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    client = holdfast.sync.connect(timeout=TIMEOUT_S)
+    threading.Thread(target=act_on_signal, daemon=True).start()
+    session = client.session(ttl=options.ttl) if options.kind == "session" else None
+    with reporting_outcome():
+        # An agent keeps a lock that its machine has used before, and makes the next grant itself.
+        for _ in range(2 if options.kind == "reused" else 0):
+            if earlier := client.try_lock(options.name, ttl=options.ttl):
+                earlier.release()
+        with make_lock(client, session, options) as lock:
+            work_in_thread(lock, options)
+    await_end_of_input()
+    client.close()
+
+
+def main():
+    arguments = parser()
+    arguments.add_argument("--kind", required=True)
+    arguments.add_argument("--style", required=True, choices=("asyncio", "polls", "listens", "both"))
+    options = arguments.parse_args()
+    if options.style == "asyncio":
+        asyncio.run(run_tasks(options))
+    else:
+        run_threads(options)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,43 @@
+"""The table in ``docs/guarantees.md`` and the list of exemptions say what the suite runs."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from .matrix import EXEMPTIONS
+from .page import GUARANTEES, scenario_counts, table
+from .scenarios import SCENARIOS
+from .ways import CLIENTS, ROOT, WAYS
+
+PAGE = ROOT / "docs" / "guarantees.md"
+
+
+def test_page_has_the_table_of_what_the_suite_runs() -> None:
+    assert f"\n\n{table()}\n" in PAGE.read_text(), "replace it with the output of: python -m tests.system.holders.page"
+
+
+def test_table_has_a_column_for_each_guarantee() -> None:
+    numbered = re.findall(r"^\d+\. \*\*", PAGE.read_text().partition("\n## ")[0], re.MULTILINE)
+    assert len(numbered) == len(GUARANTEES)
+
+
+def test_every_guarantee_is_checked_for_every_way_that_gives_it() -> None:
+    unchecked = [
+        (row, GUARANTEES[column])
+        for row, counts in scenario_counts().items()
+        for column, count in enumerate(counts)
+        if not count
+    ]
+    assert unchecked == [("`/v1/hold`, hang up to release", "once")]
+
+
+def test_every_one_file_client_is_a_way() -> None:
+    assert {folder.name for folder in CLIENTS.iterdir() if folder.is_dir()} <= {way.id for way in WAYS}
+
+
+@pytest.mark.parametrize("exemption", EXEMPTIONS, ids=lambda exemption: exemption.scenarios[0])
+def test_exemption_names_real_scenarios_and_covers_some_ways(exemption) -> None:
+    assert set(exemption.scenarios) <= {scenario.id for scenario in SCENARIOS}
+    assert 0 < sum(map(exemption.covers, WAYS)) < len(WAYS)

@@ -1,0 +1,176 @@
+"""Every way to hold a lock."""
+
+from __future__ import annotations
+
+import enum
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+PROGRAMS = Path(__file__).with_name("programs")
+CLIENTS = ROOT / "clientsdk" / "languages"
+HOLDFAST = str(Path(sys.executable).with_name("holdfast"))
+
+
+class Trait(enum.Flag):
+    NONE = 0
+    SDK = enum.auto()
+    """A Python program with a client of the SDK."""
+    AGENT = enum.auto()
+    """It connects to the agent."""
+    AGENT_GRANTS = enum.auto()
+    """The agent holds the lock for it. Other ways only pass through the agent."""
+    SESSION = enum.auto()
+    CALLER_RENEWS = enum.auto()
+    """The caller keeps the lock by a LockID or a session over HTTP or gRPC."""
+    REQUEST_ID = enum.auto()
+    """The caller chooses the request id, and so can send a request again at any time."""
+    HANG_UP = enum.auto()
+    """The end of its connection releases the lock."""
+    COMMAND = enum.auto()
+    """It runs a command under the lock, and its exit code is its outcome."""
+    ONLY_LISTENS = enum.auto()
+    """It does not poll ``held``, so the deadline that it has reported may have been extended since."""
+    NOTICES_LATE = enum.auto()
+    """It learns of a steal only when two thirds of its time are over."""
+
+
+@dataclass(frozen=True)
+class Arguments:
+    name: str
+    ttl_s: int
+    wait_s: int
+    finish: Path
+    built: Path
+    """The folder of the compiled programs."""
+
+    def words(self) -> list[str]:
+        return [self.name, str(self.ttl_s), str(self.wait_s), str(self.finish)]
+
+
+@dataclass(frozen=True)
+class Way:
+    id: str
+    row: str
+    """Its row in the table of ``docs/guarantees.md``. Variants share a row."""
+    command: Callable[[Arguments], list[str]]
+    signals: tuple[str, ...]
+    """Everything that must report a loss to the program."""
+    traits: Trait = Trait.NONE
+    recipe: str = ""
+    needs: tuple[str, ...] = ()
+    """The optional programs that it runs."""
+    build: Callable[[Path], None] | None = None
+    is_fast: bool = False
+    """Whether ``make test`` runs it."""
+
+    def has(self, traits: Trait) -> bool:
+        return bool(self.traits & traits)
+
+
+def _python(module: str, *options: str) -> Callable[[Arguments], list[str]]:
+    return lambda given: [sys.executable, "-m", f"tests.system.holders.programs.{module}", *given.words(), *options]
+
+
+def _job(given: Arguments) -> list[str]:
+    return [sys.executable, "-I", "-S", str(PROGRAMS / "job.py"), str(given.finish)]
+
+
+def _sdk(way_id: str, row: str, kind: str, style: str, traits: Trait = Trait.NONE, *, is_fast: bool = False) -> Way:
+    signals = ("held", "lost", "on_lost", *(["cancellation"] if style == "asyncio" else []))
+    traits |= Trait.SDK | (Trait.ONLY_LISTENS if style == "listens" else Trait.NONE)
+    command = _python("sdk", "--kind", kind, "--style", style)
+    return Way(way_id, row, command, signals, traits, recipe=kind, is_fast=is_fast)
+
+
+def _recipe(kind: str, row: str, traits: Trait = Trait.NONE) -> list[Way]:
+    return [
+        _sdk(f"{kind}_asyncio", row, kind, "asyncio", traits, is_fast=True),
+        _sdk(f"{kind}_threads", row, kind, "both", traits),
+        _sdk(f"{kind}_agent", row, kind, "both", traits | Trait.AGENT),
+    ]
+
+
+def _cli(way_id: str, *options: str, traits: Trait = Trait.NONE, recipe: str = "", is_fast: bool = False) -> Way:
+    def command(given: Arguments) -> list[str]:
+        times = ["--ttl", str(given.ttl_s), "--wait", str(given.wait_s)]
+        return [HOLDFAST, "lock", given.name, *times, *options, "--", *_job(given)]
+
+    return Way(way_id, "`holdfast lock`", command, ("sigterm",), traits | Trait.COMMAND, recipe, is_fast=is_fast)
+
+
+def _over(protocol: str, kind: str, row: str, traits: Trait, *, is_fast: bool = True) -> Way:
+    command = _python(f"over_{protocol}", "--kind", kind)
+    return Way(f"{protocol}_{kind}", row, command, ("response",), traits, is_fast=is_fast)
+
+
+def _script(program: str, file: str) -> Callable[[Arguments], list[str]]:
+    return lambda given: [program, str(PROGRAMS / file), *given.words()]
+
+
+def _go(given: Arguments) -> list[str]:
+    return [str(given.built / "program"), *given.words()]
+
+
+def _build_go(folder: Path) -> None:
+    (folder / "holdfast").mkdir()
+    shutil.copy(CLIENTS / "go" / "holdfast.go", folder / "holdfast")
+    shutil.copy(PROGRAMS / "program.go", folder)
+    (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
+    subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)
+
+
+def _java(given: Arguments) -> list[str]:
+    return ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", str(given.built), "Program", *given.words()]
+
+
+def _build_java(folder: Path) -> None:
+    sources = [CLIENTS / "java" / "Holdfast.java", PROGRAMS / "Program.java"]
+    subprocess.run(["javac", "-XDignore.symbol.file", "-d", folder, *sources], check=True)
+
+
+def _shell(given: Arguments) -> list[str]:
+    return ["sh", str(PROGRAMS / "program.sh"), given.name, str(given.ttl_s), str(given.wait_s), *_job(given)]
+
+
+_GRANTED = Trait.AGENT | Trait.AGENT_GRANTS
+_RENEWED = Trait.CALLER_RENEWS | Trait.REQUEST_ID
+_SESSION = _RENEWED | Trait.SESSION
+
+WAYS = (
+    _sdk("asyncio", "asyncio", "lock", "asyncio", is_fast=True),
+    _sdk("asyncio_agent", "asyncio through the agent", "lock", "asyncio", Trait.AGENT, is_fast=True),
+    _sdk("threads", "threads", "lock", "polls", is_fast=True),
+    _sdk("threads_listening", "threads", "lock", "listens", is_fast=True),
+    _sdk("threads_agent", "threads through the agent", "lock", "polls", _GRANTED | Trait.NOTICES_LATE),
+    _sdk("threads_agent_listening", "threads through the agent", "lock", "listens", _GRANTED, is_fast=True),
+    _sdk("threads_agent_reused", "threads through the agent", "reused", "both", _GRANTED, is_fast=True),
+    *_recipe("session", "session of the SDK", Trait.SESSION),
+    *_recipe("once", "`once`"),
+    _sdk("once_without_retry", "`once`", "once_without_retry", "both"),
+    *_recipe("claim", "`claim_any`"),
+    _sdk("claim_by_name", "`claim_any`", "claim_by_name", "asyncio"),
+    *_recipe("lock_all", "`lock_all`"),
+    *_recipe("election", "`election`"),
+    *_recipe("tree", "tree lock"),
+    _cli("cli", is_fast=True),
+    _cli("cli_agent", traits=Trait.AGENT),
+    _cli("cli_once", "--once-per", "200ms", "--retry", recipe="once"),
+    _over("http", "renew", "HTTP: acquire and renew", _RENEWED),
+    _over("http", "session", "HTTP: session", _SESSION),
+    _over("http", "resumable", "`/v1/hold`, resumable", Trait.REQUEST_ID),
+    _over("http", "hang_up", "`/v1/hold`, hang up to release", Trait.HANG_UP),
+    _over("grpc", "renew", "gRPC: `Acquire` and `Renew`", _RENEWED),
+    _over("grpc", "keepalive", "gRPC: session by `KeepAlive`", _SESSION, is_fast=False),
+    _over("grpc", "attach", "gRPC: session by `Attach`", _SESSION),
+    Way("go", "Go client", _go, ("context",), needs=("go",), build=_build_go),
+    Way("java", "Java client", _java, ("held", "lost"), needs=("javac", "java"), build=_build_java),
+    Way("javascript", "JavaScript client", _script("node", "program.mjs"), ("check", "signal"), needs=("node",)),
+    Way("php", "PHP client", _script("php", "program.php"), ("check",), needs=("php",)),
+    Way("ruby", "Ruby client", _script("ruby", "program.rb"), ("exception",), needs=("ruby",)),
+    Way("shell", "shell client", _shell, ("sigterm",), Trait.COMMAND, needs=("curl",)),
+)

@@ -1,0 +1,70 @@
+"""Environments of their own, outside the checkout, in which the package is installed as strangers do it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+TESTING = (
+    "httpx",
+    "hypothesis",
+    "jsonschema-rs",
+    "prometheus-client",
+    "psutil",
+    "pytest",
+    "pytest-asyncio",
+    "pytest-timeout",
+    "trustme",
+)
+"""What the tests import that run there."""
+PROGRAM = """
+import asyncio, json, subprocess, sys
+from pathlib import Path
+import holdfast
+import holdfast.sync
+from holdfast.core import channel
+from holdfast_router.dispatch import group
+from holdfast_shard.machine import lock_table
+
+async def main():
+    async with holdfast.connect() as client, client.lock("elsewhere") as lock:
+        return lock.token
+
+first = asyncio.run(main())
+with holdfast.sync.connect() as client, client.lock("elsewhere") as lock:
+    assert lock.token > first
+status = subprocess.run([Path(sys.executable).with_name("holdfast"), "status", "--json"], stdout=subprocess.PIPE)
+files = [channel.__file__, group.__file__, lock_table.__file__]
+print(json.dumps({"files": files, "compiled": json.loads(status.stdout)["nodes"][0]["compiled"]}))
+"""
+"""Takes a lock by both SDKs and tells what runs."""
+
+
+class Fresh:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.bin = folder / "venv" / "bin"
+        self.run(sys.executable, "-m", "venv", folder / "venv")
+
+    def run(self, *command: str | Path, cwd: Path | None = None, **variables: str) -> str:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "PYTEST"))}
+        done = subprocess.run(
+            [str(part) for part in command], cwd=cwd or self.folder, env={**environment, **variables},
+            capture_output=True, text=True, timeout=900, check=False,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-3000:]
+        return done.stdout
+
+    def serve(self, **variables: str) -> str:
+        """What :data:`PROGRAM` prints beside a cluster; each time on the same disk."""
+        (self.folder / "program.py").write_text(PROGRAM)
+        up = ("up", "--nodes", "1", "--listen", "127.0.0.1:0", "--data", self.folder / "data")
+        return self.run(self.bin / "holdfast", *up, "--", self.bin / "python", "program.py", **variables)
+
+    def test(self, *tests: str) -> None:
+        """Tests of the checkout, against what is installed here."""
+        options = ("-q", "-m", "not long", "-p", "no:cacheprovider")
+        self.run(self.bin / "python", "-m", "pytest", *options, *tests, cwd=ROOT)

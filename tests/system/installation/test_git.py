@@ -1,0 +1,62 @@
+"""The sources alone: installed from a git URL, where no C compiler is, with the oldest dependencies allowed."""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from .fresh import ROOT, TESTING, Fresh
+
+EVERYWHERE = (
+    "tests/system/contract/test_contract.py",  # a lock over each front
+    "tests/system/contract/test_metrics.py",
+    "tests/router/admission/test_redis_buckets.py",
+    *(f"tests/sdk/fencing/test_{store}.py" for store in ("files", "redis", "s3")),
+    "tests/sdk/fencing/test_postgresql.py::test_installing_again_keeps_the_tokens_and_two_may_do_it_at_once",
+    *(
+        f"tests/system/integration/test_commands.py::test_{name}"
+        for name in ("the_second_token_is_larger", "inspection")
+    ),
+    "tests/system/integration/test_certificates.py::test_up_with_tls_needs_nothing_more",
+)
+S3_SERVER = ("moto[s3]", "flask-cors")
+
+
+def lowest() -> list[str]:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    wanted = sum((extras[name] for name in ("cli", "grpc", "redis", "s3", "server")), project["dependencies"])
+    others = [requirement for requirement in wanted if not requirement.startswith("holdfast-locks")]
+    assert all(re.fullmatch(r"[\w-]+[>=]=[\w.]+", requirement) for requirement in others), "each has a lower bound"
+    return [requirement.replace(">=", "==") for requirement in others]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_who_wants_the_sources_alone_gets_a_wheel_for_every_machine(tmp_path: Path) -> None:
+    fresh = Fresh(tmp_path)
+    fresh.run(fresh.bin / "pip", "wheel", "-q", "--no-deps", "-w", tmp_path, ROOT, HOLDFAST_PURE_PYTHON="1")
+    (wheel,) = tmp_path.glob("*.whl")
+    assert wheel.name.endswith("-py3-none-any.whl")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_sources_run_with_the_oldest_of_all_that_they_need(tmp_path: Path) -> None:
+    fresh = Fresh(tmp_path)
+    (tmp_path / "lowest.txt").write_text("\n".join(lowest()))
+    url = f"git+file://localhost{ROOT}"  # as of a server: older releases of pip want its name
+    wheels = ("--only-binary=:all:", "--no-binary=holdfast-locks,pysyncobj")
+    package = f"holdfast-locks[server,s3] @ {url}"
+    fresh.run(
+        fresh.bin / "pip", "install", "-q", *wheels, "-c", tmp_path / "lowest.txt", package, *TESTING, *S3_SERVER,
+        CC="/nonexistent/cc",
+    )  # fmt: skip
+    said = json.loads(fresh.serve())
+    assert said["compiled"] is False
+    assert all(Path(file).is_relative_to(tmp_path) and file.endswith(".py") for file in said["files"])
+    fresh.test(*EVERYWHERE)

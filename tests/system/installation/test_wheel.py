@@ -1,0 +1,54 @@
+"""A wheel made where a C compiler is: hot modules are compiled, and do what their sources do."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from holdfast.core import channel
+from holdfast_router.dispatch import group
+from holdfast_shard.machine import lock_table
+
+from .fresh import ROOT, TESTING, Fresh
+
+ALIKE = (
+    *(f"tests/shard/machine/test_{name}.py" for name in ("model", "exactly_once", "by_token_and_session", "restore")),
+    *(f"tests/shard/raft/test_{name}.py" for name in ("host", "replication", "random_schedules")),
+    *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
+    "tests/agent/test_telemetry.py",
+    *(f"tests/router/admission/test_{name}.py" for name in ("bucket", "rate_limiter")),
+    *(f"tests/router/test_{name}.py" for name in ("breaker", "dispatch", "fair_queue", "concurrency_limit", "front")),
+    *(f"tests/router/test_{name}.py" for name in ("resend_budget", "retry_abuse", "request_checker")),
+    "tests/simulation/test_simulation.py::test_every_promise_is_kept",
+)
+"""The model in lock step, random schedules of replicas, and of the other tests those that change neither a limit nor a
+method, for these are compiled in."""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_a_wheel_is_compiled_and_passes_the_tests_of_the_sources(tmp_path: Path) -> None:
+    fresh = Fresh(tmp_path)
+    said = fresh.run(fresh.bin / "pip", "wheel", "-v", "--no-deps", "-w", tmp_path, ROOT)
+    assert "not compiled" not in said, said[-8000:]
+    (wheel,) = tmp_path.glob("*.whl")
+    pinned = ("-c", ROOT / "constraints.txt")
+    fresh.run(fresh.bin / "pip", "install", "-q", *pinned, f"holdfast-locks[server] @ {wheel.as_uri()}", *TESTING)
+
+    for pure in ("", "1", ""):  # on the same disk
+        runs = json.loads(fresh.serve(HOLDFAST_PURE_PYTHON=pure))
+        assert runs["compiled"] is not bool(pure)
+        for file in runs["files"]:
+            assert Path(file).is_relative_to(tmp_path)
+            assert Path(file).suffix == (".py" if pure else ".so")
+
+    fresh.test("-k", "not mutant", *ALIKE)
+
+
+def test_the_checkout_runs_its_sources() -> None:
+    """``make`` installs it editable, which compiles nothing: what was edited is what runs."""
+    for module in (channel, group, lock_table):
+        assert Path(str(module.__file__)).is_relative_to(ROOT)
+        assert Path(str(module.__file__)).suffix == ".py"

@@ -1,0 +1,94 @@
+"""What the README and docs/sdk.md show runs as it stands there, on a local cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.optional import needs
+
+ROOT = Path(__file__).parents[3]
+README = (ROOT / "README.md").read_text()
+SDK = (ROOT / "docs" / "sdk.md").read_text()
+TESTING = (ROOT / "docs" / "testing.md").read_text()
+BIN = Path(sys.executable).parent
+
+
+def blocks(text: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+
+
+COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines() if line.strip()]
+
+
+@pytest.mark.long
+@needs("make")
+@pytest.mark.parametrize("line", [line for block in blocks(TESTING, "") for line in block.splitlines()])
+def test_what_the_page_on_testing_says_to_type_is_there(line: str) -> None:
+    """Long runs are asked only what they would do."""
+    command = line.partition("#")[0].replace(".venv/bin/python", sys.executable).strip()
+    if command.startswith("make "):
+        command = command.replace("make ", "make -n ", 1)
+    elif "tests.simulation replay" not in command:
+        command += " --help"
+    done = subprocess.run(command, shell=True, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def run(command: list[str], environment: dict[str, str]) -> str:
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=50, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def _typed(command: str) -> list[str]:
+    """Its words, as the shell would part them; or the shell, where there is something for it to put in."""
+    if command.startswith(".venv/bin/"):
+        return shlex.split(command.replace(".venv/bin", str(BIN)), comments=True)
+    return ["sh", "-c", command]
+
+
+def test_the_commands_run(settings: dict[str, str]) -> None:
+    assert len(COMMANDS) >= 4
+    said = "".join(run(_typed(command), settings) for command in COMMANDS if not command.startswith("curl "))
+    assert len(re.findall(r"^token \d+$", said, re.MULTILINE)) == 1
+
+
+@needs("curl")
+def test_the_examples_of_http_answer(settings: dict[str, str]) -> None:
+    asked = [command for command in COMMANDS if command.startswith("curl ")]
+    answers = [json.loads(run(["sh", "-c", command.replace("invoices/7", "curl")], settings)) for command in asked]
+    assert (answers[0]["name"], answers[1]["holders"][0]["token"]) == ("curl", answers[0]["token"])
+
+
+def test_the_program_runs(settings: dict[str, str]) -> None:
+    (program,) = blocks(README, "python")
+    assert re.fullmatch(r"token \d+\nstill held: True\n", run([sys.executable, "-c", program], settings))
+
+
+SAID = [
+    "",
+    r"token \d+ remaining 30\nheld True \S+\ntried True\n",
+    r"lost STOLEN maintenance\n",
+    r"task 0 holds it\ntask 1 holds it\ntask 2 holds it\n",
+    r"held 100\n",
+    r"holder b'ada' free 0\ncheck True True\nnames \['reports/1'\]\nlost FORCED\n",
+    r"held True 0\n",
+    r"token \d+\n",
+    r"\{'token': \d+\}\n",
+    r"\{'token': \d+\}\n",
+    r"holdfast acquire\nholdfast release\ncheckout\n",
+]
+
+
+@pytest.mark.parametrize(("number", "said"), list(enumerate(SAID)))
+def test_the_programs_of_the_sdks_page_say_what_they_should(settings: dict[str, str], number: int, said: str) -> None:
+    programs = blocks(SDK, "python")
+    assert len(programs) == len(SAID)
+    assert re.fullmatch(said, run([sys.executable, "-c", programs[number]], settings))

@@ -1,0 +1,104 @@
+"""Runs programs that use the clients, and inspects their locks."""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import shutil
+import signal
+import subprocess
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+from urllib.request import Request, urlopen
+
+from holdfast.cluster import LocalCluster
+from tests.cli.processes import wait_until
+
+CLIENTS = Path(__file__).parents[3] / "clientsdk" / "languages"
+PATIENCE_S = 30.0
+"""The longest wait for something that should happen at once. Locks that must not expire have a longer TTL."""
+
+
+def php_curl() -> str:
+    found = subprocess.run(["php", "-r", "exit((int) !extension_loaded('curl'));"], check=False)
+    return "PHP has no curl extension" if found.returncode else ""
+
+
+def build_go(source: str, folder: Path) -> Path:
+    """Compile a program that uses the Go client, and return its executable."""
+    (folder / "holdfast").mkdir()
+    shutil.copy(CLIENTS / "go" / "holdfast.go", folder / "holdfast")
+    (folder / "program.go").write_text(source)
+    (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
+    subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)
+    return folder / "program"
+
+
+def state(cluster: LocalCluster, name: str) -> dict[str, Any]:
+    return _asked(cluster, f"/v1/locks/{quote(name, safe='')}")
+
+
+def await_free(cluster: LocalCluster, name: str) -> None:
+    wait_until(lambda: not state(cluster, name)["held"], f"{name} to be free", PATIENCE_S)
+
+
+def break_lock(cluster: LocalCluster, name: str) -> None:
+    _asked(cluster, f"/v1/locks/{quote(name, safe='')}/break", b"{}")
+
+
+class Program:
+    """Runs with the environment of a user of the cluster, and is gone with all its children at the end."""
+
+    def __init__(self, command: Sequence[str], cluster: LocalCluster, http_url: str = "") -> None:
+        environment = {**os.environ, **cluster.environment}
+        if http_url:
+            environment["HOLDFAST_HTTP_URL"] = http_url
+        self.process = subprocess.Popen(
+            command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
+            start_new_session=True,
+        )  # fmt: skip
+        self._lines: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._reader = threading.Thread(target=self._read)
+        self._reader.start()
+
+    def _read(self) -> None:
+        assert self.process.stdout is not None
+        with self.process.stdout as lines:
+            for line in lines:
+                self._lines.put(line.strip())
+        self._lines.put("(the end)")
+
+    def said(self, timeout_s: float = PATIENCE_S) -> str:
+        """The next line."""
+        try:
+            return self._lines.get(timeout=timeout_s)
+        except queue.Empty:
+            raise AssertionError(f"nothing was said for {timeout_s} s") from None
+
+    def token(self) -> int:
+        """Of the lock that it says it has now."""
+        word, token = self.said().split()
+        assert word == "held"
+        return int(token)
+
+    def __enter__(self) -> Program:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            os.killpg(self.process.pid, signal.SIGKILL)
+        except ProcessLookupError:
+            pass  # it has ended, as it should
+        self.process.wait()
+        self._reader.join()
+
+
+def _asked(cluster: LocalCluster, path: str, body: bytes | None = None) -> dict[str, Any]:
+    headers = {"Authorization": f"Bearer {cluster.api_key}", "Content-Type": "application/json"}
+    with urlopen(Request(cluster.http_url + path, body, headers), timeout=5) as answer:
+        found: dict[str, Any] = json.load(answer)
+        return found

@@ -1,0 +1,229 @@
+"""What the clients of all six languages have in common.
+
+Each has a small program here. Its arguments are a TTL in seconds and names of locks. It takes them one after the other,
+waiting for up to ten minutes, and prints ``held TOKEN`` when it has one. It keeps it until it is lost, and then
+prints ``lost``: it swallows the loss and relies on the end of the block to report it. It releases
+the last lock at once, and prints ``released``.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.cli.processes import wait_until
+from tests.support.optional import needs
+from tests.system.released.checkout import check_out, environment_of
+
+from .proxy import Proxy
+from .scenario import CLIENTS, PATIENCE_S, Program, await_free, break_lock, build_go, php_curl, state
+
+HERE = Path(__file__).parent
+RELEASE_0_4 = "b232105"
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("go", marks=[needs("go"), pytest.mark.long]),
+        pytest.param("java", marks=[needs("javac"), pytest.mark.long]),
+        pytest.param("javascript", marks=[needs("node"), pytest.mark.long]),
+        pytest.param("php", marks=[needs("php", php_curl), pytest.mark.long]),
+        pytest.param("php without a helper", marks=[needs("php", php_curl), pytest.mark.long]),
+        pytest.param("ruby", marks=[needs("ruby"), pytest.mark.long]),
+        pytest.param("shell", marks=needs("curl")),
+    ],
+)
+def command(request, tmp_path_factory):
+    """The command that runs the program of a language."""
+    folder = tmp_path_factory.mktemp("program")
+    if request.param == "go":
+        build_go((HERE / "program.go").read_text(), folder)
+    elif request.param == "java":
+        subprocess.run(["javac", "-d", folder, CLIENTS / "java" / "Holdfast.java", HERE / "Program.java"], check=True)
+    return {
+        "go": [folder / "program"],
+        "java": ["java", "-Djava.util.concurrent.ForkJoinPool.common.parallelism=2", "-cp", folder, "Program"],
+        "javascript": ["node", HERE / "program.mjs"],
+        "php": ["php", HERE / "program.php"],
+        "php without a helper": ["php", "-d", "disable_functions=proc_open", HERE / "program.php"],
+        "ruby": ["ruby", "-w", HERE / "program.rb"],
+        "shell": ["sh", HERE / "program.sh"],
+    }[request.param]
+
+
+@pytest.fixture
+def name(request):
+    return f'{request.node.name} "\\ é/1'
+
+
+def assert_ends(program, cluster, name):
+    """The program has lost ``name``, and goes on to its last lock."""
+    assert program.said() == "lost"
+    program.token()
+    assert [program.said(), program.said()] == ["released", "(the end)"]
+    assert program.process.wait(PATIENCE_S) == 0
+    await_free(cluster, name)
+    await_free(cluster, f"{name} last")
+
+
+def test_lock_survives_a_lost_grant_and_a_cut_and_passes_on_after_a_break(command, cluster, name):
+    with (
+        Proxy(cluster.http_url, lose_first=True) as proxy,
+        Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
+    ):
+        token = program.token()
+        proxy.cut()
+        wait_until(lambda: proxy.resumed, "the hold to be resumed", PATIENCE_S)
+        assert state(cluster, name)["holders"][0]["token"] == token
+        break_lock(cluster, name)
+        assert_ends(program, cluster, name)
+
+
+@pytest.mark.long
+def test_lock_survives_a_restart_of_the_router(command, cluster, name):
+    with (
+        Proxy(cluster.http_url) as proxy,
+        Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
+    ):
+        token = program.token()
+        cluster.router.signal(signal.SIGTERM)
+        cluster.router.wait(time.monotonic() + PATIENCE_S)
+        cluster.restart_router()
+        wait_until(lambda: proxy.resumed, "the hold to be resumed", PATIENCE_S)
+        assert state(cluster, name)["holders"][0]["token"] == token
+        break_lock(cluster, name)
+        assert_ends(program, cluster, name)
+
+
+@pytest.mark.long
+def test_silent_connection_is_replaced_and_a_client_that_is_cut_off_reports_the_loss(command, cluster, name):
+    with (
+        Proxy(cluster.http_url) as proxy,
+        Program([*command, "5", name, f"{name} last"], cluster, proxy.url) as program,
+    ):
+        token = program.token()
+        proxy.fall_silent()
+        wait_until(lambda: proxy.resumed, "the hold to be resumed", PATIENCE_S)
+        assert state(cluster, name)["holders"][0]["token"] == token
+        proxy.is_down = True
+        assert program.said() == "lost"
+
+
+@pytest.fixture(scope="module")
+def released_cluster(tmp_path_factory):
+    """A cluster of release 0.4.0, whose router knows no resumable holds."""
+    tree = check_out(RELEASE_0_4, tmp_path_factory.mktemp("released"))
+    script = """
+import json, sys
+from holdfast.cluster import LocalCluster, Shape
+with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+    print(json.dumps([cluster.http_url, cluster.api_key, cluster.environment]), flush=True)
+    sys.stdin.read()
+"""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", script], env=environment_of(tree), cwd=tree, **pipes) as process:
+        http_url, api_key, environment = json.loads(process.stdout.readline())
+        yield SimpleNamespace(http_url=http_url, api_key=api_key, environment=environment)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loss", ["break", "cut"])
+def test_client_falls_back_to_hanging_up_at_a_released_router(command, released_cluster, name, loss):
+    with (
+        Proxy(released_cluster.http_url) as proxy,
+        Program([*command, "120", name, f"{name} last"], released_cluster, proxy.url) as program,
+    ):
+        program.token()
+        if loss == "break":
+            break_lock(released_cluster, name)
+        else:
+            proxy.cut()
+        assert_ends(program, released_cluster, name)
+
+
+class Scripted(BaseHTTPRequestHandler):
+    """Refuses requests for a lock as the server's ``refusals`` say, and then grants it."""
+
+    def do_POST(self):
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path == "/v1/get" and self.server.refusals:
+            self._answer(*self.server.refusals.pop(0))
+            return
+        if self.path != "/v1/hold":
+            self._answer(200, '{"ok": true}')
+            return
+        self.server.requests.append((time.monotonic(), self.headers["Idempotency-Key"], body))
+        if self.server.refusals:
+            self._answer(*self.server.refusals.pop(0))
+            return
+        grant = {"name": "x", "token": 7, "lock_id": "hf1_x", "expires_in_ms": 100_000}
+        self._answer(200, f"event: granted\ndata: {json.dumps(grant)}\n\n")
+        self.rfile.read(1)  # until the client hangs up
+
+    def _answer(self, status, text):
+        self.send_response(status)
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+    def log_message(self, *_):
+        pass
+
+
+def test_client_retries_when_it_was_told_to_and_waits_longer_than_one_request(command, cluster):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
+        server.requests = []
+        server.refusals = [
+            (503, json.dumps({"code": "unavailable", "status": 503, "detail": "busy", "retry_after_ms": 400})),
+            (502, "<html>Bad Gateway</html>"),
+            (409, json.dumps({"code": "lock-timeout", "status": 409, "detail": "others have it"})),
+        ]
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            with Program([*command, "120", "x"], cluster, f"http://127.0.0.1:{server.server_port}") as program:
+                assert [program.said(), program.said()] == ["held 7", "released"]
+        finally:
+            server.shutdown()
+    times, keys, bodies = zip(*server.requests, strict=True)
+    assert times[1] - times[0] >= 0.39
+    assert keys[0] == keys[1] == keys[2] != keys[3]
+    assert {body["wait_ms"] for body in bodies} == {240_000}
+
+
+JAVASCRIPT_READ = f"""
+import {{ Holdfast }} from '{CLIENTS}/javascript/holdfast.mjs'
+console.log(JSON.stringify(await new Holdfast().get('x')))
+"""
+PHP_READ = f"""
+require '{CLIENTS}/php/Holdfast.php';
+echo json_encode((new Holdfast\\Client())->call('/v1/get', ['name' => 'x']));
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "reader",
+    [
+        pytest.param(["node", "--input-type=module", "-e", JAVASCRIPT_READ], marks=needs("node"), id="javascript"),
+        pytest.param(["php", "-r", PHP_READ], marks=needs("php", php_curl), id="php"),
+    ],
+)
+def test_read_is_retried_after_errors_of_a_proxy(reader, cluster):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
+        server.refusals = [(status, "<html>Try again</html>") for status in (502, 503, 504)]
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            with Program(reader, cluster, f"http://127.0.0.1:{server.server_port}") as program:
+                assert program.said() == '{"ok":true}'
+        finally:
+            server.shutdown()
+    assert not server.refusals

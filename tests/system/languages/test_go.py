@@ -1,0 +1,46 @@
+"""``clientsdk/languages/go``."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.optional import needs
+
+from .scenario import Program, await_free, build_go
+
+pytestmark = [needs("go"), pytest.mark.long]
+
+PROGRAM = """
+package main
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"time"
+
+	"example/holdfast"
+)
+
+type logged struct{ next http.RoundTripper }
+
+func (l logged) RoundTrip(request *http.Request) (*http.Response, error) {
+	fmt.Println(request.URL.Path)
+	return l.next.RoundTrip(request)
+}
+
+func main() {
+	http.DefaultTransport = logged{http.DefaultTransport}
+	lock, err := holdfast.Client{}.Hold(context.Background(), "wrapped", holdfast.Options{TTL: 2 * time.Minute})
+	if err != nil {
+		panic(err)
+	}
+	lock.Release()
+}
+"""
+
+
+def test_requests_go_through_a_transport_that_the_program_has_wrapped(cluster, tmp_path):
+    with Program([build_go(PROGRAM, tmp_path)], cluster) as running:
+        assert [running.said(), running.said()] == ["/v1/hold", "/v1/release"]
+        await_free(cluster, "wrapped")

@@ -1,0 +1,100 @@
+"""``clientsdk/languages/php``."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from holdfast.cluster import LocalCluster, Shape
+from tests.support.optional import needs
+
+from .scenario import Program, await_free, break_lock, php_curl, state
+
+pytestmark = [needs("php", php_curl), pytest.mark.long]
+
+CLIENT = Path(__file__).parents[3] / "clientsdk/languages/php/Holdfast.php"
+
+
+def test_it_is_kept_during_a_long_step_and_let_go_with_its_object(cluster: LocalCluster) -> None:
+    program = f"""
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('step', ttlMs: 1000, waitMs: 5000);
+usleep(1_500_000);
+echo $lock->held() ? 'held' : 'lost', "\\n";
+usleep(1_100_000);
+echo $lock->held() ? 'held' : 'lost', "\\n";
+unset($lock);
+echo "dropped\\n";
+sleep(60);
+"""
+    with Program(["php", "-r", program], cluster) as running:
+        assert [running.said() for _ in range(3)] == ["held", "held", "dropped"]
+        await_free(cluster, "step")
+
+
+def test_a_loss_during_a_long_step_is_seen_after_it(cluster: LocalCluster) -> None:
+    program = f"""
+require '{CLIENT}';
+try {{
+    (new Holdfast\\Client())->withLock('long', function ($lock) {{
+        echo "held $lock->token\\n";
+        while ((new Holdfast\\Client())->call('/v1/get', ['name' => 'long'])['held']) usleep(50_000);
+    }}, ttlMs: 2000);
+}} catch (Holdfast\\LockLost $lost) {{
+    echo $lost->getCode(), "\\n";
+}}
+"""
+    with Program(["php", "-r", program], cluster) as running:
+        running.token()
+        break_lock(cluster, "long")
+        assert running.said() == "forced"
+
+
+def test_child_of_a_killed_script_does_not_keep_its_lock(cluster):
+    program = f"""
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('orphaned', ttlMs: 120_000);
+if (pcntl_fork() === 0) echo $lock->held() ? 'held' : 'not held', "\\n";
+sleep(600);
+"""
+    with Program(["php", "-r", program], cluster) as running:
+        assert running.said() == "not held"
+        assert state(cluster, "orphaned")["held"]
+        os.kill(running.process.pid, signal.SIGKILL)
+        await_free(cluster, "orphaned")
+
+
+def test_lock_survives_a_child_that_exits_and_a_router_restart_during_one_long_step():
+    program = f"""
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('forked', ttlMs: 10_000);
+if (pcntl_fork() === 0) exit;
+while (pcntl_wait($status) > 0);
+echo "waited\\n";
+sleep(12);
+echo $lock->held() ? 'held' : 'lost', "\\n";
+"""
+    with (
+        LocalCluster(shape=Shape(1, 1, 1), tls=True) as cluster,
+        Program(["php", "-d", f"curl.cainfo={cluster.authority}", "-r", program], cluster) as running,
+    ):
+        assert running.said() == "waited"
+        cluster.router.signal(signal.SIGTERM)
+        cluster.router.wait(time.monotonic() + 10)
+        cluster.restart_router()
+        assert running.said() == "held"
+
+
+def test_script_that_replaces_itself_gets_its_lock_again(cluster, tmp_path):
+    (script := tmp_path / "restart.php").write_text(f"""<?php
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('restarted', ttlMs: 120_000, waitMs: 25_000);
+echo "held $lock->token\\n";
+if ($argc === 1) pcntl_exec(PHP_BINARY, [__FILE__, 'again']);
+""")
+    with Program(["php", str(script)], cluster) as running:
+        assert running.token() < running.token()

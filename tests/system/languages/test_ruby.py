@@ -1,0 +1,98 @@
+"""``clientsdk/languages/ruby``."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.support.optional import needs
+
+from .scenario import Program, await_free, break_lock, state
+
+pytestmark = [needs("ruby"), pytest.mark.long]
+
+RUBY = ["ruby", "-w", "-r", Path(__file__).parents[3] / "clientsdk/languages/ruby/holdfast.rb", "-e"]
+
+
+def test_bare_rescue_does_not_swallow_a_loss(cluster):
+    program = """
+$stdout.sync = true
+begin
+  Holdfast.new.hold('rescued') do |lock|
+    puts "held #{lock.token}"
+    loop { sleep rescue puts 'swallowed' }
+  end
+rescue Holdfast::Lost => e
+  puts e.reason
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        running.token()
+        break_lock(cluster, "rescued")
+        assert running.said() == "forced"
+
+
+def test_loss_is_a_standard_error_outside_its_block_and_passes_through_an_inner_block(cluster):
+    program = """
+$stdout.sync = true
+begin
+  Holdfast.new.hold('outer') do |lock|
+    Thread.handle_interrupt(Holdfast::Lost => :never) do
+      puts "held #{lock.token}"
+      sleep 0.02 while lock.held?
+      puts 'noticed'
+    end
+  end
+rescue => e
+  puts "#{e.is_a?(Holdfast::Lost)} #{e.reason}"
+end
+begin
+  Holdfast.new.hold('outer') do |lock|
+    Holdfast.new.hold('inner') { puts "held #{lock.token}"; sleep } rescue puts 'swallowed'
+  end
+rescue StandardError => e
+  puts e.message
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        running.token()
+        break_lock(cluster, "outer")
+        assert [running.said(), running.said()] == ["noticed", "true forced"]
+        running.token()
+        break_lock(cluster, "outer")
+        assert running.said() == "outer is lost: forced"
+
+
+def test_forked_child_neither_releases_nor_keeps_the_lock(cluster):
+    program = """
+$stdout.sync = true
+Holdfast.new.hold('forked', ttl: 4) do |lock|
+  exit unless fork
+  Process.wait
+  fork { puts lock.held?; sleep }
+  sleep
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "false"
+        assert not state(cluster, "forked")["holders"][0]["leaving"]
+        os.kill(running.process.pid, signal.SIGKILL)
+        await_free(cluster, "forked")
+
+
+def test_daemonized_program_does_not_keep_the_lock_after_its_block(cluster):
+    program = """
+$stdout.sync = true
+Holdfast.new.hold('daemon', ttl: 3) { Process.daemon(true, true) }
+puts Process.pid
+sleep 60
+"""
+    with Program([*RUBY, program], cluster) as running:
+        daemon = int(running.said())
+        try:
+            await_free(cluster, "daemon")
+        finally:
+            os.kill(daemon, signal.SIGKILL)

@@ -1,0 +1,194 @@
+"""``clientsdk/languages/shell``, and a lock that a script holds by one command."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from holdfast.cluster import LocalCluster
+from tests.cli.processes import wait_until
+from tests.support.optional import needs
+
+from .scenario import PATIENCE_S, Program, await_free, break_lock, state
+
+CLIENT = Path(__file__).parents[3] / "clientsdk/languages/shell/holdfast.sh"
+
+
+@needs("curl")
+def test_a_command_keeps_its_input_and_its_exit_code_and_the_next_has_the_lock_at_once(cluster: LocalCluster) -> None:
+    script = f"""
+set -eu
+. {CLIENT}
+echo input | holdfast_lock code -- cat
+holdfast_lock code -- sh -c 'exit 7' || echo $?
+holdfast_lock code -- sh -c '. {CLIENT}; holdfast_lock code -- true || echo $?'
+holdfast_lock '' -- true || echo $?
+holdfast_lock code true || echo $?
+"""
+    for shell in ("sh", "bash"):
+        with Program([shell, "-c", script], cluster) as program:
+            assert [program.said() for _ in range(6)] == ["input", "7", "75", "69", "64", "(the end)"]
+
+
+@needs("curl")
+def test_a_command_ends_with_the_script(cluster: LocalCluster) -> None:
+    script = f". {CLIENT}; holdfast_lock told -- sh -c 'echo held $HOLDFAST_TOKEN; sleep 60'"
+    with Program(["sh", "-c", script], cluster) as program:
+        program.token()
+        os.killpg(program.process.pid, signal.SIGTERM)
+        assert program.said() == "(the end)", "nothing is left that could say more"
+        await_free(cluster, "told")
+
+
+@needs("curl")
+def test_a_lock_held_by_one_command_ends_with_its_script(cluster: LocalCluster) -> None:
+    script = """
+exec 3< <(curl -sN -H "Authorization: Bearer $HOLDFAST_API_KEY" -H 'Content-Type: application/json' \
+  -d '{"name": "plain", "ttl_ms": 1000}' "$HOLDFAST_HTTP_URL/v1/hold")
+read -r event <&3 && echo "$event"
+sleep 60
+"""
+    with Program(["bash", "-c", script], cluster) as program:
+        assert program.said() == "event: granted"
+        os.kill(program.process.pid, signal.SIGKILL)
+        assert state(cluster, "plain")["held"]
+        await_free(cluster, "plain")
+
+
+def job_of(name, command):
+    return ["sh", "-c", f". {CLIENT}; holdfast_lock {name} --ttl 120 -- sh -c {shlex.quote(command)}; echo $?"]
+
+
+def is_running(pid):
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return False
+
+
+@needs("curl")
+@pytest.mark.parametrize("wrapper", ["timeout 600", "setsid -f", "env -i setsid"])
+def test_loss_stops_descendants_in_other_process_groups(cluster, wrapper):
+    name = f"descendant-{len(wrapper)}"
+    command = f"""{wrapper} sh -c 'echo $$; exec sleep 600'; sleep 600"""
+    with Program(job_of(name, command), cluster) as program:
+        pid = program.said()
+        break_lock(cluster, name)
+        await_free(cluster, name)
+        assert not is_running(pid)
+        assert program.said() == "143"
+
+
+@needs("curl")
+def test_lock_is_kept_after_a_signal_until_the_last_descendant_has_ended(cluster):
+    command = """timeout 600 sh -c 'trap "echo told" TERM; echo $$; while :; do sleep 0.05; done'; echo finished"""
+    with Program(job_of("slow", command), cluster) as program:
+        pid = int(program.said())
+        try:
+            os.killpg(program.process.pid, signal.SIGTERM)
+            assert program.said() == "told"
+            with Program(["sh", "-c", f". {CLIENT}; holdfast_lock slow --wait 1 -- true"], cluster) as second:
+                assert second.process.wait(PATIENCE_S) == 75
+        finally:
+            os.kill(pid, signal.SIGKILL)
+        await_free(cluster, "slow")
+
+
+@needs("curl")
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_job_gets_the_callers_variables_and_none_of_the_clients(cluster, shell):
+    script = f"""
+. {CLIENT}
+export secret='my "own"' token=mine name=
+set -a
+holdfast_lock variables-{shell} -- sh -c 'echo "$secret/$token/$name/${{id-unset}}"; env | grep -c hfh1_'
+"""
+    with Program([shell, "-c", script], cluster) as program:
+        assert [program.said(), program.said()] == ['my "own"/mine//unset', "0"]
+
+
+@needs("curl")
+def test_secrets_are_not_among_the_arguments_of_curl(cluster, tmp_path):
+    (tmp_path / "curl").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/arguments\nexec {shutil.which("curl")} "$@"\n')
+    (tmp_path / "curl").chmod(0o755)
+    script = f"PATH={tmp_path}:$PATH; . {CLIENT}; holdfast_lock arguments --ttl 120 -- true; echo $?"
+    with Program(["sh", "-c", script], cluster) as program:
+        assert program.said() == "0"
+    await_free(cluster, "arguments")
+    arguments = (tmp_path / "arguments").read_text()
+    assert "/v1/release" in arguments
+    assert not [word for word in ("hfh1_", "hf1_", "Idempotency-Key", cluster.api_key) if word in arguments]
+
+
+@needs("curl")
+@pytest.mark.long
+def test_lost_lock_is_not_released_while_a_process_survives_the_signals(cluster):
+    script = f"""
+. {CLIENT}
+_holdfast_signal() {{ _holdfast_find; }} # Signals have no effect, as on a process of another user.
+holdfast_lock survivor --ttl 120 -- sh -c 'echo $$; exec sleep 600'
+echo $?
+"""
+    with Program(["sh", "-c", script], cluster) as program:
+        pid = int(program.said())
+        try:
+            break_lock(cluster, "survivor")
+            assert program.said() == "143"
+            assert state(cluster, "survivor")["holders"]
+        finally:
+            os.kill(pid, signal.SIGKILL)
+
+
+@needs("curl")
+@pytest.mark.parametrize("wrapper", ["exec", "timeout 600"])
+def test_job_is_killed_with_its_supervisor(cluster, wrapper):
+    command = f"{wrapper} sh -c 'echo $$; exec sleep 600'; echo finished"
+    with Program(job_of(f"killed-{len(wrapper)}", command), cluster) as program:
+        pid = program.said()
+        os.killpg(program.process.pid, signal.SIGKILL)
+        wait_until(lambda: not is_running(pid), "the job to end", PATIENCE_S)
+
+
+@needs("curl")
+def test_repeated_signals_do_not_release_the_lock_while_a_descendant_runs(cluster, tmp_path):
+    """Each search for the job's processes but the first is hit by a signal."""
+    (tmp_path / "cat").write_text(
+        f"#!/bin/sh\n[ -s {tmp_path}/scans ] && kill -s TERM $$\n"
+        f'echo >>{tmp_path}/scans\nexec {shutil.which("cat")} "$@"\n'
+    )
+    (tmp_path / "cat").chmod(0o755)
+    (scans := tmp_path / "scans").touch()
+    shell, flag, script = job_of("twice", """sh -c 'trap "" TERM; echo $$; exec sleep 600'; echo finished""")
+    with Program([shell, flag, f"PATH={tmp_path}:$PATH; {script}"], cluster) as program:
+        pid = int(program.said())
+        try:
+            os.killpg(program.process.pid, signal.SIGTERM)
+            wait_until(lambda: scans.stat().st_size > 5, "several searches", PATIENCE_S)
+            assert state(cluster, "twice")["held"]
+        finally:
+            os.kill(pid, signal.SIGKILL)
+        await_free(cluster, "twice")
+
+
+@needs("curl")
+def test_loss_stops_a_process_whose_main_thread_has_ended(cluster):
+    source = (
+        "import ctypes, os, threading, time; threading.Thread(target=time.sleep, args=[600]).start(); "
+        "print(os.getpid(), flush=True); ctypes.CDLL(None).pthread_exit(0)"
+    )
+    with Program(job_of("threads", shlex.join([sys.executable, "-c", source]) + " & wait"), cluster) as program:
+        pid = int(program.said())
+        try:
+            wait_until(lambda: not is_running(pid), "the main thread to end", PATIENCE_S)
+            break_lock(cluster, "threads")
+            assert [program.said(), program.said()] == ["143", "(the end)"]
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)

@@ -1,0 +1,94 @@
+"""Alerts about tenants and what surrounds the cluster. Then every page, query and command that Holdfast documents."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from string import Template
+
+import pytest
+
+from tests.support.optional import needs
+
+from .load import KEPT
+from .shipped import DOCS, dashboards, output_of, questions, rules
+from .watched import NODES, WatchedCluster, eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "promtool", "redis-server")]
+
+
+def test_a_healthy_cluster_raises_no_alert(cluster: WatchedCluster) -> None:
+    eventually(lambda: [name for name in rules("record") if not cluster.query(name)])
+    cluster.quiet(*rules("alert"))
+    loaded = [rule for group in cluster.api("rules")["groups"] for rule in group["rules"]]
+    assert {rule["name"]: rule["health"] for rule in loaded} == dict.fromkeys(rules("record") | rules("alert"), "ok")
+
+
+def test_a_tenant_is_throttled_while_redis_is_away(cluster: WatchedCluster) -> None:
+    def quotas(**amounts: int) -> None:
+        cluster.command("tenant", "set", "shop", *(f"--quota={name}={amount}" for name, amount in amounts.items()))
+
+    with cluster.expecting("HoldfastTenantThrottled", "HoldfastTenantNearQuota", "HoldfastRedisUnreachable"):
+        cluster.redis.kill()
+        quotas(rate=2, burst=2, held=KEPT)
+        cluster.fires("HoldfastTenantThrottled", tenant="shop", reason="rate")
+        cluster.fires("HoldfastTenantThrottled", tenant="shop", reason="held")
+        cluster.fires("HoldfastTenantNearQuota", tenant="shop", quota="held")
+        cluster.fires("HoldfastRedisUnreachable")
+        cluster.redis.start()
+        quotas(rate=2000, burst=4000, held=1000)
+
+
+def test_certificates_near_their_end(cluster: WatchedCluster) -> None:
+    certify = ("certs", "--formation", str(cluster.formation), "--out", str(cluster.tls))
+    with cluster.expecting("HoldfastCertificateExpiring"):
+        cluster.command(*certify, "--days", "29")
+        for job in ("holdfast-node", "holdfast-router"):
+            cluster.fires("HoldfastCertificateExpiring", job=job)
+        cluster.status_says(0, "node 1 has a certificate that ends", "the router has a certificate that ends")
+        cluster.command(*certify, "--days", "31")
+
+
+def test_the_agent_loses_its_router(cluster: WatchedCluster) -> None:
+    with cluster.expecting("HoldfastAgentDisconnected"):
+        cluster.router.kill()
+        cluster.fires("HoldfastAgentDisconnected")
+        cluster.restart_router()
+
+
+def test_every_documented_command_answers(cluster: WatchedCluster) -> None:
+    commands = {command for row in questions() for command in re.findall("`holdfast (.+?)`", row[2])}
+    assert commands
+    for command in commands:
+        assert cluster.command(*shlex.split(command.replace("NAME", "orders/7"))), command
+
+
+def test_every_query_returns_data(cluster: WatchedCluster) -> None:
+    queries = {query for row in questions() for query in re.findall("`(.+?)`", row[3])}
+    for dashboard in dashboards().values():
+        queries |= {target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())}
+        for variable in dashboard["templating"]["list"]:
+            queries |= set(re.findall(r"label_values\((.+), \w+\)", variable["query"]))
+    values = {"namespace": "", "tenant": ".+", "group": ".+", "__rate_interval": "1m", "__range": "1h"}
+    empty = {Template(query).substitute(values) for query in queries}
+
+    def still_empty() -> set[str]:
+        empty.difference_update([query for query in empty if cluster.query(query)])
+        return empty
+
+    # Some queries show only tenants that are being refused.
+    cluster.command("tenant", "set", "shop", "--quota=rate=2", "--quota=burst=2")
+    eventually(still_empty)
+    cluster.command("tenant", "set", "shop", "--quota=rate=2000", "--quota=burst=4000")
+
+
+def test_promtool_accepts_every_page_and_the_documentation_has_every_metric(cluster: WatchedCluster) -> None:
+    documented = (DOCS / "monitoring.md").read_text()
+    documented += re.sub(r"`(\w+)({\w+})?`", r"`holdfast_agent_\1`", (DOCS / "agent.md").read_text())
+    targets = cluster.api("targets")["activeTargets"]
+    assert len(targets) == len(NODES) + 2
+    for target in targets:
+        page = cluster.get(target["scrapeUrl"]).raise_for_status().text
+        output_of("promtool", "check", "metrics", given=page)
+        assert "orders/7" not in page
+        assert [name for name in re.findall(r"# TYPE (holdfast_\w+)", page) if f"`{name}`" not in documented] == []

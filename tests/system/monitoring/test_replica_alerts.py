@@ -1,0 +1,60 @@
+"""Alerts about replicas fire on their faults and end after them, and ``holdfast status`` agrees."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.support.optional import needs
+
+from .watched import NODES, WatchedCluster
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]
+
+
+def test_a_replica_is_cut_off(cluster: WatchedCluster) -> None:
+    node = cluster.follower()
+    with cluster.expecting("HoldfastReplicaStuck", "HoldfastRedundancyLost"), cluster.cut_off(node):
+        cluster.fires("HoldfastReplicaStuck", group=1, instance=cluster.metrics[node])
+        cluster.fires("HoldfastRedundancyLost", group=1)
+        cluster.status_says(1, f"node {node} is stuck in group 1", f"is not connected with node {node}")
+    cluster.status_says(0)
+
+
+def test_a_replica_lags(cluster: WatchedCluster) -> None:
+    node = cluster.follower()
+    with cluster.expecting("HoldfastReplicaLagging"), cluster.fault(node, "slow apply"):
+        cluster.status_says(1, f"node {node} lags in group 1")
+        cluster.fires("HoldfastReplicaLagging", group=1, instance=cluster.metrics[node])
+    cluster.status_says(0)
+
+
+def test_a_node_has_a_slow_disk_and_a_wrong_clock(cluster: WatchedCluster) -> None:
+    node = cluster.follower()
+    alerts = ("HoldfastSlowDisk", "HoldfastSlowEventLoop", "HoldfastClockWrong")
+    with cluster.expecting(*alerts), cluster.fault(node, "slow disk"), cluster.fault(node, "wrong clock"):
+        cluster.fires(*alerts, instance=cluster.metrics[node])
+        cluster.status_says(0, *(f"node {node} has a {what}" for what in ("slow disk", "slow event", "wrong clock")))
+
+
+def test_a_replica_differs_and_then_starts_from_a_backup(cluster: WatchedCluster) -> None:
+    assert not cluster.query("max_over_time(group:holdfast_digests_differ:bool[1h]) > 0"), "no other fault looks so"
+    node = cluster.follower()
+    data, backup = cluster.directory / f"node-{node}", cluster.root / "backup"
+    with cluster.killed(node):
+        shutil.copytree(data, backup)
+    with cluster.expecting("HoldfastReplicasDisagree", "HoldfastReplicaLostEntries"):
+        with cluster.fault(node, "skip an entry"):
+            cluster.fires("HoldfastReplicasDisagree", group=1)
+            cluster.status_says(1, "differ at index")
+        with cluster.killed(node):
+            shutil.rmtree(data)
+            backup.rename(data)
+        cluster.fires("HoldfastReplicaLostEntries", group=1)
+        cluster.status_says(1, f"node {node} has lost entries of group 1")
+        with cluster.killed(*NODES):  # the cure of both runbooks
+            shutil.rmtree(data)
+            survivors = [str(cluster.directory / f"node-{other}") for other in NODES if other != node]
+            cluster.command("node", "replace", "--node", str(node), "--out", str(data), *survivors)
+        cluster.status_says(0)

@@ -1,0 +1,130 @@
+"""The rules as shipped, with their real durations, and what refers to them. No cluster runs."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import yaml
+
+from tests.support.optional import needs
+
+from .shipped import DOCS, MONITORING, dashboards, output_of, questions, rule_file, rules
+
+STEP_S = 30
+FAULT_AT_S = CURE_AFTER_S = 600
+
+
+def gauge(healthy: float, faulty: float) -> str:
+    """In promtool's notation: ten healthy minutes, ten faulty ones, and healthy again."""
+    return f"{healthy}+0x19 {faulty}+0x19 {healthy}+0x39"
+
+
+def counter(healthy: int, faulty: int) -> str:
+    """Likewise, by its growth in each step."""
+    steps = [healthy] * 20 + [faulty] * 20 + [healthy] * 40
+    return " ".join(str(sum(steps[: at + 1])) for at in range(len(steps)))
+
+
+def histogram(name: str, bound: float) -> dict[str, str]:
+    """Half a percent are above the bound, and ten during the fault."""
+    counts = {bound: counter(995, 900), 2.5: counter(1000, 1000), "+Inf": counter(1000, 1000)}
+    return {f'{name}_bucket{{le="{le}"}}': values for le, values in counts.items()}
+
+
+def replica(faulty: int) -> dict[str, str]:
+    """It is always seen a little behind its leader. During the fault it applies so many of 100 entries."""
+    return {
+        "holdfast_group_committed_index": "90+100x79",
+        "holdfast_group_applied_index": f"0+100x19 {1900 + faulty}+{faulty}x19 4000+100x39",
+    }
+
+
+def digests() -> dict[str, str]:
+    """Two busy replicas, whose latest indexes and digests always differ."""
+    series = {}
+    for node in (1, 2):
+        for name in ("holdfast_group_digest", "holdfast_group_digest_index"):
+            series[f'{name}{{instance="{node}",stride="1"}}'] = gauge(256 + node, 256 + node)
+        series[f'holdfast_group_digest_index{{instance="{node}",stride="256"}}'] = gauge(256, 256)
+        series[f'holdfast_group_digest{{instance="{node}",stride="256"}}'] = gauge(7, node)
+    return series
+
+
+DAY_S = 86400
+CASES = [
+    ("NoQuorum", 30, 0, {"holdfast_group_members": gauge(3, 3), "holdfast_group_members_away": gauge(1, 2)}),
+    ("NoQuorum", 30, 0, {"holdfast_group_members": gauge(5, 5), "holdfast_group_members_away": gauge(2, 3)}),
+    ("NoLeader", 30, 0, {"holdfast_group_led": gauge(1, 0)}),
+    ("NoLeader", 30, 0, {'holdfast_group_ready{namespace="a"}': gauge(1, 0), "holdfast_group_ready": gauge(1, 1)}),
+    ("LeaderLost", 0, 300, {"holdfast_group_leader_changes_total": counter(0, 1)}),
+    ("FrequentElections", 30, 600, {"holdfast_group_leader_changes_total": counter(0, 3)}),
+    ("RedundancyLost", 120, 0, {"holdfast_group_members_away": gauge(0, 1)}),
+    ("ReplicaStuck", 150, 0, replica(0)),
+    ("ReplicaLagging", 210, 0, replica(10)),
+    ("ReplicasDisagree", 0, 300, digests()),
+    ("ReplicaLostEntries", 0, 0, {"holdfast_group_members_diverged": gauge(0, 1)}),
+    ("TargetDown", 120, 0, {'up{job="holdfast-node"}': gauge(1, 0), 'up{job="other"}': gauge(0, 0)}),
+    ("RouterNotAdmitting", 30, 0, {"holdfast_meta_fresh": gauge(1, 0)}),
+    ("AgentDisconnected", 120, 0, {"holdfast_agent_upstream_connected": gauge(1, 0)}),
+    ("RedisUnreachable", 180, 0, {"holdfast_redis_shared": gauge(1, 0)}),
+    ("SlowDisk", 180, 120, histogram("holdfast_sync_seconds", 0.1)),
+    ("SlowEventLoop", 180, 120, histogram("holdfast_event_loop_late_seconds", 0.25)),
+    ("ClockWrong", 180, 0, {"holdfast_clock_ahead_seconds": gauge(1, -1.1)}),
+    ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),
+    ("TenantThrottled", 180, 120, {'holdfast_admission_operations_total{outcome="rate"}': counter(0, 1)}),
+    ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),
+    ("TenantNearQuota", 180, 0, {"holdfast_tenant_used": gauge(90, 91), "holdfast_tenant_quota": gauge(100, 100)}),
+]
+"""The alert; seconds from the fault until it fires, and from the cure until it has ended; the series."""
+
+
+@needs("promtool")
+def test_each_alert_fires_and_ends_on_time(tmp_path: Path) -> None:
+    assert {f"Holdfast{case[0]}" for case in CASES} == rules("alert").keys()
+    tests = []
+    for alert, fires_s, ends_s, series in CASES:
+        firing = f'count(ALERTS{{alertname="Holdfast{alert}",alertstate="firing"}})'
+        begins, cured = FAULT_AT_S + fires_s, FAULT_AT_S + CURE_AFTER_S
+        # Two steps: ranges of Prometheus 3 have one sample less, so it may fire one step sooner.
+        counts = {begins - 2 * STEP_S: 0, begins: 1, cured - STEP_S: 1, cured + ends_s: 0}
+        looks = [
+            {"expr": firing, "eval_time": f"{at}s", "exp_samples": [{"labels": "{}", "value": 1}] * count}
+            for at, count in counts.items()
+        ]
+        given = [{"series": name, "values": values} for name, values in series.items()]
+        tests.append({"interval": f"{STEP_S}s", "input_series": given, "promql_expr_test": looks})
+    suite = {"rule_files": ["holdfast.rules"], "evaluation_interval": f"{STEP_S}s", "tests": tests}
+    (tmp_path / "holdfast.rules").write_text(rule_file())
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump(suite))
+    output_of("promtool", "check", "rules", "--lint-fatal", tmp_path / "holdfast.rules")
+    output_of("promtool", "test", "rules", tmp_path / "tests.yaml")
+
+
+def test_each_alert_has_a_runbook_and_a_test_with_its_fault() -> None:
+    severities = {
+        alert: section.split()[0].lower()
+        for section in (DOCS / "runbooks.md").read_text().split("\n## ")
+        for alert in re.findall(r"^### (\w+)", section, re.MULTILINE)
+    }
+    alerts = rules("alert")
+    assert severities == {name: rule["labels"]["severity"] for name, rule in alerts.items()}
+    tests = "".join(file.read_text() for file in Path(__file__).parent.glob("test_*.py"))
+    for name, rule in alerts.items():
+        assert rule["annotations"]["runbook"] == f"docs/runbooks.md#{name.lower()}"
+        assert f'"{name}"' in tests
+
+
+def test_the_dashboards_are_those_that_their_source_writes(tmp_path: Path) -> None:
+    output_of(sys.executable, MONITORING / "dashboards.py", tmp_path)
+    written, kept = ({f.name: f.read_text() for f in each.iterdir()} for each in (tmp_path, MONITORING / "dashboards"))
+    assert written == kept, "run python infra/monitoring/dashboards.py"
+
+
+def test_the_panels_that_the_documentation_names_exist() -> None:
+    boards = dashboards()
+    named = [row[1].split(": ", 1) for row in questions() if not row[1].startswith("console")]
+    assert named
+    for board, titles in named:
+        assert set(titles.split(", ")) <= {panel["title"] for panel in boards[f"holdfast-{board.lower()}"]["panels"]}

@@ -1,0 +1,35 @@
+"""Alerts about leaders, majorities and routers fire on their faults and end after them."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.optional import needs
+
+from .watched import WatchedCluster, eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]
+
+
+def test_leaders_are_lost(cluster: WatchedCluster) -> None:
+    def lose_another() -> bool:
+        leader = cluster.leaders()[1]
+        with cluster.cut_off(leader):
+            eventually(lambda: cluster.leaders()[1] == leader)
+        return not cluster.firing("HoldfastFrequentElections", group=1)
+
+    with cluster.expecting("HoldfastLeaderLost", "HoldfastFrequentElections"):
+        with cluster.killed(cluster.leaders()[1]):
+            cluster.fires("HoldfastLeaderLost", group=1)
+        eventually(lose_another)
+
+
+def test_the_majority_is_lost(cluster: WatchedCluster) -> None:
+    alerts = ("HoldfastNoQuorum", "HoldfastNoLeader", "HoldfastRouterNotAdmitting", "HoldfastTargetDown")
+    with cluster.expecting(*alerts), cluster.killed(1, 2):
+        cluster.fires(*alerts)
+        cluster.status_says(1, "node 1 at", "node 2 at", "group 1 has no leader that serves")
+        assert cluster.get(f"{cluster.http_url}/healthz").status_code == 200
+        assert cluster.get(f"{cluster.http_url}/readyz").status_code == 503
+    cluster.status_says(0)
+    eventually(lambda: cluster.get(f"{cluster.http_url}/readyz?whole=1").is_error)

@@ -1,0 +1,196 @@
+"""``python tests/system/released/record.py LEVEL [FILE]``: random logs, and what the imported code makes of them.
+
+Done once for each level, by the release that brings it, before it goes out; with the packages and tests of a release on
+``PYTHONPATH`` it records what that one does. Every log begins at level 1.
+"""
+
+from __future__ import annotations
+
+import lzma
+import sys
+from hashlib import sha256
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest import mock
+
+import msgspec
+
+from holdfast.protocol import changes
+from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, encode
+from holdfast.protocol.keys import SALT_BYTES, SECRET_CHARS, key_record
+from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
+from holdfast.protocol.tenants import PLANS, KeyRole, Tenant, TenantState
+from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
+from tests.shard.machine import steps as trace_steps
+from tests.shard.machine import traces
+from tests.shard.machine.lockstep import World
+
+TRACES = 60
+CHANGES = 300
+EVERY = 16
+"""Entries between two digests that are noted."""
+
+LABELS = ("\U0001fa77", "\U0001faea", "a\u200db", "a\nb")
+"""From level 5 on: all but the last are allowed, whether the interpreter finds them printable or not."""
+
+Entry = tuple[int, int, bytes | None]
+
+
+def outcome(machine: LockMachine | MetaMachine) -> dict[str, Any]:
+    written = b"".join(
+        msgspec.msgpack.encode(chunk) if not isinstance(chunk, bytes) else chunk for chunk in machine.export()
+    )
+    return {"rows": machine.rows_digest(), "snapshot": sha256(written).digest()}
+
+
+def locks(seed: int, level: int) -> dict[str, Any]:
+    """What a live replica does: none that was restored takes part."""
+    log: list[Entry] = []
+    digests: dict[int, bytes] = {}
+    apply = LockMachine.apply
+
+    def noting(machine: LockMachine, index: int, term: int, payload: bytes | None) -> Any:
+        result = apply(machine, index, term, payload)
+        log.append((index, term, payload))
+        if index % EVERY == 0:
+            digests[index] = machine.digest
+        return result
+
+    coordinates = level >= 4 and seed % 4 != 0
+    drawn = traces.coordinating_trace(Random(seed), 80) if coordinates else traces.trace(Random(seed), 60)
+    steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
+    if level > 1 and not coordinates:
+        steps.insert(seed % 10, trace_steps.Rise())
+    with mock.patch.object(LockMachine, "apply", noting):
+        world = World(compared=False)
+        world.run(steps)
+    genesis = world.genesis
+    born = [
+        genesis.cluster,
+        genesis.group,
+        genesis.slots,
+        [msgspec.structs.astuple(each) for each in genesis.quota_shares],
+    ]
+    return {"genesis": born, "log": log, "digests": digests, "last": world.machine.digest, **outcome(world.machine)}
+
+
+def key_of(rng: Random, name: str, role: KeyRole = KeyRole.ADMIN) -> Any:
+    letters = "abcdefghijklmnopqrstuvwxyz234567"
+    text = f"hf_{''.join(rng.choices(letters, k=12))}_{''.join(rng.choices(letters, k=SECRET_CHARS))}"
+    return key_record(text, name, role, "", 1_790_000_000_000, bytes(SALT_BYTES))
+
+
+def record_of(rng: Random) -> MetaRecord:
+    plan = PLANS["unlimited"]
+    tenants = tuple(
+        Tenant(
+            number,
+            name,
+            name,
+            TenantState.ACTIVE,
+            "unlimited",
+            plan.weight,
+            plan.quotas,
+            (key_of(rng, "first"),),
+            1,
+            1,
+            1,
+        )
+        for number, name in enumerate(("operator", "default"))
+    )
+    nodes = tuple(NodeRecord(node, f"10.0.0.{node}:7001", f"identity-{node}") for node in (1, 2, 3))
+    groups = tuple(GroupRecord(group, (1, 2, 3)) for group in (0, 1, 2))
+    return MetaRecord(1, "cluster", nodes, groups, SlotTable(1, b"\1\0" * 4096), tenants)
+
+
+def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
+    """Mostly by the operator; some by keys that may not, about tenants that may not be there."""
+    tenants = list(machine.tenancy.tenants.values())
+    tenant = rng.choice(tenants)
+    keys = [key.id for each in tenants for key in each.keys]
+    named = tenant.id if rng.random() < 0.9 else "nobody"
+    quotas = {"held": rng.randrange(1000), "rate": rng.randrange(1, 1000)}
+    plan = PLANS["standard"]
+    made: list[changes.Action] = [
+        changes.CreateTenant(
+            f"t{rng.randrange(12)}", "Shop", "standard", plan.weight, plan.quotas, key_of(rng, "first")
+        ),
+        changes.SetTenant(named, rng.choice([None, "Other"]), None, rng.choice([None, 7, 0]), quotas),
+        changes.SuspendTenant(named),
+        changes.ResumeTenant(named),
+        changes.DeleteTenant(named),
+        changes.CreateKey(named, key_of(rng, "more", rng.choice(list(KeyRole)))),
+        changes.RotateKey(rng.choice(keys), f"r{number:011}", bytes(SALT_BYTES), bytes(32)),
+        changes.RevokeKey(rng.choice(keys)),
+        changes.Note(tenant.number, "lock.break", f"lock-{number}", {"reason": "because"}),
+    ]
+    if getattr(machine, "level", 1) >= 5:
+        label = rng.choice(LABELS)
+        made += [changes.SetTenant(named, label), changes.CreateKey(named, key_of(rng, label))]
+    actor = machine.tenancy.tenants[0].keys[0].id if rng.random() < 0.7 else rng.choice(keys)
+    id_ = rng.choice([number, number, number, max(number - 3, 0)]).to_bytes(16, "big")
+    expected = rng.choice([0, 0, 0, tenant.version, 1])
+    return changes.Change(id_, actor, "10.0.0.9:1", 1_790_000_000_000 + number, rng.choice(made), expected)
+
+
+def report_of(rng: Random, machine: MetaMachine, number: int) -> bytes:
+    """A router's report of what keys did. Some come late, and some name keys or tenants that are not there."""
+    from holdfast.protocol import usage  # noqa: PLC0415 - which releases before level 4 do not have
+
+    parts = []
+    for tenant in rng.choices(list(machine.tenancy.tenants.values()), k=2):
+        keys = [
+            usage.KeyCounts(
+                key,
+                tuple(rng.randrange(100) for _ in usage.COUNTED),
+                {f"10.0.1.{rng.randrange(20)}": 1_790_000_000_000 + number},
+            )
+            for key in [*(key.id for key in tenant.keys), f"revoked{rng.randrange(20)}"]
+        ]
+        parts.append(usage.TenantReport(tenant.number if rng.random() < 0.9 else 999, rng.randrange(1000), keys))
+    return encode(usage.RouterReport(f"router-{rng.randrange(3)}", rng.choice([number, number, number // 2]), parts))
+
+
+def raising(level: int, term: int, frames: list[bytes]) -> bytes:
+    from holdfast_shard.machine import Control  # noqa: PLC0415 - which the first release does not have
+
+    return build_entry(term, 40, frames, Control(level, 220_000_000))
+
+
+def meta(seed: int, level: int) -> dict[str, Any]:
+    rng = Random(seed)
+    record = record_of(rng)
+    machine = MetaMachine(record) if level == 1 else MetaMachine(record, 1)
+    log: list[Entry] = []
+    digests: dict[int, bytes] = {}
+    for index in range(1, CHANGES + 1):
+        term = 1 + index // 100
+        payload = None
+        if index > 1 and index % 100:
+            if level >= 4 and rng.random() < 0.25:
+                kind, address, options = Kind.METER, "", Options(change=report_of(rng, machine, index))
+            elif rng.random() < 0.9:
+                kind, address, options = Kind.CHANGE, "", Options(change=encode(change_of(rng, machine, index)))
+            else:
+                kind, address, options = Kind.ANNOUNCE, f"10.0.0.{rng.randrange(5)}:7002", Options()
+            section = OperationBatch(
+                0, 0, bytes([kind]), [0], [address], [0], [rng.randrange(5)], [0], [0], {0: options}
+            )
+            frames = [encode([Stamped(0, b"\xff\xff", section)])]
+            payload = build_entry(term, index, frames) if index != 40 or level == 1 else raising(level, term, frames)
+        machine.apply(index, term, payload)
+        log.append((index, term, payload))
+        if index % EVERY == 0:
+            digests[index] = machine.digest
+    return {"genesis": encode(record), "log": log, "digests": digests, "last": machine.digest, **outcome(machine)}
+
+
+def main(level: int, path: str | Path | None = None) -> None:
+    found = {"locks": [locks(seed, level) for seed in range(TRACES)], "meta": [meta(seed, level) for seed in range(3)]}
+    with lzma.open(path or Path(__file__).parent / "logs" / f"level-{level}.xz", "wb") as file:
+        file.write(msgspec.msgpack.encode(found))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), *sys.argv[2:])

@@ -1,0 +1,249 @@
+"""What a log entry does depends neither on the version of Python nor on that of a library."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import holdfast_shard.machine
+from holdfast.protocol.changes import Change, Changed, CreateKey, CreateTenant, RotateKey, SetTenant
+from holdfast.protocol.characters import PYTHONS
+from holdfast.protocol.errors import Code
+from holdfast.protocol.frames import Kind, Options, Status, decode_answer_list, encode
+from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES
+from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.limits import DISPLAY_BYTES_MAX
+from holdfast.protocol.messages import NodeRecord
+from holdfast.protocol.tenants import PLANS, KeyRole
+from holdfast_shard.formation import new_formation, write_directory
+from holdfast_shard.machine import Control, MetaMachine, build_entry
+from holdfast_shard.machine.text_rules import PythonUnknown, quoted
+from tests.shard.machine.driver import Op, frame, section
+from tests.shard.node.processes import Caller, NodeProcess, Refused, free_addresses, operate, run, until_leads
+from tests.support.tenants import OPERATOR_KEY, key_of, key_text, meta_of
+
+OPERATOR = OPERATOR_KEY.split("_")[1]
+PINK_HEART = "\U0001fa77"
+"""Printable from Python 3.12 on."""
+TIRED_FACE = "\U0001fae9"
+"""Printable from Python 3.14 on."""
+
+
+def tenant(name, display="", plan="standard", key=None):
+    return CreateTenant(name, display, plan, 10, PLANS["standard"].quotas, key)
+
+
+def key(name="key", prefix="", role=KeyRole.LOCKS):
+    return key_of(key_text("some"), role, prefix, name)
+
+
+def request(action, number, actor=OPERATOR):
+    change = Change(number.to_bytes(16, "big"), actor, "10.0.0.1:5", 1, action)
+    return frame(0, section(0, 0, [Op(Kind.CHANGE, options=Options(change=encode(change)))]))
+
+
+class Replica:
+    def __init__(self, level, python=None):
+        record = msgspec.structs.replace(meta_of(), nodes=(NodeRecord(1, "a:1", "identity"),))
+        self.machine = MetaMachine(record, level, python)
+
+    def apply(self, group_request):
+        result = self.machine.apply(self.machine.applied_index + 1, 1, build_entry(1, 10, [group_request]))
+        return decode_answer_list(result.answers[0])[0]
+
+    def make(self, action, actor=OPERATOR):
+        return msgspec.convert(self.apply(request(action, self.machine.applied_index, actor)).details[0], Changed)
+
+    def announce(self, address):
+        return self.apply(frame(0, section(0, 0, [Op(Kind.ANNOUNCE, name=address, token=1)]))).statuses[0]
+
+    def restored(self, python=None):
+        other = Replica(1, python)
+        other.machine.restore(list(self.machine.export()))
+        return other
+
+
+LABELLED = {
+    "display name": lambda label: tenant("shop", label),
+    "plan": lambda label: tenant("shop", plan=label),
+    "name of the first key": lambda label: tenant("shop", key=key(label)),
+    "new display name": lambda label: SetTenant("tenant1", display=label),
+    "new plan": lambda label: SetTenant("tenant1", plan=label),
+    "name of a key": lambda label: CreateKey("tenant1", key(label)),
+    "prefix of a key": lambda label: CreateKey("tenant1", key(prefix=label)),
+}
+every_label = pytest.mark.parametrize("labelled", LABELLED.values(), ids=LABELLED)
+
+
+@every_label
+def test_labels_follow_the_rule_of_lock_names_from_level_5(labelled):
+    for label in (PINK_HEART, "a\u200db\xa0", "\U00050000"):
+        assert Replica(HARDENED, "3.11").make(labelled(label)).code == 0
+    for label in ("a\nb", "\x7f", "\x9f", "x" * 1000):
+        assert Replica(HARDENED).make(labelled(label)).code == Code.INVALID
+
+
+def test_label_rule_changes_with_the_entry_that_raises_the_level():
+    replica = Replica(COORDINATING, "3.11")
+    assert replica.make(tenant("shop", PINK_HEART)).code == Code.INVALID
+    replica.machine.apply(2, 1, build_entry(1, 10, [], Control(HARDENED)))
+    assert replica.restored().make(tenant("shop", PINK_HEART)).code == 0
+    assert replica.make(tenant("shop", PINK_HEART)).code == 0
+
+
+@every_label
+def test_disputed_label_below_level_5_is_judged_as_the_stated_python_did(labelled):
+    accepted = {
+        label: [python for python in PYTHONS if Replica(1, python).restored(python).make(labelled(label)).code == 0]
+        for label in (PINK_HEART, TIRED_FACE, "\U00050000")
+    }
+    assert accepted == {PINK_HEART: list(PYTHONS[1:]), TIRED_FACE: list(PYTHONS[3:]), "\U00050000": []}
+
+
+@every_label
+def test_disputed_label_below_level_5_stops_a_replica_without_a_stated_python(labelled):
+    with pytest.raises(PythonUnknown, match="U0001fa77"):
+        Replica(COORDINATING).make(labelled(PINK_HEART))
+
+
+def test_label_on_which_all_versions_agree_needs_no_stated_python():
+    replica = Replica(COORDINATING)
+    for label in (f"{PINK_HEART}\u200d", PINK_HEART * DISPLAY_BYTES_MAX):
+        refusal = replica.make(tenant("shop", label)).message
+        assert refusal == f"a tenant's display name is printable text of at most {DISPLAY_BYTES_MAX} bytes"
+    assert replica.make(tenant("shop", "Läden \U0001f600")).code == 0
+
+
+def test_disputed_labels_of_a_snapshot_do_not_stop_later_changes():
+    writer = Replica(COORDINATING, "3.12")
+    writer.make(tenant("shop", PINK_HEART, PINK_HEART, key(PINK_HEART, PINK_HEART)))
+    reader = writer.restored()
+    for replica in (writer, reader):
+        assert replica.make(SetTenant("shop", weight=2)).code == 0
+        assert replica.make(RotateKey(key().id, "r" * 12, bytes(SALT_BYTES), bytes(DIGEST_BYTES))).code == 0
+    assert reader.machine.digest == writer.machine.digest
+
+
+def test_port_with_digits_of_a_newer_unicode_follows_level_and_stated_python():
+    address = "b:\U00011f50"
+    assert Replica(COORDINATING, "3.11").announce(address) == Status.INVALID
+    assert Replica(COORDINATING, "3.12").announce(address) == Status.OK
+    assert Replica(HARDENED, "3.12").announce(address) == Status.INVALID
+    assert Replica(HARDENED).announce("b:2") == Replica(COORDINATING).announce("b:\u0661") == Status.OK
+    with pytest.raises(PythonUnknown):
+        Replica(COORDINATING).announce(address)
+
+
+def test_refusal_quotes_a_prefix_alike_under_every_python():
+    replica, prefix = Replica(HARDENED), f"{TIRED_FACE}\u200d/"
+    admin = key(prefix=prefix, role=KeyRole.ADMIN)
+    replica.make(CreateKey("tenant1", admin))
+    other = key_of(key_text("other"), KeyRole.LOCKS, "elsewhere/", "other")
+    assert replica.make(CreateKey("tenant1", other), admin.id).message.endswith(f"begins with '{prefix}'")
+    for printable in ("", "a/", "it's", '"a"', '"it\'s"', "a\\b", "ü"):
+        assert quoted(printable) == repr(printable)
+
+
+def test_answer_to_an_undecodable_change_has_no_text_of_the_decoder_from_level_5():
+    changes = [Op(Kind.CHANGE, options=Options(change=bad)) for bad in (b"", b"\xc1", encode([1]), b"\x91" * 5000)]
+    answers = Replica(HARDENED).apply(frame(0, section(0, 0, changes)))
+    assert len({tuple(detail[2:4]) for detail in answers.details.values()}) == 1
+
+
+UNICODE_METHODS = {
+    *("isprintable", "isdecimal", "isdigit", "isnumeric", "isalpha", "isalnum", "isspace", "isidentifier"),
+    *("islower", "isupper", "lower", "upper", "casefold", "title", "capitalize"),
+}
+HARMLESS = {
+    ("operations.py", "isprintable"),  # a shortcut: no version prints a character that names must not have
+    ("inspection.py", "isdecimal"),  # of a string that is ASCII
+}
+
+
+def test_state_machines_do_not_call_what_depends_on_the_interpreter():
+    found = set()
+    for file in Path(holdfast_shard.machine.__file__).parent.glob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.Attribute) and node.attr in UNICODE_METHODS:
+                found.add((file.name, node.attr))
+            elif isinstance(node, ast.Name) and node.id in ("hash", "repr", "unicodedata"):
+                found.add((file.name, node.id))
+    assert found <= HARMLESS
+
+
+EARLIER = """
+import sys
+from holdfast_shard.node import service
+service.refusal_of_labels = lambda *_: None
+from holdfast_shard.__main__ import main
+sys.exit(main())
+"""
+
+
+def earlier_node(directory, python):
+    """Start a node that proposes every label and judges it as ``python``, as releases up to 0.4.0 did."""
+    command = [sys.executable, "-c", EARLIER, "node", "--data", str(directory)]
+    return subprocess.Popen(command, env={**os.environ, "HOLDFAST_REPLAY_AS_PYTHON": python})
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    """The data directory of a cluster at level 4, with one node."""
+    formation, _, operator_key = new_formation(free_addresses(1), 1, 1, 1)
+    formation = msgspec.structs.replace(formation, first_level=COORDINATING, requires=COORDINATING)
+    write_directory(formation, 1, tmp_path / "node")
+
+    async def create(name, display):
+        caller = await until_leads(json.loads(msgspec.json.encode(formation)), [formation.nodes[0].address], 0)
+        number = int.from_bytes(name.encode(), "big")
+        answers = await operate(caller, request(tenant(name, display), number, operator_key.split("_")[1]), 0)
+        return msgspec.convert(answers.details[0], Changed)
+
+    yield tmp_path / "node", create
+    await Caller.close_all()
+
+
+async def test_leader_below_level_5_does_not_propose_a_disputed_label(cluster):
+    directory, create = cluster
+    node = NodeProcess(directory)
+    try:
+        with pytest.raises(Refused, match=r"U\+1FA77.*holdfast upgrade"):
+            await create("shop", PINK_HEART)
+        assert (await create("bank", "Bank")).tenant == 2
+    finally:
+        assert node.stop() == 0
+
+
+@pytest.mark.parametrize(("python", "number"), [("3.11", 2), ("3.12", 3)])
+async def test_node_stops_at_a_disputed_entry_and_opens_with_the_setting_that_it_names(cluster, python, number):
+    directory, create = cluster
+    with earlier_node(directory, python) as earlier:
+        try:
+            await create("shop", PINK_HEART)
+            assert (await create("bank", "Bank")).tenant == number
+        finally:
+            earlier.terminate()
+
+    stopped = run("node", "--data", str(directory))
+    assert stopped.returncode == 3
+    assert "--replay-as-python" in stopped.stderr
+    assert "HOLDFAST_REPLAY_AS_PYTHON" in stopped.stderr
+
+    node = NodeProcess(directory, "--replay-as-python", python)
+    try:
+        assert (await create("mill", "Mill")).tenant == number + 1
+    finally:
+        assert node.stop() == 0
+
+
+def test_node_refuses_a_version_whose_tables_it_lacks(tmp_path):
+    refused = run("node", "--data", str(tmp_path), "--replay-as-python", "3.10")
+    assert refused.returncode == 2
+    assert "must be one of 3.11, " in refused.stderr
