@@ -1,5 +1,5 @@
 """Extensions of the modules that every operation passes, made by mypyc from the very sources beside them
-(docs/adr/0007-compiled-machine.md). Without a C compiler, a wheel has the sources alone.
+(docs/internals/adr/0007-compiled-machine.md). Without a C compiler, a wheel has the sources alone.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ COMPILED = {
         sdk/connection sdk/requests
     """,
 }
-"""By package: where profiles of busy processes point (docs/benchmarks.md)."""
+"""By package: where profiles of busy processes point (docs/reference/benchmarks.md)."""
 
 # Never in the checkout, where a later wheel would find what was made of older sources.
 SCRATCH = tempfile.mkdtemp(prefix="holdfast-build-")

@@ -1,8 +1,8 @@
-"""How many machines: what was measured, and the arithmetic of docs/capacity.md with it.
+"""How many machines: what was measured, and the arithmetic of docs/operations/capacity.md with it.
 
 ``python -m loadtests.capacity --operations-per-s 1e6 1e7 1e8``. ``--bench load-reports/bench.json`` takes the figures
 of a run of ``make bench`` instead of those kept in ``capacity.json``; ``--keep`` keeps them there and brings the tables
-of docs/capacity.md up to date.
+of docs/operations/capacity.md up to date.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from holdfast.bench import Mode, Report
 from holdfast.bench.work import OPERATIONS_PER_CYCLE
 
 KEPT = Path(__file__).with_name("capacity.json")
-PAGE = Path(__file__).parents[1] / "docs" / "capacity.md"
+PAGE = Path(__file__).parents[1] / "docs" / "operations" / "capacity.md"
 REPLICAS = 3
 RATES = (1e6, 1e7, 1e8)
 
@@ -233,7 +233,7 @@ def options_of(words: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--operations-per-s", type=float, nargs="+", default=RATES)
     parser.add_argument("--bench", type=Path, help="what make bench has kept")
-    parser.add_argument("--keep", action="store_true", help="write capacity.json and docs/capacity.md")
+    parser.add_argument("--keep", action="store_true", help="write capacity.json and docs/operations/capacity.md")
     for field in msgspec.structs.fields(Plan):
         option = f"--{field.name.replace('_', '-')}"
         parser.add_argument(option, type=type(field.default), default=field.default, help=f"default: {field.default:g}")

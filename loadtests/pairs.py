@@ -5,7 +5,7 @@ They take turns many times a minute, so that what else the machine does falls on
 stopped. Each round starts all processes anew, because no two are equally fast. So a round is one sample.
 
 ``python -m loadtests.pairs BUILD BUILD --telemetry 0.01`` measures the cost of telemetry: the second has it on. See
-docs/tracing.md, Cost, for the method.
+docs/operations/tracing.md, Cost, for the method.
 """
 
 from __future__ import annotations

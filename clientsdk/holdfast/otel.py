@@ -1,4 +1,4 @@
-"""Spans and metrics of the SDK, through the application's OpenTelemetry providers (``docs/sdk.md``, Telemetry).
+"""Spans and metrics of the SDK, through the application's OpenTelemetry providers (``docs/guide/sdk.md``, Telemetry).
 
 A span or a histogram record costs several times the SDK's share of an operation. So calls under an unsampled span
 start none, totals are plain numbers that the provider reads, and only a sample of the locks is timed.

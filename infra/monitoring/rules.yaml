@@ -58,7 +58,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: Most replicas of group {{ $labels.group }} are down or cut off.
-            runbook: docs/runbooks.md#holdfastnoquorum
+            runbook: docs/operations/runbooks.md#holdfastnoquorum
 
         - alert: HoldfastNoLeader
           expr: |
@@ -68,21 +68,21 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: Group {{ $labels.group }} has no leader that serves.
-            runbook: docs/runbooks.md#holdfastnoleader
+            runbook: docs/operations/runbooks.md#holdfastnoleader
 
         - alert: HoldfastLeaderLost
           expr: max by (namespace, group) (increase(holdfast_group_leader_changes_total[5m])) > 0
           labels: {severity: info}
           annotations:
             summary: Group {{ $labels.group }} lost its leader and elected one.
-            runbook: docs/runbooks.md#holdfastleaderlost
+            runbook: docs/operations/runbooks.md#holdfastleaderlost
 
         - alert: HoldfastFrequentElections
           expr: max by (namespace, group) (increase(holdfast_group_leader_changes_total[10m])) > 4
           labels: {severity: warning}
           annotations:
             summary: Group {{ $labels.group }} keeps changing its leader.
-            runbook: docs/runbooks.md#holdfastfrequentelections
+            runbook: docs/operations/runbooks.md#holdfastfrequentelections
 
         - alert: HoldfastRedundancyLost
           expr: max by (namespace, group) (holdfast_group_members_away) > 0
@@ -90,7 +90,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: A replica of group {{ $labels.group }} is down or cut off.
-            runbook: docs/runbooks.md#holdfastredundancylost
+            runbook: docs/operations/runbooks.md#holdfastredundancylost
 
         - alert: HoldfastReplicaStuck
           expr: replica:holdfast_lag_entries:offset1m > 0 and changes(holdfast_group_applied_index[2m]) == 0
@@ -98,7 +98,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Node {{ $labels.instance }} applies nothing in group {{ $labels.group }}.
-            runbook: docs/runbooks.md#holdfastreplicastuck
+            runbook: docs/operations/runbooks.md#holdfastreplicastuck
 
         - alert: HoldfastReplicaLagging
           expr: replica:holdfast_lag_entries:offset1m > 0 and changes(holdfast_group_applied_index[2m]) > 0
@@ -106,21 +106,21 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Node {{ $labels.instance }} is over a minute behind in group {{ $labels.group }}.
-            runbook: docs/runbooks.md#holdfastreplicalagging
+            runbook: docs/operations/runbooks.md#holdfastreplicalagging
 
         - alert: HoldfastReplicasDisagree
           expr: max_over_time(group:holdfast_digests_differ:bool[5m]) > 0
           labels: {severity: critical}
           annotations:
             summary: Replicas of group {{ $labels.group }} have different states at the same index.
-            runbook: docs/runbooks.md#holdfastreplicasdisagree
+            runbook: docs/operations/runbooks.md#holdfastreplicasdisagree
 
         - alert: HoldfastReplicaLostEntries
           expr: max by (namespace, group) (holdfast_group_members_diverged) > 0
           labels: {severity: critical}
           annotations:
             summary: A replica of group {{ $labels.group }} has lost entries that it had acknowledged.
-            runbook: docs/runbooks.md#holdfastreplicalostentries
+            runbook: docs/operations/runbooks.md#holdfastreplicalostentries
 
         - alert: HoldfastTargetDown
           expr: up{job=~"holdfast-(node|router|agent)"} == 0
@@ -128,7 +128,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Prometheus cannot scrape {{ $labels.instance }}.
-            runbook: docs/runbooks.md#holdfasttargetdown
+            runbook: docs/operations/runbooks.md#holdfasttargetdown
 
         - alert: HoldfastRouterNotAdmitting
           expr: holdfast_meta_fresh == 0
@@ -136,7 +136,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: Router {{ $labels.instance }} does not hear the meta group and admits no new locks.
-            runbook: docs/runbooks.md#holdfastrouternotadmitting
+            runbook: docs/operations/runbooks.md#holdfastrouternotadmitting
 
         - alert: HoldfastAgentDisconnected
           expr: min without (key) (holdfast_agent_upstream_connected) == 0
@@ -144,7 +144,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Agent {{ $labels.instance }} reaches no router.
-            runbook: docs/runbooks.md#holdfastagentdisconnected
+            runbook: docs/operations/runbooks.md#holdfastagentdisconnected
 
         - alert: HoldfastRedisUnreachable
           expr: holdfast_redis_shared == 0
@@ -152,7 +152,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Router {{ $labels.instance }} does not share rates through Redis.
-            runbook: docs/runbooks.md#holdfastredisunreachable
+            runbook: docs/operations/runbooks.md#holdfastredisunreachable
 
         - alert: HoldfastSlowDisk
           expr: instance:holdfast_sync_seconds:p99_2m > 0.1
@@ -160,7 +160,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Syncs of {{ $labels.instance }} take over 100 ms (p99).
-            runbook: docs/runbooks.md#holdfastslowdisk
+            runbook: docs/operations/runbooks.md#holdfastslowdisk
 
         - alert: HoldfastSlowEventLoop
           expr: instance:holdfast_event_loop_late_seconds:p99_2m > 0.25
@@ -168,7 +168,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: The event loop of {{ $labels.instance }} runs over 250 ms late (p99).
-            runbook: docs/runbooks.md#holdfastsloweventloop
+            runbook: docs/operations/runbooks.md#holdfastsloweventloop
 
         - alert: HoldfastClockWrong
           expr: abs(holdfast_clock_ahead_seconds) > 1
@@ -176,14 +176,14 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: The clock of {{ $labels.instance }} differs by over a second from most nodes.
-            runbook: docs/runbooks.md#holdfastclockwrong
+            runbook: docs/operations/runbooks.md#holdfastclockwrong
 
         - alert: HoldfastCertificateExpiring
           expr: holdfast_certificate_expiry_timestamp_seconds - time() < 30 * 86400
           labels: {severity: warning}
           annotations:
             summary: The certificate {{ $labels.file }} of {{ $labels.instance }} ends within 30 days.
-            runbook: docs/runbooks.md#holdfastcertificateexpiring
+            runbook: docs/operations/runbooks.md#holdfastcertificateexpiring
 
         - alert: HoldfastTenantThrottled
           expr: tenant_reason:holdfast_refusals:rate2m > 0
@@ -191,7 +191,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Operations of tenant {{ $labels.tenant }} are refused ({{ $labels.reason }}).
-            runbook: docs/runbooks.md#holdfasttenantthrottled
+            runbook: docs/operations/runbooks.md#holdfasttenantthrottled
 
         - alert: HoldfastTenantNearQuota
           expr: tenant_quota:holdfast_used:ratio{quota!="rate"} > 0.9
@@ -199,4 +199,4 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Tenant {{ $labels.tenant }} uses over 90 % of its quota {{ $labels.quota }}.
-            runbook: docs/runbooks.md#holdfasttenantnearquota
+            runbook: docs/operations/runbooks.md#holdfasttenantnearquota

@@ -1,4 +1,5 @@
-"""The chart of a comparison for docs/benchmarks.md: the best throughput of each service and kind of client, as SVG."""
+"""The chart of a comparison for docs/reference/benchmarks.md: the best throughput of each service and kind of client,
+as SVG."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ EXIT_USAGE, EXIT_DATA, EXIT_DISK, EXIT_PORT = 2, 3, 4, 5
 STATE_THE_PYTHON = (
     "An earlier release wrote it to the log, and this node cannot know whether it was accepted. Nothing is lost: start "
     "every node with --replay-as-python VERSION, or set HOLDFAST_REPLAY_AS_PYTHON, where VERSION is that of the Python "
-    f"under which the earlier release last ran: one of {', '.join(PYTHONS)} (docs/upgrading.md)"
+    f"under which the earlier release last ran: one of {', '.join(PYTHONS)} (docs/operations/upgrading.md)"
 )
 
 

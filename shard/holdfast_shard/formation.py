@@ -263,7 +263,7 @@ def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:
         why = "it is no text" if isinstance(error, UnicodeDecodeError) else _why(error)
         raise FormationError(
             f"cannot read {disk.place}/{IDENTITY_FILE}: {why}. A directory that lost its identity may have "
-            "lost more: replace the node (docs/recovery.md)"
+            "lost more: replace the node (docs/operations/recovery.md)"
         ) from None
     for number in (record.node for record in formation.nodes):
         record = formation.node(number)
@@ -281,12 +281,12 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
     begun = disk.exists(BEGUN_FILE)
     if begun and not has_journal:
         raise FormationError(
-            f"{disk.place} has lost its journal: replace this node (docs/recovery.md), do not start it empty"
+            f"{disk.place} has lost its journal: replace this node (docs/operations/recovery.md), do not start it empty"
         )
     if node in formation.replaced and not begun and not disk.exists(FRESH_FILE):
         raise FormationError(
             f"{disk.place} replaces a lost disk, but its file {FRESH_FILE!r} is gone and nothing shows that it has "
-            "caught up: replace this node again (docs/recovery.md), do not start it"
+            "caught up: replace this node again (docs/operations/recovery.md), do not start it"
         )
 
 

@@ -116,7 +116,7 @@ class Machine:
 
 
 class Program:
-    """A process that keeps to docs/agent-protocol.md."""
+    """A process that keeps to docs/internals/agent-protocol.md."""
 
     numbers = count(1)
 

@@ -1,4 +1,4 @@
-"""docs/agent-protocol.md tells the truth: its vectors, numbers and fields are those of the code."""
+"""docs/internals/agent-protocol.md tells the truth: its vectors, numbers and fields are those of the code."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from holdfast.protocol.messages import Hello, Msg
 from holdfast.protocol.stream import pack
 from holdfast.protocol.tracing import Traced, format_traceparent
 
-PAGE = (Path(__file__).parents[2] / "docs" / "agent-protocol.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "internals" / "agent-protocol.md").read_text()
 
 
 def test_the_vectors_of_the_page() -> None:

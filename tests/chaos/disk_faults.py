@@ -62,7 +62,7 @@ async def flip_and_restore(scene: Scene) -> None:
 
 
 async def flip_and_replace(scene: Scene) -> None:
-    """The same, and the disk is replaced as ``docs/recovery.md`` says: offline."""
+    """The same, and the disk is replaced as ``docs/operations/recovery.md`` says: offline."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
     flip = await asyncio.to_thread(flip_synced, _directory(scene, node), scene.chance)

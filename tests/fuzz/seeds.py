@@ -1,4 +1,4 @@
-"""Where the fuzzer begins: the vectors of docs/protocol.md, and one good example of every form besides."""
+"""Where the fuzzer begins: the vectors of docs/internals/protocol.md, and one good example of every form besides."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.shard.machine.driver import Cluster, Op, frame, section
 from tests.simulation.disk import SimDisk
 from tests.support.tenants import tenant_of
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "protocol.md"
+PAGE: Final = Path(__file__).parents[2] / "docs" / "internals" / "protocol.md"
 
 
 def vectors() -> list[bytes]:

@@ -1,4 +1,4 @@
-"""The arithmetic of docs/capacity.md, and that the page says what it gives."""
+"""The arithmetic of docs/operations/capacity.md, and that the page says what it gives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/protocol.md tells the truth: its vectors, numbers and fields are those of the code."""
+"""docs/internals/protocol.md tells the truth: its vectors, numbers and fields are those of the code."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Request
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.stream import pack
 
-PAGE = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "internals" / "protocol.md").read_text()
 REGISTER = OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], {})
 TWO = OperationBatch(
     9, 1, bytes([Kind.ACQUIRE, Kind.RELEASE]), [1, 2], ["orders/7", "orders/6"], [0, 0], [0, 41], [10_000, 0], [0, 0],

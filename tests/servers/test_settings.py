@@ -12,7 +12,7 @@ from holdfast.servers.settings import SERVERS, SETTINGS, SettingError, configure
 
 from ..system.integration.running import holdfast
 
-PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "settings.md"
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ def clocks(process: Process) -> Clocks:
 
 
 class Lease:
-    """Until when a caller believes: while both clocks of its machine allow it, as ``docs/http.md`` says."""
+    """Until when a caller believes: while both clocks of its machine allow it, as ``docs/reference/http.md`` says."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

@@ -1,7 +1,7 @@
 """Clients of ``POST /v1/hold``, in both modes.
 
-They rely on the lock for as long as ``docs/http.md`` allows: also after ``lost`` and after the end of the stream, until
-they release it or reach the last deadline that they were told.
+They rely on the lock for as long as ``docs/reference/http.md`` allows: also after ``lost`` and after the end of the
+stream, until they release it or reach the last deadline that they were told.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 DRIFT = 0.004
-"""What is stated of clocks: their rates differ from true by no more (``docs/locks.md``, Group clock)."""
+"""What is stated of clocks: their rates differ from true by no more (``docs/internals/locks.md``, Group clock)."""
 NODE_PORT = 7000
 ROUTER_PORT = 8420
 

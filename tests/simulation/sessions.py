@@ -1,4 +1,5 @@
-"""Sessions over HTTP and gRPC, kept alive by keepalives or by ``Attach``, as ``docs/http.md`` and ``grpc.md`` say."""
+"""Sessions over HTTP and gRPC, kept alive by keepalives or by ``Attach``, as ``docs/reference/http.md`` and ``grpc.md``
+say."""
 
 from __future__ import annotations
 

@@ -303,7 +303,7 @@ class Client:
         if not found:
             raise NotHeld(f"there is no session {session_id}")
 
-    # Recipes (docs/recipes.md). ``ttl``, ``wait``, ``metadata`` and ``lock_delay`` are as for a lock.
+    # Recipes (docs/guide/recipes.md). ``ttl``, ``wait``, ``metadata`` and ``lock_delay`` are as for a lock.
 
     def once(
         self,

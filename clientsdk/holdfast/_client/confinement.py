@@ -1,4 +1,4 @@
-"""Keeps the clients of a test away from real clusters (``docs/test-kit.md``).
+"""Keeps the clients of a test away from real clusters (``docs/guide/test-kit.md``).
 
 The test kit sets the rule. It is applied here because a test's child processes do not import the kit: they find the
 rule in an environment variable.

@@ -9,7 +9,7 @@ on the lease before the service can grant the name to another client:
     t=50+  the service may grant the name to another, with a higher token
 
 A process that is stopped between looking and acting knows nothing of this. Against that only the *fencing token* helps:
-the store has to know who is the latest before anything is read for a write (``docs/fencing.md``).
+the store has to know who is the latest before anything is read for a write (``docs/guide/fencing.md``).
 """
 
 from __future__ import annotations

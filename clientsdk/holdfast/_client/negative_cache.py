@@ -1,4 +1,4 @@
-"""The negative cache: short shared holds, which tell us when anybody wants a name (``docs/locks.md``)."""
+"""The negative cache: short shared holds, which tell us when anybody wants a name (``docs/internals/locks.md``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records how each client was made, so that the test kit can restart it elsewhere (``docs/test-kit.md``)."""
+"""Records how each client was made, so that the test kit can restart it elsewhere (``docs/guide/test-kit.md``)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""``holdfast agent``: one lock client for all processes of a machine (``docs/agent-protocol.md``)."""
+"""``holdfast agent``: one lock client for all processes of a machine (``docs/internals/agent-protocol.md``)."""

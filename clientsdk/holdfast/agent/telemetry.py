@@ -1,4 +1,4 @@
-"""The agent's metrics and spans (``docs/agent.md``, Telemetry). Importing it needs the extra ``telemetry``."""
+"""The agent's metrics and spans (``docs/guide/agent.md``, Telemetry). Importing it needs the extra ``telemetry``."""
 
 from __future__ import annotations
 

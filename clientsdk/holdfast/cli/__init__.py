@@ -1,4 +1,4 @@
-"""The ``holdfast`` command. One module for each group of commands; exit codes are in ``docs/cli.md``."""
+"""The ``holdfast`` command. One module for each group of commands; exit codes are in ``docs/guide/cli.md``."""
 
 from __future__ import annotations
 

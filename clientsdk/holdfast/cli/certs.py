@@ -33,8 +33,8 @@ def certs(
     """Make certificates to try TLS out.
 
     They are for the nodes, routers and clients of a cluster, from an authority that is made, too. Run it again to renew
-    them: servers notice and take the new ones. The authority's key stays in DIR: move it to a safe place. docs/tls.md
-    says what a certificate of another authority has to hold.
+    them: servers notice and take the new ones. The authority's key stays in DIR: move it to a safe place.
+    docs/operations/tls.md says what a certificate of another authority has to hold.
     """
     try:
         from holdfast.cluster.certificates import AuthorityUnusable, make_certificates  # noqa: PLC0415 - see the error

@@ -1,4 +1,4 @@
-"""Exit codes, as documented in ``docs/cli.md``, and the end of a command that cannot go on."""
+"""Exit codes, as documented in ``docs/guide/cli.md``, and the end of a command that cannot go on."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """``holdfast node`` and ``holdfast router``: the servers, for deployments made by hand.
 
 The command becomes the server (exec), so that its process id, signals and exit code are the server's own; they are
-listed in ``docs/deploy.md``. The server reads the arguments, too: its options are declared in ``holdfast_shard`` and
-``holdfast_router``, in ``__main__.py``.
+listed in ``docs/operations/deploy.md``. The server reads the arguments, too: its options are declared in
+``holdfast_shard`` and ``holdfast_router``, in ``__main__.py``.
 """
 
 from __future__ import annotations

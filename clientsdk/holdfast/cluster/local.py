@@ -35,7 +35,7 @@ class LocalCluster:
     a temporary directory is used and removed. ``shape``: of a new cluster; of an old one it must be the same, or None.
     ``listen``: the router's HOST:PORT; port 0 takes a free one. ``tls``: on every listener and link, with certificates
     made in the directory ``tls`` of the cluster's (needs ``cryptography``). ``trace_ratio``, ``otlp_endpoint``: the
-    servers' settings of these names (``docs/tracing.md``). Not thread-safe.
+    servers' settings of these names (``docs/operations/tracing.md``). Not thread-safe.
     """
 
     def __init__(

@@ -41,7 +41,7 @@ _PARKED: Final = bytes([Kind.ACQUIRE, Kind.FINISH, Kind.WITHDRAW])
 """Operations that wait for an abandoned write to their name, which could otherwise undo them."""
 BATCHES_IN_FLIGHT_MAX: Final = 2
 """A second one leaves when it is full: else it would cut the same operations into smaller batches, and every entry
-costs three nodes as much as a hundred operations (docs/adr/0008-batching.md). Nagle's rule, RFC 896."""
+costs three nodes as much as a hundred operations (docs/internals/adr/0008-batching.md). Nagle's rule, RFC 896."""
 OUT_LONG_MS: Final = 500.0
 """Or when the first has been out for so long that it may never be answered: keepalives must not wait for it."""
 KEEPALIVE_WAIT_PART: Final = 8

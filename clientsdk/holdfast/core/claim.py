@@ -1,4 +1,4 @@
-"""A claim in one group: a hold that learns its name when it is granted (``docs/protocol.md``, Claims)."""
+"""A claim in one group: a hold that learns its name when it is granted (``docs/internals/protocol.md``, Claims)."""
 
 from __future__ import annotations
 

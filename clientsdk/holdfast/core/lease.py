@@ -44,7 +44,7 @@ _MOVED = int(Status.MOVED)
 
 _REGISTER = encode(OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], {}))
 
-# For how long a lease is valid (``docs/locks.md``), in milliseconds of a clock that runs through suspend.
+# For how long a lease is valid (``docs/internals/locks.md``), in milliseconds of a clock that runs through suspend.
 
 DRIFT: Final = 0.01
 """Share of a deadline that is given up: more than twice the 0.4 % by which the clocks of both sides may be off."""
@@ -54,7 +54,7 @@ ROUNDING_MS: Final = 2.0
 RENEWALS_PER_TTL: Final = 3
 RENEWALS_TOGETHER: Final = 32
 """Keepalives wait for each other up to this part of the time between two of a lease: what leaves together costs a
-service with 100,000 sessions half of what it costs in small pieces (docs/adr/0008-batching.md)."""
+service with 100,000 sessions half of what it costs in small pieces (docs/internals/adr/0008-batching.md)."""
 _GOLDEN: Final = 0.618
 """Spreads numbers that follow on each other over a unit."""
 _COUNTED: Final = 0xFFFF

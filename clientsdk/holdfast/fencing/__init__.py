@@ -1,4 +1,4 @@
-"""Stores that refuse late writes by their fencing token (``docs/fencing.md``).
+"""Stores that refuse late writes by their fencing token (``docs/guide/fencing.md``).
 
 Each module guards one kind of store. All remember the newest token of every resource, apart from what the resource
 holds, and raise :class:`TokenTooOld` for a lower one:

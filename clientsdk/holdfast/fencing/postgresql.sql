@@ -45,7 +45,7 @@ LOOP
         IF target = current_user THEN
             RAISE 'holdfast_fences must be in one schema, got %', array_to_string(copies, ', ')
                 USING ERRCODE = 'HF002', HINT =
-                    'Roles that use different tables do not fence each other. Merge the tables as docs/fencing.md '
+                    'Roles that use different tables do not fence each other. Merge the tables as docs/guide/fencing.md '
                     'shows. If the schemas share no data, name the schema to use: create(connection, schema=...).';
         ELSIF NOT locked THEN
             RAISE WARNING 'holdfast_fences is in the schemas %, whose users do not fence each other',

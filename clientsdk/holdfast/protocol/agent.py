@@ -1,4 +1,4 @@
-"""Messages between a process and the agent of its machine (``docs/agent-protocol.md``).
+"""Messages between a process and the agent of its machine (``docs/internals/agent-protocol.md``).
 
 The stream is that of :mod:`holdfast.protocol.stream`, on a Unix socket. HELLO, WELCOME, REFUSED, PING and PONG are
 those of :mod:`holdfast.protocol.messages`; the others have kinds of their own from 32 on.

@@ -1,4 +1,5 @@
-"""Batches, group requests, answers and events: the columns that operations travel in (``docs/protocol.md``, Batches).
+"""Batches, group requests, answers and events: the columns that operations travel in (``docs/internals/protocol.md``,
+Batches).
 
 A batch is encoded once, by the SDK. Routers wrap it (:class:`Stamped`) and leaders write it to the log as received;
 answers travel back as the bytes that apply produced.

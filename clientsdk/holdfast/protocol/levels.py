@@ -1,7 +1,7 @@
 """Levels: how the entries of a group's log are applied, and in which formats its state is written.
 
 A group's state has a level, which only an entry of its own log raises, so that replicas of two releases agree on what
-every entry does. Releases know all levels from ``OLDEST`` to ``NEWEST`` (``docs/upgrading.md``).
+every entry does. Releases know all levels from ``OLDEST`` to ``NEWEST`` (``docs/operations/upgrading.md``).
 """
 
 from __future__ import annotations

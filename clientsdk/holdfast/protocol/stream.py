@@ -43,7 +43,9 @@ _KEEPALIVE: Final = {
     "TCP_KEEPCNT": KEEPALIVE_PROBES,
 }
 """Options of TCP by name; no platform has them all."""
-_EXPECTED: Final = f"is the peer speaking another protocol? This is {ALPN} (docs/protocol.md), which begins with HELLO"
+_EXPECTED: Final = (
+    f"is the peer speaking another protocol? This is {ALPN} (docs/internals/protocol.md), which begins with HELLO"
+)
 
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.Protocol)
 

@@ -1,4 +1,4 @@
-"""Trace context on the wire (``docs/protocol.md``, Trace context).
+"""Trace context on the wire (``docs/internals/protocol.md``, Trace context).
 
 Only sampled operations have one. It follows the batch as a trailing field, which older releases skip and which is never
 written to the log.

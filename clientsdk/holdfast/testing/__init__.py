@@ -1,4 +1,4 @@
-"""A kit for the tests of programs that use Holdfast (``docs/test-kit.md``).
+"""A kit for the tests of programs that use Holdfast (``docs/guide/test-kit.md``).
 
 ``pytest_plugins = ["holdfast.testing"]`` in a ``conftest.py`` brings the fixtures. The classes need no pytest.
 

@@ -47,7 +47,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         # form.sh brings the data, once. A node whose volume was lost waits here, too: a copy of the first data would
-        # have forgotten what it had promised. docs/recovery.md says how to replace it.
+        # have forgotten what it had promised. docs/operations/recovery.md says how to replace it.
         - name: data
           image: holdfast
           imagePullPolicy: IfNotPresent

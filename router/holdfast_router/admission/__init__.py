@@ -1,4 +1,4 @@
-"""What a tenant may ask of this router now: rates and operations in flight. See ``docs/quotas.md``, Rates."""
+"""What a tenant may ask of this router now: rates and operations in flight. See ``docs/internals/quotas.md``, Rates."""
 
 
 class RedisUrlUnusable(Exception):

@@ -1,4 +1,4 @@
-"""The budget of priority operations (``docs/overload.md``).
+"""The budget of priority operations (``docs/internals/overload.md``).
 
 A router does not know what a tenant holds, so it learns that from the responses. An operation is *needed* if it renews
 a lease that is due, or ends something that existed. Needed operations are free, so a tenant may send as many as its

@@ -166,7 +166,8 @@ class _Flow:
 
 
 class FairQueue:
-    """Batches of many tenants, taken in turn: start-time fair queueing (Goyal, Vin and Cheng, 1996; docs/adr/0005).
+    """Batches of many tenants, taken in turn: start-time fair queueing (Goyal, Vin and Cheng, 1996;
+    docs/internals/adr/0005).
 
     A batch costs as much as it has operations. Its start tag is the finish tag of its tenant's batch before, or the
     queue's virtual time when it came, whichever is later. Its finish tag is the start tag plus cost / weight. The batch
@@ -343,7 +344,8 @@ SMOOTHING: Final = 1 / 8
 
 
 class ConcurrencyLimit:
-    """How many operations may be in flight to a group, learned from how long its requests take (docs/adr/0006).
+    """How many operations may be in flight to a group, learned from how long its requests take
+    (docs/internals/adr/0006).
 
     The rule is that of Swift (Kumar et al., SIGCOMM 2020): additive increase while a request takes no longer than a
     target, multiplicative decrease in proportion to the excess, at most once per round trip. The target is a multiple

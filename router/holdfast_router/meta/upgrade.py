@@ -1,4 +1,4 @@
-"""Raises a cluster to the newest level, once every server supports it (``docs/upgrading.md``)."""
+"""Raises a cluster to the newest level, once every server supports it (``docs/operations/upgrading.md``)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Traces of sampled requests (``docs/tracing.md``): ``tracer`` records them, ``recent`` keeps the latest."""
+"""Traces of sampled requests (``docs/operations/tracing.md``): ``tracer`` records them, ``recent`` keeps the latest."""

@@ -1,5 +1,5 @@
 """Work that follows from an entry's operations and may not fit its budget: tree locks to grant, claims to serve, and
-the tasks that earlier entries have left (``docs/locks.md``, Work per entry)."""
+the tasks that earlier entries have left (``docs/internals/locks.md``, Work per entry)."""
 
 from __future__ import annotations
 

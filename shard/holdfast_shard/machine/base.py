@@ -3,7 +3,7 @@
 An entry holds group requests as received, under one term and one reading of the leader's stopwatch.
 
 ``apply`` is a pure function of the state and the entry. An entry's epoch is the Raft term of the log entry itself; the
-clock follows the stopwatch of the leader of that term (``docs/locks.md``, Group clock).
+clock follows the stopwatch of the leader of that term (``docs/internals/locks.md``, Group clock).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Claims: acquire any one of some names, or of the names offered under a prefix (``docs/locks.md``, Claims).
+"""Claims: acquire any one of some names, or of the names offered under a prefix (``docs/internals/locks.md``, Claims).
 
 Claims that wait for the same names queue at one row, their pool, which is never held. So they time out, are cancelled,
 count for quotas and go into snapshots like all other waiters.

@@ -1,4 +1,4 @@
-"""The operations on marks: gates, windows and offers (``docs/locks.md``, Marks)."""
+"""The operations on marks: gates, windows and offers (``docs/internals/locks.md``, Marks)."""
 
 from __future__ import annotations
 

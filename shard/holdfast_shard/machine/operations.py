@@ -1,6 +1,6 @@
-"""The operations of clients: what each is answered and does to the lock table (``docs/protocol.md``).
+"""The operations of clients: what each is answered and does to the lock table (``docs/internals/protocol.md``).
 
-Acquire comes first: granted at once, queued, busy or refused; and stealing (``docs/locks.md``, Queues).
+Acquire comes first: granted at once, queued, busy or refused; and stealing (``docs/internals/locks.md``, Queues).
 """
 
 from __future__ import annotations

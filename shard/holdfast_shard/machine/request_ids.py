@@ -1,4 +1,4 @@
-"""Records of request ids that outlast their holds and waiters (``docs/protocol.md``, Request ids)."""
+"""Records of request ids that outlast their holds and waiters (``docs/internals/protocol.md``, Request ids)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which tree locks stand in each other's way (``docs/locks.md``, Tree locks).
+"""Which tree locks stand in each other's way (``docs/internals/locks.md``, Tree locks).
 
 Every request for a tree lock, granted or waiting, has a number in the order of arrival. A request is granted when no
 earlier one above or below its name conflicts with it. So the order is fair, and requests cannot wait for each other in

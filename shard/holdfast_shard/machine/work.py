@@ -1,4 +1,5 @@
-"""The budget of work for one log entry, and the work that waits for later entries (``docs/locks.md``, Work per entry).
+"""The budget of work for one log entry, and the work that waits for later entries (``docs/internals/locks.md``, Work
+per entry).
 
 Below level 5 the budget has no limit, so nothing ever waits.
 """

@@ -1,7 +1,7 @@
 """A node, put together: listener, peers, engine loop; start, status and stop.
 
 Engine, journal and sockets share one event loop. The journal is synced inline by default: on the disks measured a sync
-costs less than waking a thread (``docs/adr/0003-sync-inline-or-thread.md``).
+costs less than waking a thread (``docs/internals/adr/0003-sync-inline-or-thread.md``).
 """
 
 from __future__ import annotations

@@ -413,7 +413,8 @@ class GroupService:
             self._reads, self._reads_bytes = deque(), 0
         if asked and not group_requests and not reads:
             return
-        # The stopwatch is read here, after the last operation of the entry has arrived (docs/locks.md, Group clock).
+        # The stopwatch is read here, after the last operation of the entry has arrived (docs/internals/locks.md, Group
+        # clock).
         term, elapsed_ms = self._replica.term, self._replica.elapsed_ms(now)
         control = self._control() if self._rising or self._stamped_term != term else None
         entry = build_entry(term, elapsed_ms, list(map(_body_of, group_requests)), control)

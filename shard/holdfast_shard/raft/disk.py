@@ -106,7 +106,8 @@ class Disk(Protocol):
 
         ``ahead``: zeros may stand behind what was written, in the file and after a crash, until it is trimmed. Where
         the file and its blocks are there before, a sync has nothing but data to write: it need not wait for the file
-        system's own journal, which the syncs of all processes share (fdatasync(2); docs/adr/0002-journal-per-node.md).
+        system's own journal, which the syncs of all processes share (fdatasync(2);
+        docs/internals/adr/0002-journal-per-node.md).
         """
 
     def open(self, name: str) -> ReadFile: ...

@@ -4,7 +4,7 @@ A leader has a window in bytes per follower; the commit index rides on what goes
 compares first, then lets the library append what is new.
 
 The fastest followers that make a majority get each entry at once. The others are *spare*: they get several entries in
-one message, and sync once for them (``docs/adr/0010-spare-followers.md``).
+one message, and sync once for them (``docs/internals/adr/0010-spare-followers.md``).
 
 Replaces the library's sending loop, its unconditional truncation, and its raising of the commit index over what was
 never matched.

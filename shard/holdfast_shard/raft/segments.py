@@ -1,6 +1,6 @@
 """The journal's files: the form of their records, and which of them hold live entries.
 
-docs/journal-format.md describes the records for readers of files.
+docs/internals/journal-format.md describes the records for readers of files.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Snapshots of one group's state as files: complete and verified, or nothing.
 
-A file is written under a temporary name, synced, and renamed when it is whole. docs/journal-format.md has its form.
+A file is written under a temporary name, synced, and renamed when it is whole. docs/internals/journal-format.md has its
+form.
 """
 
 from __future__ import annotations

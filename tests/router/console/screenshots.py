@@ -1,4 +1,4 @@
-"""Takes the screenshots of docs/console.md from a local cluster under load: ``python -m
+"""Takes the screenshots of docs/operations/console.md from a local cluster under load: ``python -m
 tests.router.console.screenshots``."""
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from loadtests.local_agent import local_agent
 
 from .browser import DESKTOP, PHONE, Browser, browsing
 
-DOCS: Final = Path(__file__).parents[3] / "docs"
+DOCS: Final = Path(__file__).parents[3] / "docs" / "images"
 DOCUMENTED: Final = ("overview", "lock", "trace", "cluster", "trace-phone")
 HOT: Final = "stock/sku-4711"
 CONTENDED: Final = ((HOT, 4, 1.2), ("invoices/next-number", 3, 0.1), ("reports/daily", 2, 4.0))

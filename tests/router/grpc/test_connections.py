@@ -100,7 +100,7 @@ async def test_a_connection_that_says_nothing_is_closed(listening: Listening) ->
 async def test_a_connection_of_some_age_takes_no_new_calls_and_those_in_flight_go_on(
     listening: Listening,
 ) -> None:
-    assert dict(server._OPTIONS)["grpc.max_connection_age_ms"] == 3_600_000, "as docs/grpc.md has it"
+    assert dict(server._OPTIONS)["grpc.max_connection_age_ms"] == 3_600_000, "as docs/reference/grpc.md has it"
     front = await listening(max_connection_age_ms=300)
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         watch = api_over(channel).locks("Watch", pb.WatchRequest(name="a"))
@@ -147,7 +147,7 @@ async def test_a_caller_that_vanished_is_noticed_and_what_it_waits_for_taken_bac
     monkeypatch: pytest.MonkeyPatch,
     listening: Listening,
 ) -> None:
-    assert server.PING_AFTER_S + server.PING_TIMEOUT_S <= 30, "as docs/grpc.md has it"
+    assert server.PING_AFTER_S + server.PING_TIMEOUT_S <= 30, "as docs/reference/grpc.md has it"
     assert dict(server._OPTIONS)["grpc.http2.ping_timeout_ms"] == server.PING_TIMEOUT_S * 1000
     patience = {"keepalive_timeout_ms": 100, "http2.ping_timeout_ms": 100}
     front = await listening(keepalive_time_ms=200, **patience)

@@ -195,7 +195,7 @@ async def test_every_error_has_its_status_and_its_reason(front: ClientListener, 
 
 
 def test_the_page_lists_every_reason_beside_its_status() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "grpc.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "grpc.md").read_text()
     rows = dict(re.findall(r"^\| `([A-Z_]+)` \| (.*) \|$", page, re.MULTILINE))
     for problem in PROBLEMS.values():
         if problem.slug != "idempotency-key-reused":  # HTTP's alone

@@ -20,7 +20,7 @@ from tests.sdk.fencing.postgresql_server import Session, await_that_one_waits, n
 from tests.system.released.checkout import check_out, environment_of
 
 pytestmark = needs_postgresql
-PAGE = (Path(__file__).parents[3] / "docs" / "fencing.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "fencing.md").read_text()
 LEVELS = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
 GRANT = "GRANT SELECT, INSERT, UPDATE ON holdfast_fences TO worker"
 

@@ -1,4 +1,4 @@
-"""The programs of ``docs/test-kit.md`` pass in a user's project, which knows nothing of this checkout's tests."""
+"""The programs of ``docs/guide/test-kit.md`` pass in a user's project, which knows nothing of this checkout's tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-PAGE = Path(__file__).parents[3] / "docs" / "test-kit.md"
+PAGE = Path(__file__).parents[3] / "docs" / "guide" / "test-kit.md"
 
 TENANTS = """
 import os

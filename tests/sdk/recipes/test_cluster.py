@@ -23,7 +23,7 @@ from .programs import python
 
 pytestmark = pytest.mark.usefixtures("holdfast_tenant")
 
-PAGE = (Path(__file__).parents[3] / "docs" / "recipes.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text()
 PROGRAMS = dict(re.findall(r"^## ([^\n]+).*?^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
 
 INTERRUPTED = """

@@ -1,7 +1,7 @@
 """What clients may believe, from what they were told alone: nothing is taken away that somebody still counts on.
 
 The worst client that the contract allows: every event but a grant is lost on the way to it, it extends its belief by
-whatever a keepalive's answer allows, and asks for its holds only when it must (``docs/locks.md``).
+whatever a keepalive's answer allows, and asks for its holds only when it must (``docs/internals/locks.md``).
 """
 
 from __future__ import annotations

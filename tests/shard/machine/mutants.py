@@ -1,6 +1,7 @@
 """Seeded bugs of the lock machine: what a plausible slip would make of it, by name, as patches of its classes.
 
-A patch is applied before a machine is made. Each of them breaks one sentence of the contract (``docs/locks.md``).
+A patch is applied before a machine is made. Each of them breaks one sentence of the contract
+(``docs/internals/locks.md``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The naive reference of the lock machine: entries in, answers and events out (``docs/locks.md``).
+"""The naive reference of the lock machine: entries in, answers and events out (``docs/internals/locks.md``).
 
 It takes what an entry means, not its bytes. Of ``INVALID`` it says no reason, for the words are the machine's own.
 """

@@ -1,4 +1,5 @@
-"""Who holds what, as the contract words it (``docs/locks.md``): plain lists, scanned whole for every question.
+"""Who holds what, as the contract words it (``docs/internals/locks.md``): plain lists, scanned whole for every
+question.
 
 Nothing here is kept that can be counted or searched, so that nothing can be forgotten when something else changes. What
 the machine keeps in wheels, indices and counters is judged by it.

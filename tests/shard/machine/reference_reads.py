@@ -1,4 +1,4 @@
-"""What an inspector is shown, out of the reference's lists (``docs/protocol.md``, Views)."""
+"""What an inspector is shown, out of the reference's lists (``docs/internals/protocol.md``, Views)."""
 
 from __future__ import annotations
 

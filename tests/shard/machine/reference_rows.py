@@ -1,4 +1,5 @@
-"""Rows of the naive reference: what the contract speaks of, and nothing to find it by (``docs/glossary.md``)."""
+"""Rows of the naive reference: what the contract speaks of, and nothing to find it by
+(``docs/reference/glossary.md``)."""
 
 from __future__ import annotations
 

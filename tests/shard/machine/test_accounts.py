@@ -1,4 +1,5 @@
-"""Who holds, waits and held, what holders proclaim, and what a tenant has used (``docs/locks.md``, History)."""
+"""Who holds, waits and held, what holders proclaim, and what a tenant has used (``docs/internals/locks.md``,
+History)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any one of several names (``docs/locks.md``, Claims)."""
+"""Any one of several names (``docs/internals/locks.md``, Claims)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""FINISH, and releases that say on whose behalf they come (``docs/protocol.md``, Operations)."""
+"""FINISH, and releases that say on whose behalf they come (``docs/internals/protocol.md``, Operations)."""
 
 from holdfast.protocol.frames import BELIEVED, BY_HOLDER, FOR_OTHER, Kind, MarkKind, Reason, Status
 

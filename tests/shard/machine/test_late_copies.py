@@ -1,4 +1,4 @@
-"""Requests that arrive again after their hold or session has ended (``docs/protocol.md``)."""
+"""Requests that arrive again after their hold or session has ended (``docs/internals/protocol.md``)."""
 
 import msgspec
 import pytest

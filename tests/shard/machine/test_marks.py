@@ -1,4 +1,4 @@
-"""Gates, windows and offers (``docs/locks.md``, Marks)."""
+"""Gates, windows and offers (``docs/internals/locks.md``, Marks)."""
 
 from __future__ import annotations
 

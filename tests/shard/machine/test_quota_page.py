@@ -1,4 +1,4 @@
-"""docs/tenants.md tells the quotas of every plan, and in which bounds each may be set."""
+"""docs/operations/tenants.md tells the quotas of every plan, and in which bounds each may be set."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from holdfast.protocol.limits import WEIGHT_MAX
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS
 from holdfast_shard.machine.tenancy import QUOTA_RANGES
 
-PAGE = (Path(__file__).parents[3] / "docs" / "tenants.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "operations" / "tenants.md").read_text()
 
 
 def rows_of(page: str, head: str) -> list[list[str]]:

@@ -1,4 +1,4 @@
-"""Folders and files (``docs/locks.md``, Tree locks)."""
+"""Folders and files (``docs/internals/locks.md``, Tree locks)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The table of ways and guarantees in ``docs/guarantees.md``. ``python -m tests.system.holders.page`` prints it."""
+"""The table of ways and guarantees in ``docs/guide/guarantees.md``. ``python -m tests.system.holders.page`` prints
+it."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class Scenario:
     id: str
     play: Callable[[Case], Awaitable[None]]
     guarantees: frozenset[int]
-    """The numbers in ``docs/guarantees.md`` that it checks."""
+    """The numbers in ``docs/guide/guarantees.md`` that it checks."""
     ttl_s: int
     is_fast: bool
     """Whether ``make test`` runs it."""

@@ -1,4 +1,4 @@
-"""The table in ``docs/guarantees.md`` and the list of exemptions say what the suite runs."""
+"""The table in ``docs/guide/guarantees.md`` and the list of exemptions say what the suite runs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .page import GUARANTEES, scenario_counts, table
 from .scenarios import SCENARIOS
 from .ways import CLIENTS, ROOT, WAYS
 
-PAGE = ROOT / "docs" / "guarantees.md"
+PAGE = ROOT / "docs" / "guide" / "guarantees.md"
 
 
 def test_page_has_the_table_of_what_the_suite_runs() -> None:

@@ -56,7 +56,7 @@ class Arguments:
 class Way:
     id: str
     row: str
-    """Its row in the table of ``docs/guarantees.md``. Variants share a row."""
+    """Its row in the table of ``docs/guide/guarantees.md``. Variants share a row."""
     command: Callable[[Arguments], list[str]]
     signals: tuple[str, ...]
     """Everything that must report a loss to the program."""

@@ -1,4 +1,5 @@
-"""A deployment by hand, as ``docs/deploy.md`` has it: form, run, route; and a lost disk, as in ``recovery.md``."""
+"""A deployment by hand, as ``docs/operations/deploy.md`` has it: form, run, route; and a lost disk, as in
+``recovery.md``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands as a user types them: what they print, and their exit codes (``docs/cli.md``)."""
+"""The commands as a user types them: what they print, and their exit codes (``docs/guide/cli.md``)."""
 
 from __future__ import annotations
 

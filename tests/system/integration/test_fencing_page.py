@@ -1,4 +1,4 @@
-"""What docs/fencing.md shows runs as it stands there, on a local cluster and real stores."""
+"""What docs/guide/fencing.md shows runs as it stands there, on a local cluster and real stores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.sdk.fencing.postgresql_server import PostgreSQLServer, Refused, Sessi
 from tests.sdk.fencing.s3_server import BUCKET, connect, s3_server
 from tests.system.integration.test_readme import BIN, ROOT, blocks, run
 
-FENCING = (ROOT / "docs" / "fencing.md").read_text()
+FENCING = (ROOT / "docs" / "guide" / "fencing.md").read_text()
 
 
 def python(section: str) -> str:

@@ -1,4 +1,4 @@
-"""What the README and docs/sdk.md show runs as it stands there, on a local cluster."""
+"""What the README and docs/guide/sdk.md show runs as it stands there, on a local cluster."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.optional import needs
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "README.md").read_text()
-SDK = (ROOT / "docs" / "sdk.md").read_text()
-TESTING = (ROOT / "docs" / "testing.md").read_text()
+SDK = (ROOT / "docs" / "guide" / "sdk.md").read_text()
+TESTING = (ROOT / "docs" / "internals" / "testing.md").read_text()
 BIN = Path(sys.executable).parent
 
 

@@ -48,6 +48,6 @@ def dashboards() -> dict[str, dict[str, Any]]:
 
 
 def questions() -> list[list[str]]:
-    """Question, panel, command and query, from the table in docs/monitoring.md."""
-    table = (DOCS / "monitoring.md").read_text().partition("| question |")[2].partition("\n\n")[0]
+    """Question, panel, command and query, from the table in docs/operations/monitoring.md."""
+    table = (DOCS / "operations" / "monitoring.md").read_text().partition("| question |")[2].partition("\n\n")[0]
     return [row.strip("| ").split(" | ") for row in table.splitlines()[2:]]

@@ -83,8 +83,8 @@ def test_every_query_returns_data(cluster: WatchedCluster) -> None:
 
 
 def test_promtool_accepts_every_page_and_the_documentation_has_every_metric(cluster: WatchedCluster) -> None:
-    documented = (DOCS / "monitoring.md").read_text()
-    documented += re.sub(r"`(\w+)({\w+})?`", r"`holdfast_agent_\1`", (DOCS / "agent.md").read_text())
+    documented = (DOCS / "operations" / "monitoring.md").read_text()
+    documented += re.sub(r"`(\w+)({\w+})?`", r"`holdfast_agent_\1`", (DOCS / "guide" / "agent.md").read_text())
     targets = cluster.api("targets")["activeTargets"]
     assert len(targets) == len(NODES) + 2
     for target in targets:

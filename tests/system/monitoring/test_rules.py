@@ -105,14 +105,14 @@ def test_each_alert_fires_and_ends_on_time(tmp_path: Path) -> None:
 def test_each_alert_has_a_runbook_and_a_test_with_its_fault() -> None:
     severities = {
         alert: section.split()[0].lower()
-        for section in (DOCS / "runbooks.md").read_text().split("\n## ")
+        for section in (DOCS / "operations" / "runbooks.md").read_text().split("\n## ")
         for alert in re.findall(r"^### (\w+)", section, re.MULTILINE)
     }
     alerts = rules("alert")
     assert severities == {name: rule["labels"]["severity"] for name, rule in alerts.items()}
     tests = "".join(file.read_text() for file in Path(__file__).parent.glob("test_*.py"))
     for name, rule in alerts.items():
-        assert rule["annotations"]["runbook"] == f"docs/runbooks.md#{name.lower()}"
+        assert rule["annotations"]["runbook"] == f"docs/operations/runbooks.md#{name.lower()}"
         assert f'"{name}"' in tests
 
 

@@ -111,7 +111,9 @@ class WatchedCluster(LocalCluster):
         key = self._new_key("key", "create", "prometheus", "--tenant", "operator", "--role", "read")
         (self.directory / "prometheus-key").write_text(key)
         (self.directory / "holdfast.rules").write_text(faster(rule_file(), SPEED))
-        settings = yaml.safe_load(re.findall("```yaml\n(.+?)```", (DOCS / "monitoring.md").read_text(), re.DOTALL)[0])
+        settings = yaml.safe_load(
+            re.findall("```yaml\n(.+?)```", (DOCS / "operations" / "monitoring.md").read_text(), re.DOTALL)[0]
+        )
         settings["global"] = dict.fromkeys(settings["global"], f"{SCRAPE_MS}ms")
         targets = {
             "holdfast-router": [self.http_url.removeprefix("https://")],

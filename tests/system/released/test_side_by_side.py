@@ -1,4 +1,4 @@
-"""Servers and SDKs of earlier releases beside today's, as in a rolling upgrade (``docs/upgrading.md``)."""
+"""Servers and SDKs of earlier releases beside today's, as in a rolling upgrade (``docs/operations/upgrading.md``)."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ def test_the_pages_that_code_names_exist() -> None:
         ]
         missing += [
             f"{name(file)}: ADR {number}"
-            for number in re.findall(r"\b(?:ADR |docs/adr/)(\d+)\b", text)
-            if not list((ROOT / "docs" / "adr").glob(f"{int(number):04}-*.md"))
+            for number in re.findall(r"\b(?:ADR |docs/internals/adr/)(\d+)\b", text)
+            if not list((ROOT / "docs" / "internals" / "adr").glob(f"{int(number):04}-*.md"))
         ]
     assert missing == []

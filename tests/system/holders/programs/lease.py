@@ -1,4 +1,5 @@
-"""What the programs for HTTP and gRPC share. They follow ``docs/http.md`` and ``docs/grpc.md`` and use no SDK.
+"""What the programs for HTTP and gRPC share. They follow ``docs/reference/http.md`` and ``docs/reference/grpc.md`` and
+use no SDK.
 
 SIGUSR1 after the end of the work sends a late copy of the acquire request.
 """
