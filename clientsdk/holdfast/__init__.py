@@ -115,11 +115,8 @@ else:
             return import_module(f"holdfast.{name}")
         if name != "__version__":
             raise AttributeError(f"module 'holdfast' has no attribute {name!r}")
-        from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 - see above
+        from holdfast.protocol.version import package_version  # noqa: PLC0415 - not a public name
 
-        try:
-            found = version("holdfast-locks")
-        except PackageNotFoundError:
-            found = "0+unknown"  # run from its sources, or packed into a program without its metadata
+        found = package_version()
         globals()[name] = found
         return found

@@ -16,7 +16,7 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.limits import TENANTS_MAX
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.tenants import Tenant
-from holdfast.servers.metrics import Instruments, Observe, Observed, single
+from holdfast.servers.telemetry.metrics import Instruments, Observe, Observed, single
 
 from .admission.limiter import RateLimiter
 from .dispatch.group import GroupDispatch

@@ -24,8 +24,8 @@ from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import certificate_ends
 from holdfast.servers.formation import FormationFile
-from holdfast.servers.metrics import Instruments
-from holdfast.servers.recent import percentiles_ms
+from holdfast.servers.telemetry.histogram import percentiles_ms
+from holdfast.servers.telemetry.metrics import Instruments
 
 from .admin.audit import Auditor
 from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter
@@ -48,7 +48,7 @@ from .status import ClusterStatus
 from .traces.tracer import Tracer
 
 if TYPE_CHECKING:
-    from holdfast.servers.otlp import Otlp
+    from holdfast.servers.telemetry.otlp import Otlp
 
 ALONE_S = 2.0
 """After so long without any node, the router closes its clients' connections, so that they try another router."""

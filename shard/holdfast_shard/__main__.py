@@ -133,7 +133,7 @@ async def _measure(
         otlp.send_metrics(instruments)
     if not options.metrics:
         return {}
-    from holdfast.servers.metrics_server import MetricsServer  # noqa: PLC0415 - slow to import
+    from holdfast.servers.telemetry.metrics_server import MetricsServer  # noqa: PLC0415 - slow to import
 
     server = closing.enter_context(contextlib.closing(MetricsServer(instruments, tls)))
     await server.listen(*split_address(options.metrics, port_min=0))

@@ -25,7 +25,7 @@ from holdfast.protocol.tracing import (
     encode_traced_request,
     format_traceparent,
 )
-from holdfast.servers.spans import Span
+from holdfast.servers.telemetry.tracing import Span
 from holdfast_router.dispatch.records import PendingBatch
 from holdfast_router.operations.local_link import ask
 from holdfast_router.traces import tracer as tracing

@@ -11,9 +11,9 @@ from opentelemetry.metrics import Observation
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.protocol.addresses import split_address
-from holdfast.servers import metrics_server
-from holdfast.servers.durations import Durations
-from holdfast.servers.metrics import Instruments
+from holdfast.servers.telemetry import metrics_server
+from holdfast.servers.telemetry.histogram import Durations
+from holdfast.servers.telemetry.metrics import Instruments
 
 
 async def test_durations_are_a_histogram() -> None:

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._util.arguments import warn
 from holdfast.errors import InvalidArgument
+from holdfast.protocol.addresses import SET_BY_KUBERNETES
 from holdfast.protocol.keys import split_key, typed_key
 
 PORT_DEFAULT: Final = 8420
@@ -33,8 +34,6 @@ VARIABLES: Final = frozenset(
     }
 )
 """All that any part of Holdfast reads or sets."""
-SET_BY_KUBERNETES: Final = r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT(_\d+_.+)?)"
-"""After ``HOLDFAST_``: for services named ``holdfast`` or ``holdfast-…``."""
 _OF_OTHERS: Final = re.compile(rf"HOLDFAST_(TEST_.+|(NODE|ROUTER|AGENT)_.+|{SET_BY_KUBERNETES})")
 """Also what tests of programs call their own, and settings that servers check."""
 _told: Final[set[str]] = set()

@@ -25,7 +25,7 @@ from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, LockLost, Unavailable
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, Acquire, AgentMsg, ClaimedHold, Held, Lost
-from holdfast.protocol.frames import BELIEVED, LEFT, Kind, Options, Reason, Status, encode
+from holdfast.protocol.frames import LEFT, SDK_HELD, Kind, Options, Reason, Status, encode
 from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
 from holdfast.protocol.messages import Msg, Welcome
@@ -659,7 +659,7 @@ class AdoptedLock(HeldLock):
             # It may have been delegated: then the service does not know yet which of its tokens is in use. Or the agent
             # that is gone has left it to its process: then nobody else relies on it, and a release frees it at once.
             options = Options(metadata=self._metadata)
-            Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, options, lease=BELIEVED)
+            Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, options, lease=SDK_HELD)
         extending = _Extending(self, core.clock())
         LeaseCall(core, extending, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms, trace=trace)
 

@@ -23,16 +23,16 @@ from holdfast.protocol.frames import Reason
 from holdfast.protocol.keys import split_key
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable, watch_certificates
 from holdfast.servers.expiry import warn_of_expiry
-from holdfast.servers.metrics import Instruments, Observed
-from holdfast.servers.metrics_server import MetricsServer
 from holdfast.servers.settings import SettingError
 from holdfast.servers.telemetry import TraceBudget
+from holdfast.servers.telemetry.metrics import Instruments, Observed
+from holdfast.servers.telemetry.metrics_server import MetricsServer
 
 from .locks import OwnLock
 from .server import KEYS_MAX, AgentServer
 
 if TYPE_CHECKING:
-    from holdfast.servers.otlp import Otlp
+    from holdfast.servers.telemetry.otlp import Otlp
 
 SCOPE: Final = "holdfast.agent"
 FLUSH_S: Final = 0.5

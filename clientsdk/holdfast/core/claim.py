@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from holdfast.protocol.frames import BELIEVED, Kind, Options, Status
+from holdfast.protocol.frames import SDK_HELD, Kind, Options, Status
 from holdfast.protocol.levels import COORDINATING
 
 from .client import ClientCore
@@ -40,7 +40,7 @@ class ClaimHold(Hold):
             else:
                 self._fail(error)
             return
-        batch = group.writes.call(self, CLAIM, self._prefix, 0, BELIEVED, self.ttl_ms, wait_ms, self.options)
+        batch = group.writes.call(self, CLAIM, self._prefix, 0, SDK_HELD, self.ttl_ms, wait_ms, self.options)
         self._batch, self._at = batch, len(batch.callers) - 1
         if self.trace is not None:
             batch.trace_last(self.trace)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any, Final, Protocol, cast
 
 from holdfast.protocol.errors import HoldfastError, Rejected
-from holdfast.protocol.frames import BELIEVED, LEFT, HeldRow, Kind, Options
+from holdfast.protocol.frames import LEFT, SDK_HELD, HeldRow, Kind, Options
 from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import SETTLE_MS_MAX
 
@@ -74,7 +74,7 @@ class DelegatedHold(Hold):
 
     @property
     def _mark(self) -> int:
-        return BELIEVED + self.tokens if self.group.level >= DELEGATING else BELIEVED
+        return SDK_HELD + self.tokens if self.group.level >= DELEGATING else SDK_HELD
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
@@ -146,7 +146,7 @@ class DelegatedHold(Hold):
         assert self.state is HELD, "only what is held is settled"
         if self.is_delegated and self._settling is None:
             self.is_recalled = True
-            self._settling = _Settling(self, BELIEVED)
+            self._settling = _Settling(self, SDK_HELD)
 
     def settled(self, settling: _Settling, status: int, detail: object) -> None:
         if self._settling is not settling:
@@ -199,7 +199,7 @@ class _Settling:
     __slots__ = ("_core", "_hold", "_mark", "_name", "_options", "_token")
 
     def __init__(self, hold: DelegatedHold, mark: int) -> None:
-        """``mark``: ``BELIEVED`` if the client goes on relying on it, ``LEFT`` if its user does."""
+        """``mark``: ``SDK_HELD`` if the client goes on relying on it, ``LEFT`` if its user does."""
         self._hold = hold
         self._core, self._name, self._token = hold.core, hold.name, hold.token
         self._options = Options(metadata=hold.metadata) if hold.metadata else None

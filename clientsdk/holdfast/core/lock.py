@@ -29,7 +29,7 @@ from holdfast.errors import (
     Throttled,
     Unavailable,
 )
-from holdfast.protocol.frames import BELIEVED, HeldRow, HoldsView, Kind, Mode, Options, Reason, Status, TicketRow
+from holdfast.protocol.frames import SDK_HELD, HeldRow, HoldsView, Kind, Mode, Options, Reason, Status, TicketRow
 from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import WAIT_MS_MAX
 
@@ -220,7 +220,7 @@ class Hold(AbstractHold):
     @property
     def _mark(self) -> int:
         """What an ACQUIRE says of the object that relies on it, as its token."""
-        return BELIEVED
+        return SDK_HELD
 
     def ask_again(self) -> None:
         """What was asked came to nothing through no fault of the caller's."""

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+from typing import Final
+
+SET_BY_KUBERNETES: Final = r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT(_\d+_.+)?)"
+"""A pattern for the address variables that Kubernetes sets for a service named ``holdfast`` or ``holdfast-…``. It
+matches the part of the name after ``HOLDFAST_``."""
 
 
 def split_address(text: str, *, port_min: int = 1) -> tuple[str, int]:

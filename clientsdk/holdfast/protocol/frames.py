@@ -161,21 +161,23 @@ class EventKind(enum.IntEnum):
     nobody uses it, else SETTLE it."""
 
 
-BELIEVED: Final = 1
+SDK_HELD: Final = 1
 """As the token of an ACQUIRE: an object of the client will believe in what it gets, and has to be told before another
-ends it. Without effect at level 1. ``BELIEVED + n``, from level 3 on: likewise, and the hold may be delegated, with
+ends it. Without effect at level 1. ``SDK_HELD + n``, from level 3 on: likewise, and the hold may be delegated, with
 ``n`` tokens."""
+BELIEVED: Final = SDK_HELD
+"""The name of ``SDK_HELD`` in earlier releases."""
 
 LEFT: Final = 2
 """As the lease of a SETTLE: the client lets go of a hold on which somebody relies who takes it over through another
-client. That says SETTLE with ``BELIEVED``."""
+client. That says SETTLE with ``SDK_HELD``."""
 
 BY_HOLDER: Final = 1
 """As the lease of a RELEASE, from level 5 on: the sender has proof that the holder has stopped. The lock is freed at
-once, even if it is ``BELIEVED`` and belongs to another client."""
+once, even if it is ``SDK_HELD`` and belongs to another client."""
 
 FOR_OTHER: Final = 2
-"""As the lease of a RELEASE, from level 5 on: the sender acts for a third party. A ``BELIEVED`` hold is revoked, even
+"""As the lease of a RELEASE, from level 5 on: the sender acts for a third party. A ``SDK_HELD`` hold is revoked, even
 if it belongs to the sender."""
 
 GONE: Final = 2**53 - 1

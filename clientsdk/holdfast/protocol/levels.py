@@ -10,9 +10,11 @@ from typing import Final
 
 OLDEST: Final = 1
 """Entries, snapshots and structures of the first release, which said nothing of levels."""
+REVOKING: Final = 2
+"""The level that adds token floors and the revocation of ``SDK_HELD`` holds, and that keeps lost holds, cleanup
+work and audit records separately for each tenant."""
 DELEGATING: Final = 3
-"""Delegated holds. Level 2 brought token floors, releases that tell whoever believes, and losses, freeing and audit
-records apart for each tenant."""
+"""The level that adds delegated holds."""
 COORDINATING: Final = 4
 """Marks, claims, tree locks, metadata that changes; who holds, history, and the usage of tenants and keys."""
 HARDENED: Final = 5

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Hashable
 from typing import Any, Final
 
-import holdfast
 from holdfast.protocol.limits import LINK_COMPLAINT_S
+from holdfast.protocol.version import package_version
 
 from .settings import Configuration
 
@@ -63,7 +63,7 @@ def configure_logs(level: int | str = logging.INFO) -> None:
 
 def log_start(log: logging.Logger, configuration: Configuration) -> None:
     """The first line of a server's log."""
-    extra = {"server": configuration.server, "version": holdfast.__version__, "settings": configuration.shown()}
+    extra = {"server": configuration.server, "version": package_version(), "settings": configuration.shown()}
     log.info("the server starts", extra=extra)
 
 

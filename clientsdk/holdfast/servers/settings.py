@@ -19,8 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from holdfast._transport.url import SET_BY_KUBERNETES
-from holdfast.protocol.addresses import split_address
+from holdfast.protocol.addresses import SET_BY_KUBERNETES, split_address
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
 from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.keys import split_key

@@ -25,7 +25,7 @@ from holdfast.protocol.usage import (
     KeyCounts,
     Reported,
 )
-from holdfast.servers.durations import BOUNDS_S
+from holdfast.servers.telemetry.histogram import BOUNDS_S
 
 from ..dispatch.groups import META_GROUP
 from ..meta.client import TRY_S, InternalClient

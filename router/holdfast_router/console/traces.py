@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from holdfast.protocol.limits import NAME_BYTES_MAX
-from holdfast.servers.spans import Attributes
+from holdfast.servers.telemetry.tracing import Attributes
 
 from ..operations.requests import Asked
 from ..traces.recent import Trace

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from holdfast.errors import BadMessage, HoldfastError, Unavailable, after_a_change
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.tenants import OPERATOR
-from holdfast.servers.metrics import Instruments
+from holdfast.servers.telemetry.metrics import Instruments
 
 from ..console.service import ADMINISTER, Console
 from ..console.sign_in import PATH as CONSOLE

@@ -12,7 +12,7 @@ from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MA
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.connections import Acceptor, AddressLimit
 from holdfast.servers.logs import LogThrottle
-from holdfast.servers.metrics import Instruments
+from holdfast.servers.telemetry.metrics import Instruments
 
 from ..console.service import Console
 from ..operations import Operations

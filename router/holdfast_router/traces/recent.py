@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.servers.spans import Span
+from holdfast.servers.telemetry.tracing import Span
 
 KEPT_PER_TENANT_MAX: Final = 100
 """Of requests that waited for a lock or failed, and as many of the others, which are far more frequent."""

@@ -36,9 +36,9 @@ from holdfast.protocol.tracing import (
     format_traceparent,
     parse_traceparent,
 )
-from holdfast.servers.durations import Durations, Exemplar
-from holdfast.servers.spans import Attributes, Span
 from holdfast.servers.telemetry import TraceBudget
+from holdfast.servers.telemetry.histogram import Durations, Exemplar
+from holdfast.servers.telemetry.tracing import Attributes, Span
 
 from ..dispatch.records import PendingBatch, decode_kinds, decode_tokens
 from .recent import RecentTraces, Trace

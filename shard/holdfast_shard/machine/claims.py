@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 
-from holdfast.protocol.frames import BELIEVED, Options, Status
+from holdfast.protocol.frames import SDK_HELD, Options, Status
 from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of
 
@@ -92,7 +92,7 @@ class Claims:
         lease = lock_table.open_lease(client, seq, ttl)
         hold = lock_table.grant(lock_table.row(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
         hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
-        hold.flags = BELIEVED if token > 0 else 0
+        hold.flags = SDK_HELD if token > 0 else 0
         self._take_offer(hold)
         return (OK, hold.token, ttl, name)
 

@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from itertools import islice
 from typing import Final, Protocol
 
-from holdfast.protocol.frames import BELIEVED, Event, EventKind, QuotaShare, Reason
+from holdfast.protocol.frames import SDK_HELD, Event, EventKind, QuotaShare, Reason
 from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SESSION_ID_BYTES, SETTLE_MS_MAX, SLOTS
 
@@ -346,7 +346,7 @@ class LockTable(ClientTable):
         """``client`` is about to extend the lease of the hold, by its token."""
         if hold.lease.client is client:
             hold.kept = None
-        elif hold.flags & BELIEVED:
+        elif hold.flags & SDK_HELD:
             kept = hold.kept
             until = kept[1] if kept is not None and kept[0] == client.number else hold.lease.deadline
             hold.kept = (client.number, until)
@@ -939,7 +939,7 @@ class LockTable(ClientTable):
         lock.tenant.account.note_wait(self.clock - waiter.asked)
         hold.metadata, hold.lock_delay = waiter.metadata, waiter.lock_delay
         hold.why, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
-        hold.flags = BELIEVED if waiter.believed else 0
+        hold.flags = SDK_HELD if waiter.believed else 0
         lock.note_request(hold)
         lease.change += 1
         deadline = lease.deadline - waiter.asked

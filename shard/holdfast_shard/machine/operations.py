@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
-    BELIEVED,
     BY_HOLDER,
     EACH_CALLER,
     FOR_OTHER,
     LEFT,
+    SDK_HELD,
     Answers,
     Attributed,
     Kind,
@@ -177,8 +177,8 @@ class Acquire:
             if not isinstance(lease, Session) or lease.dead or lease.revoked:
                 return lease_ended(client, number, lease)
             session = lease
-        tokens = token - BELIEVED if lock_table.level >= DELEGATING else 0
-        believed = token == BELIEVED and lock_table.level >= 2
+        tokens = token - SDK_HELD if lock_table.level >= DELEGATING else 0
+        believed = token == SDK_HELD and lock_table.level >= 2
         if tokens > 0:
             if tokens > DELEGATED_TOKENS_MAX:
                 return invalid(f"a delegated hold has 1 to {DELEGATED_TOKENS_MAX} tokens")
@@ -430,7 +430,7 @@ class Acquire:
             if mode == PERMITS:
                 lock.as_semaphore().capacity = options.capacity
         if believed:
-            hold.flags = BELIEVED
+            hold.flags = SDK_HELD
         return (OK, hold.token, lease.deadline - lock_table.clock, None)
 
     def _delegate(self, lock: Lock, client: Client, seq: int, ttl: int, tokens: int) -> Answer:
@@ -441,7 +441,7 @@ class Acquire:
             return self._out_of_share(tenant)
         lease = lock_table.open_lease(client, seq, ttl)
         hold = lock_table.delegate(lock, lease, seq, tokens)
-        hold.flags = BELIEVED
+        hold.flags = SDK_HELD
         return (OK, hold.token, ttl, hold.last_token)
 
     def _out_of_share(self, tenant: Tenant) -> Answer:
@@ -877,7 +877,7 @@ class Operations:
         mine = hold.lease is session
         if hold.lease.session and not mine:
             return invalid("another session holds it")
-        if hold.flags & BELIEVED and not mine and hold.lease.client is not client:
+        if hold.flags & SDK_HELD and not mine and hold.lease.client is not client:
             return invalid("an SDK's lock object holds it")
         if hold.revocation is not None:
             return _being_revoked(hold.revocation, lock_table.clock)
@@ -941,7 +941,7 @@ class Operations:
             lock_table.recall(hold)
             return ASK_AGAIN
         if behalf == FOR_OTHER:
-            until = hold.lease.deadline if hold.flags & BELIEVED else 0
+            until = hold.lease.deadline if hold.flags & SDK_HELD else 0
         else:
             until = 0 if behalf == BY_HOLDER else _relied_on_until(hold, client)
         if until > lock_table.clock:
@@ -1013,7 +1013,7 @@ class Operations:
         """The user of a delegated hold has ``token``, and has had it for ``ttl`` milliseconds. Any client may say so,
         because that of the hold may be gone.
 
-        ``number``: ``BELIEVED`` if an object of the client goes on relying on it, ``LEFT`` if its user does so who will
+        ``number``: ``SDK_HELD`` if an object of the client goes on relying on it, ``LEFT`` if its user does so who will
         say it through another client, and 0 if the hold is left to whoever has the token. All may be said later, too;
         the last two count when nobody else relies on it."""
         lock_table = self._lock_table
@@ -1035,15 +1035,15 @@ class Operations:
             fits = len(options.metadata) <= client.tenant.metadata_max
             since = max(lock_table.clock - max(ttl, 0), hold.since)
             hold = lock_table.settle(hold, token, since, options.metadata if fits else b"")
-        if number == BELIEVED:
+        if number == SDK_HELD:
             if hold.kept == _BY_NOBODY:
                 lock_table.touch(lock)
                 hold.kept = (client.number, 0)
         elif _relied_on_until(hold, client) <= lock_table.clock:
             lock_table.touch(lock)
             if number != LEFT:
-                hold.flags &= ~BELIEVED
-            elif hold.flags & BELIEVED:
+                hold.flags &= ~SDK_HELD
+            elif hold.flags & SDK_HELD:
                 hold.kept = _BY_NOBODY
         return (OK, token, hold.lease.deadline - lock_table.clock, None)
 
@@ -1128,7 +1128,7 @@ _BY_NOBODY: Final = (0, 0)
 
 def _relied_on_until(hold: Hold, client: Client) -> int:
     """Until when anybody may rely on the hold that ``client`` lets go of; 0 if nobody else does."""
-    if not hold.flags & BELIEVED or hold.lease.client is client:
+    if not hold.flags & SDK_HELD or hold.lease.client is client:
         return 0
     return hold.kept[1] if hold.kept is not None and hold.kept[0] == client.number else hold.lease.deadline
 

@@ -48,9 +48,9 @@ STOLEN: Final = 2
 """How a hold was had (``Hold.why``)."""
 
 TOLD: Final = 2
-"""A flag of a hold, beside ``BELIEVED``: another copy of its request was answered with it, so no copy takes it back.
+"""A flag of a hold, beside ``SDK_HELD``: another copy of its request was answered with it, so no copy takes it back.
 
-``BELIEVED`` (``holdfast.protocol.frames``): an object of its client believes in it, and nobody else ends it before that
+``SDK_HELD`` (``holdfast.protocol.frames``): an object of its client believes in it, and nobody else ends it before that
 has been told, or can believe no more."""
 
 
@@ -553,7 +553,7 @@ class Hold(Timed):
         self.request = b""
         """Given by whoever asked, so that the same request through another client finds this hold."""
         self.flags = 0
-        """``BELIEVED`` and ``TOLD``; from level 2 on."""
+        """``SDK_HELD`` and ``TOLD``; from level 2 on."""
         self.why = FREE
         self.counted = mode != CACHE
         """Whether it uses the tenant's quota. A claimed name does not, as long as its offer does."""
@@ -562,7 +562,7 @@ class Hold(Timed):
         """Of a tree lock."""
         self.revocation: Revocation | None = None
         self.kept: tuple[int, int] | None = None
-        """Of a hold that is ``BELIEVED``: the number of another client that keeps it alive, and the last deadline that
+        """Of a hold that is ``SDK_HELD``: the number of another client that keeps it alive, and the last deadline that
         anybody else was told. From level 3 on."""
         self.bucket = None
         """Timed only while it is being revoked."""

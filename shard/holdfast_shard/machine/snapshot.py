@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.frames import BELIEVED, UNREADABLE, QuotaShare, Totals, decoder, encode
+from holdfast.protocol.frames import SDK_HELD, UNREADABLE, QuotaShare, Totals, decoder, encode
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
 
 from .account import EndedHold
@@ -490,7 +490,7 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
     if level < 2:
         return row
     origin = hold.lease.origins.get(hold.token) if isinstance(hold.lease, Session) else None
-    row = (*row, bool(hold.flags & BELIEVED), bool(hold.flags & TOLD), origin)
+    row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & TOLD), origin)
     if level >= COORDINATING:
         delegation = (hold.last_token, hold.answer_until) if isinstance(hold, DelegatedHold) else (0, 0)
         return (*row, *delegation, hold.kept, hold.caller, hold.order, hold.counted)
@@ -732,7 +732,7 @@ class _Import:
         if hold.mode != CACHE:
             hold.counted = row.counted
             lock.tenant.account.holding += 1
-        hold.flags = (BELIEVED if row.believed else 0) | (TOLD if row.told else 0)
+        hold.flags = (SDK_HELD if row.believed else 0) | (TOLD if row.told else 0)
         if row.origin is not None and isinstance(lease, Session):
             self._lock_table.note_origin(lease, hold, row.origin)
         lock.add(hold)

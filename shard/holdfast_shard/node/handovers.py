@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from holdfast.protocol.frames import Event, EventKind
 from holdfast.protocol.limits import TENANTS_MAX
-from holdfast.servers.durations import Durations
+from holdfast.servers.telemetry.histogram import Durations
 
 
 class Handovers:

@@ -11,8 +11,8 @@ from typing import Final, Protocol
 from opentelemetry.metrics import Observation
 
 from holdfast.protocol.tls import Certificates
-from holdfast.servers.durations import Durations
-from holdfast.servers.metrics import Instruments, Measured, Observe, single
+from holdfast.servers.telemetry.histogram import Durations
+from holdfast.servers.telemetry.metrics import Instruments, Measured, Observe, single
 
 from ..machine import Machine
 from ..raft.host import MultiRaftHost, Replica

@@ -25,7 +25,7 @@ from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.stream import turn_end
 from holdfast.protocol.tls import Certificates, watch_certificates
 from holdfast.servers.expiry import certificate_ends
-from holdfast.servers.recent import percentiles_ms, recent_durations
+from holdfast.servers.telemetry.histogram import percentiles_ms, recent_durations
 
 from ..formation import (
     FRESH_FILE,
@@ -52,7 +52,7 @@ from .service import GroupService, Told
 from .surroundings import Clocks, Surroundings
 
 if TYPE_CHECKING:
-    from holdfast.servers.metrics import Instruments
+    from holdfast.servers.telemetry.metrics import Instruments
 
 SNAPSHOT_STEP_S = 0.002
 """How long one step of writing a snapshot may hold the loop."""

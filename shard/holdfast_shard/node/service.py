@@ -26,8 +26,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.messages import Refusal
 from holdfast.protocol.tracing import decode_traced_group_request
-from holdfast.servers.durations import Durations
-from holdfast.servers.recent import recent_durations
+from holdfast.servers.telemetry.histogram import Durations, recent_durations
 
 from ..machine import META_GROUP, Control, EntryResult, LockMachine, Machine, ReadBudget, build_entry
 from ..raft import Applied, NotLeader, Proposal

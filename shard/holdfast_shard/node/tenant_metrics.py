@@ -16,8 +16,8 @@ from opentelemetry.metrics import Observation
 
 from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Totals
 from holdfast.protocol.usage import GROUP_REFUSALS
-from holdfast.servers.durations import Durations
-from holdfast.servers.metrics import Instruments, Measured, Observed
+from holdfast.servers.telemetry.histogram import Durations
+from holdfast.servers.telemetry.metrics import Instruments, Measured, Observed
 
 from ..machine import META_GROUP, LockMachine, MetaMachine
 from .service import GroupService

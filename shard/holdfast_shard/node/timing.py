@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from holdfast.protocol.tracing import LeaderTimes, parse_traceparent
-from holdfast.servers.durations import Durations, Exemplar
+from holdfast.servers.telemetry.histogram import Durations, Exemplar
 
 from ..raft import Applied
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.servers.recent import recent_durations
+from holdfast.servers.telemetry.histogram import recent_durations
 
 from .compaction import Compaction, SnapshotJob, SnapshotTransfer
 from .elections import Elections

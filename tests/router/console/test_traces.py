@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from holdfast.servers.spans import Span
+from holdfast.servers.telemetry.tracing import Span
 from holdfast_router.console.traces import ID_CHARS_MAX, TRACES_SHOWN_MAX, TraceQuery, select
 from holdfast_router.traces.recent import Trace
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from holdfast.protocol.frames import BELIEVED, BY_HOLDER, Event, EventKind, HoldsView, Kind, Stamped, Status
+from holdfast.protocol.frames import BY_HOLDER, SDK_HELD, Event, EventKind, HoldsView, Kind, Stamped, Status
 from holdfast.protocol.levels import NEWEST
 from tests.shard.machine.reference import Answer, Asked, operations_of
 
@@ -73,7 +73,7 @@ class Beliefs:
             if (tenant, client, asked.seq) not in self._asked:
                 self._asked[tenant, client, asked.seq] = clock
                 new.append(at)
-                marks = asked.token == BELIEVED or (level >= 3 and asked.token > BELIEVED)
+                marks = asked.token == SDK_HELD or (level >= 3 and asked.token > SDK_HELD)
                 if level >= 2 and asked.kind in (Kind.ACQUIRE, Kind.CLAIM) and marks:
                     self._believers.add((tenant, client, asked.seq))
         for event in events:
@@ -170,7 +170,7 @@ class Beliefs:
                 if (belief.tenant, belief.name) != (tenant, asked.name) or not belief.has(asked.token):
                     continue
                 owner = self._owners.pop((tenant, belief.token), 0)
-                if owner and not (holder == client and asked.lease != BELIEVED):
+                if owner and not (holder == client and asked.lease != SDK_HELD):
                     self._owners[tenant, asked.token] = owner
                 del held[belief.token]
                 belief.token, belief.last_token = asked.token, 0

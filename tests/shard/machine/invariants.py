@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations, compress
 
-from holdfast.protocol.frames import BELIEVED, Mode
+from holdfast.protocol.frames import SDK_HELD, Mode
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.deadlines import NEVER
 from holdfast_shard.machine.lock_table import LockTable
@@ -74,7 +74,7 @@ def check_rows(machine: LockMachine) -> None:
                     assert hold in hold.lease.holds()
                     if isinstance(hold, DelegatedHold):
                         assert hold.token <= hold.last_token <= lock.tenant.last_token
-                        assert hold.flags & BELIEVED, "nobody else ends it"
+                        assert hold.flags & SDK_HELD, "nobody else ends it"
                         if not hold.answer_until:
                             delegated.setdefault(tenant, set()).add(hold)
                     assert hold.counted == (hold.mode != Mode.CACHE) or (lock.mark(OFFER) and not hold.counted)

@@ -14,10 +14,10 @@ from typing import Any
 import msgspec
 
 from holdfast.protocol.frames import (
-    BELIEVED,
     EACH_CALLER,
     GONE,
     LEFT,
+    SDK_HELD,
     Attributed,
     HoldsView,
     Kind,
@@ -212,7 +212,7 @@ class World:
                 caller.sessions.append(op.seq)
             case Kind.ACQUIRE | Kind.CLAIM:
                 op.lease = back_in(caller.sessions, step.lease - 1) if step.lease else 0
-                op.token = (BELIEVED, 0, BELIEVED + 3, BELIEVED + 1, BELIEVED + DELEGATED_TOKENS_MAX + 1)[step.back]
+                op.token = (SDK_HELD, 0, SDK_HELD + 3, SDK_HELD + 1, SDK_HELD + DELEGATED_TOKENS_MAX + 1)[step.back]
                 if not op.lease:
                     caller.leases.append(op.seq)
             case Kind.MARK:
@@ -227,7 +227,7 @@ class World:
             case Kind.RENEW:
                 op.token = back_in(tokens, step.back)
             case Kind.SETTLE:
-                op.lease = (BELIEVED, 0, LEFT)[min(step.lease, 2)]
+                op.lease = (SDK_HELD, 0, LEFT)[min(step.lease, 2)]
                 op.token = back_in(tokens, step.back)
             case Kind.FORCE | Kind.WITHDRAW:
                 op.token = back_in(tokens, step.back - 1) if step.back else 0

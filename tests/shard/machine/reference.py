@@ -13,12 +13,12 @@ import msgspec
 
 from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
-    BELIEVED,
     BY_HOLDER,
     EACH_CALLER,
     FOR_OTHER,
     GONE,
     LEFT,
+    SDK_HELD,
     Attributed,
     Kind,
     MarkKind,
@@ -444,10 +444,10 @@ class Reference(Book):
                 hold.metadata = asked.options.metadata
             for waiter in [waiter for waiter in self.queue(name) if not waiter.patient]:
                 self.end_ticket(waiter, Reason.TIMED_OUT)
-        if asked.lease == BELIEVED and hold.kept == (0, 0):
+        if asked.lease == SDK_HELD and hold.kept == (0, 0):
             hold.kept = (client.number, 0)
         is_keeper = hold.kept and hold.kept[0] == client.number and hold.kept[1] <= self.clock
-        if asked.lease != BELIEVED and (hold.lease.client is client or is_keeper):
+        if asked.lease != SDK_HELD and (hold.lease.client is client or is_keeper):
             if asked.lease != LEFT:
                 hold.believed = False
             elif hold.believed:
@@ -593,7 +593,7 @@ class Reference(Book):
             session = self.lease(client, asked.lease)
             if session is None or not session.session or session.dead or session.revoked:
                 return self._ended(client, asked.lease, session)
-        tokens = asked.token - BELIEVED if self.level >= 3 else 0
+        tokens = asked.token - SDK_HELD if self.level >= 3 else 0
         wrong = INVALID if tokens > DELEGATED_TOKENS_MAX else self._wrong_request(client, asked)
         if wrong is not None:
             return wrong
@@ -720,7 +720,7 @@ class Reference(Book):
         return (Status.OK, first, asked.ttl, hold.last_token)
 
     def _is_believed(self, asked: Asked) -> bool:
-        return (self.level >= 2 and asked.token == BELIEVED) or (self.level >= 3 and asked.token > BELIEVED)
+        return (self.level >= 2 and asked.token == SDK_HELD) or (self.level >= 3 and asked.token > SDK_HELD)
 
     def _queue(self, name: Name, client: Client, session: Lease | None, asked: Asked, wait: int) -> Answer:
         options, waiters_max = asked.options, self.quota_share(client.tenant).waiters

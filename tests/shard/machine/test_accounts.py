@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from holdfast.protocol.frames import (
-    BELIEVED,
     EACH_CALLER,
+    SDK_HELD,
     Contention,
     Kind,
     MarkKind,
@@ -58,7 +58,7 @@ def test_only_the_present_holder_proclaims(one: Client) -> None:
     one.op(Kind.FORCE, "a")
     assert proclaim(one, "a", token, b"deposed") == Status.NOT_HELD
     assert one.view("a").holders[0].metadata == value
-    assert proclaim(one, "b", one.op(Kind.ACQUIRE, "b", token=BELIEVED + 10).token, b"") == Status.MOVED
+    assert proclaim(one, "b", one.op(Kind.ACQUIRE, "b", token=SDK_HELD + 10).token, b"") == Status.MOVED
 
 
 def test_watchers_are_told_of_values_and_marks_but_not_of_waiting_claims(cluster: Cluster, one: Client) -> None:

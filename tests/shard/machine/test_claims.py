@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import BELIEVED, GONE, EventKind, Kind, MarkKind, Options, Reason, Status
+from holdfast.protocol.frames import GONE, SDK_HELD, EventKind, Kind, MarkKind, Options, Reason, Status
 from holdfast.protocol.limits import (
     CLAIM_BYTES_MAX,
     CLAIM_NAMES_MAX,
@@ -109,7 +109,7 @@ def test_a_claim_that_is_over_gets_nothing(cluster: Cluster, one: Client, monkey
 
 def test_wanted_names_are_recalled_from_agents_and_caches(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a")
-    one.op(Kind.ACQUIRE, "b", token=BELIEVED + 10)
+    one.op(Kind.ACQUIRE, "b", token=SDK_HELD + 10)
     one.cache("c")
     assert claim(two, "", "a", "b", "c").detail[3] == [1, 2]
     claim(two, "", "a", "b", "c", wait=5000)
@@ -119,7 +119,7 @@ def test_wanted_names_are_recalled_from_agents_and_caches(cluster: Cluster, one:
 def test_offered_names_are_neither_delegated_nor_cached(one: Client) -> None:
     offer(one, "q/1")
     assert one.cache("q/1").status == Status.BUSY
-    one.op(Kind.ACQUIRE, "q/1", token=BELIEVED + 10)
+    one.op(Kind.ACQUIRE, "q/1", token=SDK_HELD + 10)
     assert not one.view("q/1").holders[0].delegated
 
 

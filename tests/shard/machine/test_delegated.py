@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.frames import BELIEVED, LEFT, EventKind, Kind, Mode, Options, QuotaShare, Reason, Status
+from holdfast.protocol.frames import LEFT, SDK_HELD, EventKind, Kind, Mode, Options, QuotaShare, Reason, Status
 from holdfast.protocol.levels import DELEGATING, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import (
     DELEGATED_HOLDS_MAX,
@@ -23,11 +23,11 @@ MINUTE = 60_000
 
 def delegated(client: Client, name: str = "a", tokens: int = 16, ttl: int = MINUTE, **options: Any) -> Answer:
     return client.op(
-        Kind.ACQUIRE, name, token=BELIEVED + tokens, ttl=ttl, options=Options(**options) if options else None
+        Kind.ACQUIRE, name, token=SDK_HELD + tokens, ttl=ttl, options=Options(**options) if options else None
     )
 
 
-def settle(client: Client, token: int, metadata: bytes = b"", *, ttl: int = 0, mark: int = BELIEVED) -> Answer:
+def settle(client: Client, token: int, metadata: bytes = b"", *, ttl: int = 0, mark: int = SDK_HELD) -> Answer:
     return client.op(
         Kind.SETTLE, "a", token=token, lease=mark, ttl=ttl, options=Options(metadata=metadata) if metadata else None
     )
@@ -76,7 +76,7 @@ def test_limits(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) 
     assert delegated(one, "more", DELEGATED_TOKENS_MAX + 1).status == Status.INVALID
     for number in range(DELEGATED_HOLDS_MAX - 1):
         one.seq += 1
-        body = frame(1, section(one.number, one.seq, [Op(Kind.ACQUIRE, one.seq, f"n{number}", token=BELIEVED + 1)]))
+        body = frame(1, section(one.number, one.seq, [Op(Kind.ACQUIRE, one.seq, f"n{number}", token=SDK_HELD + 1)]))
         cluster.entry(body)
     one.watermark = one.seq + 1
     assert delegated(one, "one too many").detail is None
@@ -234,11 +234,11 @@ def test_whoever_keeps_a_dead_clients_hold_alive_frees_it_once_nobody_else_relie
         assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.OK
     assert three.release("a", first.token).detail == 10_000, "the second client relies on it"
     assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.CHANGED
-    held = one.op(Kind.ACQUIRE, "b", token=BELIEVED, ttl=10_000).token
+    held = one.op(Kind.ACQUIRE, "b", token=SDK_HELD, ttl=10_000).token
     two.op(Kind.RENEW, "b", token=held, ttl=MINUTE)
     cluster.pass_time(4_000)
     assert two.release("b", held).detail == 6_000, "the first client may rely on it"
-    held = one.op(Kind.ACQUIRE, "c", token=BELIEVED, ttl=10_000).token
+    held = one.op(Kind.ACQUIRE, "c", token=SDK_HELD, ttl=10_000).token
     two.op(Kind.RENEW, "c", token=held, ttl=MINUTE)
     cluster.pass_time(10_000)
     assert two.release("c", held).detail is None
@@ -250,7 +250,7 @@ def test_what_its_client_leaves_to_the_token_anybody_releases(one: Client, two: 
     settle(one, first.token, mark=0)
     assert two.release("a", first.token).status == Status.OK
     assert two.acquire("a").status == Status.OK
-    held = one.op(Kind.ACQUIRE, "b", token=BELIEVED).token
+    held = one.op(Kind.ACQUIRE, "b", token=SDK_HELD).token
     assert one.op(Kind.SETTLE, "b", token=held).status == Status.OK
     assert two.release("b", held).status == Status.OK
     assert two.acquire("b").status == Status.OK

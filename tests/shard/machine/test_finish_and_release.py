@@ -1,6 +1,6 @@
 """FINISH, and releases that say on whose behalf they come (``docs/internals/protocol.md``, Operations)."""
 
-from holdfast.protocol.frames import BELIEVED, BY_HOLDER, FOR_OTHER, Kind, MarkKind, Reason, Status
+from holdfast.protocol.frames import BY_HOLDER, FOR_OTHER, SDK_HELD, Kind, MarkKind, Reason, Status
 
 
 def marks(client, name):
@@ -35,7 +35,7 @@ def test_finish_withdraws_an_offer_unless_it_was_repeated_after_the_grant(one):
 
 
 def test_release_for_a_third_party_revokes_and_only_the_holder_frees(one, two):
-    token = one.op(Kind.ACQUIRE, "a", token=BELIEVED).token
+    token = one.op(Kind.ACQUIRE, "a", token=SDK_HELD).token
     assert one.op(Kind.RELEASE, "a", token=token, lease=FOR_OTHER).status == Status.OK
     assert [holder.leaving for holder in one.view("a").holders] == [Reason.RELEASED]
     assert two.op(Kind.RELEASE, "a", token=token, lease=BY_HOLDER).status == Status.OK

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import BELIEVED, HoldsView, Kind, Options, Status
+from holdfast.protocol.frames import SDK_HELD, HoldsView, Kind, Options, Status
 
 REQUEST, SESSION = b"r" * 16, b"s" * 16
 FIRST, SECOND = SESSION + b"1" * 8, SESSION + b"2" * 8
@@ -37,9 +37,9 @@ def test_copy_of_a_cancelled_request_is_a_new_try(one):
 
 def test_release_by_a_third_party_waits_for_the_deadline_that_a_copy_was_told(cluster, one, two, three):
     options = Options(request=REQUEST)
-    token = one.op(Kind.ACQUIRE, "a", token=BELIEVED, ttl=1000, options=options).token
+    token = one.op(Kind.ACQUIRE, "a", token=SDK_HELD, ttl=1000, options=options).token
     two.op(Kind.RENEW, "a", token=token, ttl=5000)
-    assert three.op(Kind.ACQUIRE, "a", token=BELIEVED, options=options).deadline == 5000
+    assert three.op(Kind.ACQUIRE, "a", token=SDK_HELD, options=options).deadline == 5000
     two.release("a", token)
     cluster.pass_time(4999)
     assert one.check("a", token)

@@ -14,7 +14,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import BELIEVED, Kind, Options
+from holdfast.protocol.frames import SDK_HELD, Kind, Options
 from holdfast_shard.machine import LockMachine, NewerRelease, build_entry
 from holdfast_shard.machine.snapshot import CHUNK_BYTES
 from tests.shard.machine import invariants
@@ -63,7 +63,7 @@ def random_trace(seed: int, length: int = 250) -> list[tuple[int, int, bytes | N
             seq = client.seq if rng.random() < 0.9 else rng.randint(1, client.seq)
             token = rng.choice(tokens) if kind != Kind.CANCEL else max(1, seq - rng.randint(0, 4))
             if kind == Kind.ACQUIRE:
-                token = rng.choice([0, BELIEVED, BELIEVED + 1, BELIEVED + 5])
+                token = rng.choice([0, SDK_HELD, SDK_HELD + 1, SDK_HELD + 5])
             ops.append(
                 Op(
                     kind,

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import BELIEVED, GONE, EventKind, Kind, MarkKind, Mode, Options, QuotaShare, Status
+from holdfast.protocol.frames import GONE, SDK_HELD, EventKind, Kind, MarkKind, Mode, Options, QuotaShare, Status
 from holdfast_shard.machine import LockMachine, snapshot
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
@@ -119,7 +119,7 @@ def test_a_large_session_ends_in_bounded_entries_and_frees_its_quota_at_once(clu
 
 
 def test_delegated_holds_are_recalled_in_bounded_entries(cluster, one) -> None:
-    held = many(one, Kind.ACQUIRE, "a#", token=BELIEVED + 10, ttl=10_000)
+    held = many(one, Kind.ACQUIRE, "a#", token=SDK_HELD + 10, ttl=10_000)
     cluster.allow(held=1)
     cluster.restart()
     work_off(cluster)

@@ -11,8 +11,8 @@ import pytest
 from holdfast.protocol import limits
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (
-    BELIEVED,
     DROPPED,
+    SDK_HELD,
     EventKind,
     Kind,
     Options,
@@ -398,7 +398,7 @@ def test_a_look_at_a_delegated_hold_recalls_it() -> None:
     leader.service.turn(0.0)
     leader.commit()
     (client,) = decode_answer_list(leader.service.replies[0].answers or b"")[0].tokens
-    acquire = Op(Kind.ACQUIRE, 1, "a", token=BELIEVED + 16)
+    acquire = Op(Kind.ACQUIRE, 1, "a", token=SDK_HELD + 16)
     leader.service.write(GroupRequest("r", 2, frame(1, section(client, 1, [acquire]))))
     leader.service.turn(0.0)
     leader.commit()

@@ -9,7 +9,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.protocol.frames import Kind
-from holdfast.servers.metrics import Instruments
+from holdfast.servers.telemetry.metrics import Instruments
 from holdfast_shard.node import tenant_metrics
 from holdfast_shard.node.service import GroupRequest
 from tests.shard.machine.driver import Cluster, Op, frame, section

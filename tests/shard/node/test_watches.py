@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import BELIEVED, Kind
+from holdfast.protocol.frames import SDK_HELD, Kind
 from holdfast.protocol.messages import WatchRequest
 from holdfast_shard.node import watches as module
 from holdfast_shard.node.watches import Notice, Watches
@@ -153,13 +153,13 @@ def test_one_turn_looks_at_a_bounded_number_of_rows_and_the_rest_is_told_next(
 def test_a_delegated_hold_is_shown_as_such_until_its_client_says_who_has_it(scene: Scene) -> None:
     scene.ask("one", 1, "a")
     scene.told()
-    token = scene.client.op(Kind.ACQUIRE, "a", token=BELIEVED + 16).token
+    token = scene.client.op(Kind.ACQUIRE, "a", token=SDK_HELD + 16).token
     (notice,) = scene.take()
     assert notice.watched.views[0].holders[0].delegated
     (recall,) = scene.cluster.machine.take_recalls()
     scene.cluster.entry(recall)
     assert scene.take() == []
-    scene.client.op(Kind.SETTLE, "a", token=token + 1, lease=BELIEVED)
+    scene.client.op(Kind.SETTLE, "a", token=token + 1, lease=SDK_HELD)
     (notice,) = scene.take()
     (holder,) = notice.watched.views[0].holders
     assert (holder.token, holder.delegated) == (token + 1, False)

@@ -25,11 +25,11 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
 
-import holdfast
 from holdfast.protocol.limits import LINK_COMPLAINT_S
+from holdfast.protocol.version import package_version
 
 from .metrics import Instruments
-from .spans import Span
+from .tracing import Span
 
 CLOSE_S: Final = 0.5
 """How long a server that stops waits for its last export."""
@@ -60,7 +60,7 @@ class Otlp:
 
     def __init__(self, server: str, instance: str, traces: str, metrics: str) -> None:
         self._server = server
-        self._scope = InstrumentationScope(f"holdfast.{server}", holdfast.__version__)
+        self._scope = InstrumentationScope(f"holdfast.{server}", package_version())
         self._resource = _Resource(Resource.create(_identity(server, instance)).merge(OTELResourceDetector().detect()))
         self._others: dict[tuple[str, str], Resource] = {}
         self._interval_s = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or METRIC_INTERVAL_MS) / 1000

@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
 
 from holdfast.protocol.limits import TRACE_BURST_S
-
-from .settings import SettingError, ratio
+from holdfast.servers.settings import SettingError, ratio
 
 if TYPE_CHECKING:
     from .otlp import Otlp
@@ -19,6 +20,29 @@ BUSY_TENANTS: Final = 10
 BUCKETS_MAX: Final = 10_000
 
 log = logging.getLogger("holdfast.telemetry")
+
+Attributes = dict[str, str | int]
+
+
+class Span(msgspec.Struct, gc=False):
+    trace_id: int
+    span_id: int
+    parent_id: int
+    """0 for a root."""
+    name: str
+    start_ns: int
+    """Unix time, likewise the next."""
+    end_ns: int
+    attributes: Attributes = {}
+    kind: Literal["INTERNAL", "SERVER", "CLIENT"] = "INTERNAL"
+    service: str = "router"
+    """Where it ran: ``sdk``, ``agent``, ``router`` or ``node``."""
+    instance: str = ""
+    """Of a span that ran in a node: its number."""
+    error: str = ""
+    links: tuple[tuple[int, int], ...] = ()
+    """Trace id and span id of each."""
+    tracestate: str = ""
 
 
 def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:

@@ -35,9 +35,9 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from .durations import Durations
-from .expiry import certificate_ends
-from .recent import recent_durations
+from holdfast.servers.expiry import certificate_ends
+
+from .histogram import Durations, recent_durations
 
 MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text"

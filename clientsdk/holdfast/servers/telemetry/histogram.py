@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 """Upper bounds: from an entry that changes one lock to a disk that hangs."""
+RECENT_MAX: Final = 256
 
 
 class Exemplar(NamedTuple):
@@ -39,3 +41,16 @@ class Durations:
     def keep(self, exemplar: Exemplar) -> None:
         """Of a duration that is added, too."""
         self.exemplars[bisect_left(self.bounds_s, exemplar.seconds)] = exemplar
+
+
+def recent_durations() -> deque[float]:
+    """Append seconds to it."""
+    return deque(maxlen=RECENT_MAX)
+
+
+def percentiles_ms(recent: deque[float]) -> tuple[float, float] | None:
+    """The median and the 99th percentile, or None if nothing was measured yet."""
+    if not recent:
+        return None
+    ordered = sorted(recent)
+    return round(ordered[len(ordered) // 2] * 1000, 3), round(ordered[len(ordered) * 99 // 100] * 1000, 3)

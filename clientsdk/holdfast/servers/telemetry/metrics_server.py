@@ -9,9 +9,9 @@ from typing import Final
 
 from holdfast.protocol.addresses import join_address
 from holdfast.protocol.tls import Certificates
+from holdfast.servers.connections import Acceptor
+from holdfast.servers.logs import LogThrottle
 
-from .connections import Acceptor
-from .logs import LogThrottle
 from .metrics import Instruments
 
 CALLERS_MAX: Final = 16
