@@ -7,7 +7,7 @@ from holdfast_router.dispatch.group import PROBE_S_MAX, PROBE_S_MIN, SILENT_S, B
 
 def opened() -> Breaker:
     breaker = Breaker()
-    breaker.counted_until = 0.0
+    breaker.start_waiting(0.0)
     breaker.look(SILENT_S)
     assert breaker.open
     return breaker
@@ -15,7 +15,7 @@ def opened() -> Breaker:
 
 def test_it_stays_closed_while_answers_come_however_late() -> None:
     breaker = Breaker()
-    breaker.counted_until = 0.0
+    breaker.start_waiting(0.0)
     for turn in range(1, 100):
         breaker.look(turn * SILENT_S * 0.9)
         breaker.answered(turn * SILENT_S * 0.9)
@@ -25,7 +25,7 @@ def test_it_stays_closed_while_answers_come_however_late() -> None:
 def test_silence_counts_only_while_something_is_owed() -> None:
     breaker = Breaker()
     for hour in range(100):
-        breaker.counted_until = 3600.0 * hour
+        breaker.start_waiting(3600.0 * hour)
         breaker.look(3600.0 * hour + 0.01)
     assert not breaker.open
 
@@ -33,7 +33,7 @@ def test_silence_counts_only_while_something_is_owed() -> None:
 def test_many_short_silences_without_an_answer_open_it() -> None:
     breaker = Breaker()
     for second in range(4):
-        breaker.counted_until = 2.0 * second
+        breaker.start_waiting(2.0 * second)
         breaker.look(2.0 * second + SILENT_S / 3)
     assert breaker.open
 

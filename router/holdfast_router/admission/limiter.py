@@ -294,7 +294,7 @@ class TokenBucket:
 
     def resize(self, rate: float, burst: float, now: float) -> None:
         """Tokens are kept, as far as they fit."""
-        self.take(0, now)
+        self.refill(now)
         self.rate = rate
         self.burst = burst
         self.tokens = min(self.tokens, self.burst)
@@ -303,11 +303,15 @@ class TokenBucket:
         self.tokens = min(tokens, self.burst)
         self._at = now
 
-    def take(self, operations: int, now: float) -> bool:
-        """Whether so many operations are admitted; if so, they are charged. With 0, the bucket is only filled up."""
+    def refill(self, now: float) -> None:
+        """Add the tokens that have accrued since the last refill."""
         if now > self._at:
             self.tokens = min(self.tokens + (now - self._at) * self.rate, self.burst)
             self._at = now
+
+    def take(self, operations: int, now: float) -> bool:
+        """Take one token per operation and return True, or return False if the bucket is empty."""
+        self.refill(now)
         if self.tokens < _WHOLE:
             return False
         self.tokens -= operations
@@ -315,20 +319,20 @@ class TokenBucket:
 
     def charge(self, operations: int, now: float) -> None:
         """For operations that are never refused. They overdraw the bucket by one burst at most."""
-        self.take(0, now)
+        self.refill(now)
         self.tokens = max(self.tokens - operations, min(self.tokens, -self.burst))
 
     def book_retry_after_s(self, operations: int, now: float) -> float:
         """Book a retry for refused operations. Returns the seconds until they would be admitted, if all that were
         refused before retry when they may."""
-        self.take(0, now)
+        self.refill(now)
         free_at = now + max(1.0 - self.tokens, 0.0) / self.rate
         booked = max(self._booked_until, free_at)
         self._booked_until = min(booked + operations / self.rate, free_at + BOOKED_S_MAX)
         return booked - now
 
     def full_after_s(self, now: float) -> float:
-        self.take(0, now)
+        self.refill(now)
         return (self.burst - self.tokens) / self.rate
 
 

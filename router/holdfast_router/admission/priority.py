@@ -179,7 +179,7 @@ class _Budget:
     def count_excess(self, request: PriorityRequest, results: Sequence[int], now: float) -> int:
         """Return how many operations were not needed, and remember the leases that were renewed."""
         assert request.due is not None
-        self._turnover.take(0, now)
+        self._turnover.refill(now)
         excess = turnover = 0
         for key, result in zip(request.leases, results, strict=True):
             was_due = request.due.pop(key, None) is not None
@@ -212,7 +212,7 @@ class _Budget:
                 self._leases[key] = lease
             else:
                 self._leases.pop(key, None)
-        self.bucket.take(0, now)
+        self.bucket.refill(now)
         self.bucket.set(self.bucket.tokens + request.cost - cost, now)
         sender = self._senders.setdefault(request.sender, _Sender())
         sender.paid -= request.cost
@@ -269,7 +269,7 @@ class PriorityBudgets:
         if now >= budget.forget_at:
             budget.forget_old(now)
         bucket = budget.bucket
-        bucket.take(0, now)
+        bucket.refill(now)
         left = bucket.tokens - (operations if operations > EXCESS_PER_RATE else EXCESS_PER_RATE)
         if 2 * left < bucket.burst or budget.waiting:
             return False
@@ -346,7 +346,7 @@ class PriorityBudgets:
 
     def _serve(self, budget: _Budget, now: float) -> None:
         """Admit waiting requests, beginning with the one that needs the fewest tokens."""
-        budget.bucket.take(0, now)
+        budget.bucket.refill(now)
         while budget.waiting:
             request = min(budget.waiting, key=lambda each: budget.tokens_needed(each, now))
             budget.least_needed = budget.tokens_needed(request, now)

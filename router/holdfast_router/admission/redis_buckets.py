@@ -111,7 +111,7 @@ class RedisBuckets:
     def _estimate(self, tenant: int, quotas: Quotas) -> float:
         now = self._clock()
         bucket = self._local.bucket(tenant, quotas, now)
-        bucket.take(0, now)
+        bucket.refill(now)
         return min(bucket.tokens * self._local.routers, float(quotas.burst))
 
     def _learned(self, tenant: int, quotas: Quotas, tokens: float) -> None:

@@ -80,8 +80,8 @@ class GroupDispatch:
             self._finish(batch, None, refusal)
             return
         if not (self.unanswered or self._in_flight):
-            self.breaker.counted_until = batch.arrived  # No answer was outstanding before.
-        queue.queues[batch.priority].push(batch)
+            self.breaker.start_waiting(batch.arrived)
+        queue.push(batch)
         mine = self.unanswered.get(batch.caller)
         if mine is None:
             self.unanswered[batch.caller] = {batch: None}
@@ -211,8 +211,7 @@ class GroupDispatch:
             self._ask(now)
             return
         for kind, queue in self.send_queues.items():
-            others, priority = queue.queues
-            while (others.waiting or priority.waiting) and (batches := queue.gather()):
+            while batches := queue.gather():
                 self._send(kind, batches, now)
 
     def _ask(self, now: float) -> None:
@@ -228,9 +227,7 @@ class GroupDispatch:
         first_time = 0
         traceparent = ""
         time_left_ms: list[int] = []
-        # A msgpack list of batches that are already encoded.
-        count = len(batches)
-        parts = [bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")]
+        parts = [_array_header(len(batches))]
         for batch in batches:
             parts.append(batch.body)
             first_time += not batch.sends
@@ -319,7 +316,7 @@ class GroupDispatch:
 
     def _put_back(self, batches: list[PendingBatch]) -> None:
         for batch in reversed(batches):
-            self.send_queues[batch.kind].queues[batch.priority].put_back(batch)
+            self.send_queues[batch.kind].put_back(batch)
 
     def _finish(self, batch: PendingBatch, answers: bytes | None, refusal: Refusal | None = None) -> None:
         if not batch.done:
@@ -332,6 +329,13 @@ class GroupDispatch:
                 if not mine:
                     del self.unanswered[batch.caller]
             self.outcomes.append(Outcome(batch, answers, refusal))
+
+
+def _array_header(count: int) -> bytes:
+    """Return the msgpack header of an array. Group requests are assembled from batches that are already encoded."""
+    if count < 16:
+        return bytes([0x90 | count])
+    return b"\xdc" + count.to_bytes(2, "big")
 
 
 def looked_at(kinds: bytes, answers: bytes) -> int:
@@ -358,7 +362,7 @@ class Breaker:
     def __init__(self) -> None:
         self.open = False
         self._silent_s = 0.0
-        self.counted_until = 0.0
+        self._counted_until = 0.0
         """Until when the silence was counted. It counts only while an answer is outstanding."""
         self._probe_at = 0.0
         self._pause_s = PROBE_S_MIN
@@ -373,15 +377,19 @@ class Breaker:
         self._pause_s = min(self._pause_s * 2, PROBE_S_MAX)
         return 0.0
 
+    def start_waiting(self, now: float) -> None:
+        """Start counting silence. Call this when a batch arrives and no response was outstanding before."""
+        self._counted_until = now
+
     def answered(self, now: float) -> None:
         self.open = False
         self._silent_s = 0.0
-        self.counted_until = now
+        self._counted_until = now
 
     def look(self, now: float) -> None:
         """To be called regularly while an answer is outstanding."""
-        self._silent_s += max(now - self.counted_until, 0.0)
-        self.counted_until = now
+        self._silent_s += max(now - self._counted_until, 0.0)
+        self._counted_until = now
         if not self.open and self._silent_s >= SILENT_S:
             self.open = True
             self._pause_s = PROBE_S_MIN
@@ -414,17 +422,20 @@ class ResendBudget:
 
     def sent(self, batches: int, now: float) -> None:
         """So many batches were sent for the first time. Earlier ones count less from now on."""
+        self._decay(now)
+        self._sent += batches
+
+    def take(self, now: float) -> bool:
+        """Whether one more batch may be sent again."""
+        self._decay(now)
+        if self._again + 1 > FLOOR + RATIO * self._sent:
+            return False
+        self._again += 1
+        return True
+
+    def _decay(self, now: float) -> None:
         if now > self._at:
             kept = exp((self._at - now) / MEMORY_S)
             self._sent *= kept
             self._again *= kept
             self._at = now
-        self._sent += batches
-
-    def take(self, now: float) -> bool:
-        """Whether one more batch may be sent again."""
-        self.sent(0, now)
-        if self._again + 1 > FLOOR + RATIO * self._sent:
-            return False
-        self._again += 1
-        return True

@@ -31,8 +31,8 @@ class SendQueue:
     def __init__(self, group: int) -> None:
         self._group = group
         self._too_busy = f"group {group} is too busy to answer in time"
-        self._others, self._priority = self.queues = FairQueue(), FairQueue()
-        """The second one is for priority batches."""
+        self._priority = FairQueue()
+        self._others = FairQueue()
         self._priority_lead = 0
         """Operations by which priority batches are ahead of their share since both queues began to wait."""
         self.limit = ConcurrencyLimit()
@@ -50,7 +50,7 @@ class SendQueue:
         late."""
         if not (self._others.waiting or self._priority.waiting):
             return None
-        if not self.queues[batch.priority].has_room(batch):
+        if not self._queue_for(batch).has_room(batch):
             return self._overloaded(f"the queue for group {self._group} is full", self._wait_s(batch) / 2)
         # Without a wait nothing is refused: only another request can show that requests are answered fast again.
         if batch.priority or not (wait_s := self._wait_s(batch)):
@@ -58,6 +58,17 @@ class SendQueue:
         late_s = self._late_s(batch, wait_s)
         # Others retry, too: when half of what waits has left, there is room for more than one.
         return self._overloaded(self._too_busy, max(late_s, wait_s / 2)) if late_s > 0 else None
+
+    def push(self, batch: PendingBatch) -> None:
+        """Queue a batch. Call :meth:`refusal` first, because this method enforces no limit."""
+        self._queue_for(batch).push(batch)
+
+    def put_back(self, batch: PendingBatch) -> None:
+        """Return a sent batch to the front of its queue. See :meth:`FairQueue.put_back` for the order of calls."""
+        self._queue_for(batch).put_back(batch)
+
+    def _queue_for(self, batch: PendingBatch) -> FairQueue:
+        return self._priority if batch.priority else self._others
 
     def overdue(self, batch: PendingBatch) -> Refusal:
         """The refusal of a batch that waited here until its deadline."""
@@ -68,7 +79,7 @@ class SendQueue:
 
     def _wait_s(self, batch: PendingBatch) -> float:
         """Estimated wait of ``batch`` until it is sent."""
-        ahead = self.queues[batch.priority].ahead(batch.tenant, batch.weight)
+        ahead = self._queue_for(batch).ahead(batch.tenant, batch.weight)
         return (ahead + (0 if batch.priority else self._priority.operations)) / self.limit.rate
 
     def _late_s(self, batch: PendingBatch, wait_s: float) -> float:
@@ -84,9 +95,7 @@ class SendQueue:
         waiting = self._others.waiting + self._priority.waiting
         if not waiting or self.requests_in_flight >= REQUESTS_IN_FLIGHT_MAX:
             return batches
-        room = min(
-            self.limit.room(self._others.operations + self._priority.operations), OPERATIONS_PER_GROUP_REQUEST_MAX
-        )
+        room = min(self.limit.room(self.operations), OPERATIONS_PER_GROUP_REQUEST_MAX)
         if not room:
             return batches
         if waiting == 1:  # There is nothing to choose.
@@ -131,15 +140,15 @@ class SendQueue:
 
     def remove(self, batch: PendingBatch) -> None:
         """Remove it if it waits here."""
-        self.queues[batch.priority].remove(batch)
+        self._queue_for(batch).remove(batch)
         if not self.requests_in_flight:
             self._settle()
 
     def _settle(self) -> None:
         """Nothing is in flight. If nothing waits either, all tenants are equal again."""
         if not (self._others.waiting or self._priority.waiting):
-            self.limit.rate = inf  # The group may have become faster since it was full.
-        for queue in self.queues:
+            self.limit.reset_rate()
+        for queue in (self._others, self._priority):
             if not queue.rested and not queue.waiting:
                 queue.rest()
 
@@ -410,6 +419,10 @@ class ConcurrencyLimit:
     def overloaded(self, now: float) -> None:
         """The group refused a request for load."""
         self._lower(LOWEST_CUT, now)
+
+    def reset_rate(self) -> None:
+        """Forget the measured throughput. An idle group may have become faster since it was last saturated."""
+        self.rate = inf
 
     def _measure(self, sample: Sample, took_s: float, now: float) -> None:
         if now >= self._window_ends:

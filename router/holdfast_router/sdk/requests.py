@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
 from functools import partial
 from random import random
 from time import perf_counter
@@ -386,10 +385,8 @@ class Requests:
             caller.connection.send(_ANSWERS, group, batch.request, outcome.answers)
         elif outcome.refusal is not None:
             caller.refuse(group, batch.request, outcome.refusal)
-        # What Durations.add does, without the cost of a call.
-        took_s, durations = perf_counter() - batch.began_s, self._tracer.durations[batch.tenant]
-        durations.counts[bisect_left(durations.bounds_s, took_s)] += 1
-        durations.sum_s += took_s
+        took_s = perf_counter() - batch.began_s
+        self._tracer.durations[batch.tenant].add(took_s)
         if batch.trace is not None:
             self._tracer.end_batch(batch, caller.connection, outcome.answers or outcome.refusal, took_s)
 
