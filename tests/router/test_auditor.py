@@ -45,7 +45,7 @@ class Router:
     def breaks(self, wait_s: float) -> PendingBatch:
         """An admin takes a lock from its holder."""
         batch = PendingBatch(self._caller, 1, Msg.OPS, b"", 0.0, tenant=1)
-        self.auditor.carry_noted(0, batch, section(1, 1, [Op(Kind.FORCE, name="a")]), wait_s)
+        self.auditor.carry_noted(self._caller, 0, batch, section(1, 1, [Op(Kind.FORCE, name="a")]), wait_s)
         return batch
 
     async def next_told(self) -> tuple[PendingBatch, int]:

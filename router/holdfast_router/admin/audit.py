@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from holdfast.protocol.administration import LOOKS, ClusterLevel, decode_call
 from holdfast.protocol.changes import Note
@@ -13,6 +13,7 @@ from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Status, d
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, refusal_of
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.permissions import takes_from_others
+from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 
 from ..admission.limiter import AdminLimiter
@@ -21,7 +22,6 @@ from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalClient, MetadataClient
 from ..meta.directory import Directory
 from ..meta.reporter import KeyReporter
-from ..sdk.connection import ClientConnection
 from .locks import LockAdmin, State, StateBefore, together
 from .service import Administration
 from .usage import Handovers, UsageAdmin
@@ -34,6 +34,21 @@ NOTE_S: Final = 5.0
 """Longest wait for the audit log when a caller of HTTP or gRPC steals a lock without waiting for its holder."""
 Ended = Callable[[str], object]
 BUSY = Refusal(Code.OVERLOADED, f"this router serves {TASKS_MAX} administrators' requests already: try again", 1000)
+
+
+class SdkCaller(Protocol):
+    """The part of ``sdk.connection.ClientConnection`` that :class:`Auditor` uses."""
+
+    connection: Connection
+    principal: Principal | None
+    host: str
+    changing: int
+
+    def asked(self) -> None: ...
+
+    def answered(self) -> None: ...
+
+    def changed(self) -> None: ...
 
 
 class Auditor:
@@ -72,13 +87,13 @@ class Auditor:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._reporter.close()
 
-    def on_call(self, caller: ClientConnection, request: int, body: bytes) -> None:
+    def on_call(self, caller: SdkCaller, request: int, body: bytes) -> None:
         """An ADMIN message."""
         caller.asked()
         assert caller.principal is not None, "only who was welcomed asks"
         self._start(self._answer(caller, request, body))
 
-    async def _answer(self, caller: ClientConnection, request: int, body: bytes) -> None:
+    async def _answer(self, caller: SdkCaller, request: int, body: bytes) -> None:
         assert caller.principal is not None, "only who was welcomed asks"
         changes = False
         try:
@@ -114,13 +129,13 @@ class Auditor:
         except (HoldfastError, TimeoutError) as error:
             raise Unavailable(_unnoted(error)) from None
 
-    def carry_noted(self, group: int, batch: PendingBatch, operations: OperationBatch, wait_s: float) -> None:
+    def carry_noted(
+        self, caller: SdkCaller, group: int, batch: PendingBatch, operations: OperationBatch, wait_s: float
+    ) -> None:
         """Write to the audit log what the batch takes from others, send the batch, and write how it ended.
 
         The batch is refused when the audit log cannot be written.
         """
-        caller = batch.caller
-        assert isinstance(caller, ClientConnection)
         assert caller.principal is not None
         if len(self._tasks) >= TASKS_MAX:
             self._deliver(group, Outcome(batch, None, BUSY))
@@ -136,7 +151,7 @@ class Auditor:
         self,
         group: int,
         batch: PendingBatch,
-        caller: ClientConnection,
+        caller: SdkCaller,
         principal: Principal,
         operations: OperationBatch,
         wait_s: float,
@@ -226,6 +241,6 @@ def _ending(outcome: Outcome, acts: list[int]) -> str:
     return ", ".join(sorted({"done" if end in ("ok", "queued") else end.replace("_", " ") for end in ends}))
 
 
-def _reply(caller: ClientConnection, request: int, kind: Msg, body: object) -> None:
+def _reply(caller: SdkCaller, request: int, kind: Msg, body: object) -> None:
     caller.answered()
     caller.connection.send(kind, 0, request, encode(body))

@@ -10,7 +10,7 @@ import msgspec
 from holdfast.protocol.administration import ClusterLevel
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import NEWEST
+from holdfast.protocol.levels import NEWEST, OLDEST
 from holdfast.protocol.messages import Msg, Refusal, decode_outcome
 
 from ..dispatch.groups import META_GROUP, Groups
@@ -25,13 +25,13 @@ RETRY_S: Final = 0.1
 
 class _Group(msgspec.Struct):
     group: int
-    level: int = 1
+    level: int = OLDEST
 
 
 class _Node(msgspec.Struct):
     """The status of a node. Releases without levels leave them out."""
 
-    levels: tuple[int, int] = (1, 1)
+    levels: tuple[int, int] = (OLDEST, OLDEST)
     older: list[str] = []
     groups: list[_Group] = []
 

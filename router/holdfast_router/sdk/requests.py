@@ -282,7 +282,7 @@ class Requests:
         # For callers of HTTP and gRPC, the audit log was written before.
         suspect = decoded.options or _BREAK in kinds or _UNMARK in kinds
         if suspect and principal.role == KeyRole.ADMIN and not caller.is_router and acts_of(decoded):
-            self._auditor.carry_noted(group, batch, decoded, max(batch.deadline - self._loop.time(), 0.0))
+            self._auditor.carry_noted(caller, group, batch, decoded, max(batch.deadline - self._loop.time(), 0.0))
         else:
             self._groups.submit(group, batch, looked=looked)
 
