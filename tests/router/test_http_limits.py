@@ -451,7 +451,7 @@ async def test_the_log_names_a_request_that_failed_unforeseen(
         raise ZeroDivisionError
 
     address = await listening(router)
-    monkeypatch.setattr(router.operations, "standing", fail)
+    monkeypatch.setattr(router.operations, "rate_limit_status", fail)
     headers = {"Authorization": f"Bearer {node.key}", "X-Request-Id": "7f3a"}
     async with httpx.AsyncClient(base_url=f"http://{address}", headers=headers) as http:
         assert (await http.post("/v1/get", json={"name": "a"})).status_code == 500

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from holdfast_router.admission.decision import Denied, Standing
+from holdfast_router.admission.decision import Denied, RateLimitStatus
 from holdfast_router.operations import request_limits
 from holdfast_router.operations.request_limits import AdmissionGuard, charge_of
 from holdfast_router.operations.requests import Acquire, AcquireOne, Batch, Release, ReleaseOne
@@ -30,8 +30,8 @@ class RateLimiter:
 
     def told(self, tenant: int, watchers: int) -> None: ...
 
-    def standing(self, tenant: int) -> Standing:
-        return Standing(1, 1, 1, 0)
+    def rate_limit_status(self, tenant: int) -> RateLimitStatus:
+        return RateLimitStatus(1, 1, 1, 0)
 
 
 async def test_what_is_carried_out_is_in_flight_until_it_ends_however_that_is() -> None:

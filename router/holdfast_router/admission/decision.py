@@ -48,7 +48,7 @@ Decided = Callable[[Decision], None]
 """Called once, after one round trip to Redis."""
 
 
-class Standing(Struct, frozen=True):
+class RateLimitStatus(Struct, frozen=True):
     """For the ``RateLimit`` header fields: ``limit`` operations per second on average, ``burst`` at once. Of this
     router's share, or of the whole while Redis counts for all routers."""
 
@@ -58,3 +58,7 @@ class Standing(Struct, frozen=True):
     """As far as this router knows."""
     reset_s: float
     """Until all of ``burst`` is available again, without further operations."""
+
+
+Standing = RateLimitStatus
+"""The name of :class:`RateLimitStatus` in earlier releases."""

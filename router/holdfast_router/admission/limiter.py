@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from holdfast.protocol.errors import Throttled
 from holdfast.protocol.tenants import OPERATOR, Quotas
 
-from .decision import IN_FLIGHT, LATER, RATE, Decided, Decision, Denied, Later, Standing
+from .decision import IN_FLIGHT, LATER, RATE, Decided, Decision, Denied, Later, RateLimitStatus
 
 ADMITTED: Final = "admitted"
 OVERLOADED: Final = "overloaded"
@@ -27,7 +27,7 @@ _SMOOTHING: Final = 8
 class _Rates(Protocol):
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None: ...
-    def standing(self, tenant: int, quotas: Quotas) -> Standing: ...
+    def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus: ...
 
 
 class SharedLimiter(Protocol):
@@ -38,7 +38,7 @@ class SharedLimiter(Protocol):
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
     def wait(self, tenant: int, operations: int, decided: Decided) -> None: ...
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None: ...
-    def standing(self, tenant: int, quotas: Quotas) -> Standing: ...
+    def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus: ...
     def status(self) -> dict[str, object]: ...
 
 
@@ -176,8 +176,8 @@ class RateLimiter:
 
     # Looking.
 
-    def standing(self, tenant: int) -> Standing:
-        return self._rates.standing(tenant, self._quotas[tenant])
+    def rate_limit_status(self, tenant: int) -> RateLimitStatus:
+        return self._rates.rate_limit_status(tenant, self._quotas[tenant])
 
     def status(self) -> dict[str, object]:
         """Of all tenants, in operations."""
@@ -258,12 +258,12 @@ class LocalLimiter:
         now = self._clock()
         self.bucket(tenant, quotas, now).charge(operations, now)
 
-    def standing(self, tenant: int, quotas: Quotas) -> Standing:
+    def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
         """Of this router's share, because it admits no more."""
         now = self._clock()
         bucket = self.bucket(tenant, quotas, now)
         reset_s = bucket.full_after_s(now)
-        return Standing(quotas.rate / self.routers, int(bucket.burst), max(int(bucket.tokens), 0), reset_s)
+        return RateLimitStatus(quotas.rate / self.routers, int(bucket.burst), max(int(bucket.tokens), 0), reset_s)
 
 
 BOOKED_S_MAX: Final = 5.0

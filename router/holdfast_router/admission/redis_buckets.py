@@ -17,7 +17,7 @@ from redis.exceptions import AuthenticationError, NoScriptError, RedisError, Res
 from holdfast.protocol.tenants import Quotas
 
 from . import RedisUrlUnusable
-from .decision import Decided, Decision, Later, Standing
+from .decision import Decided, Decision, Later, RateLimitStatus
 from .limiter import LocalLimiter
 from .rate_tokens import Granted, RateTokenCache, Row
 
@@ -92,12 +92,12 @@ class RedisBuckets:
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
         (self._tokens if self.shared else self._local).charge(tenant, quotas, operations)
 
-    def standing(self, tenant: int, quotas: Quotas) -> Standing:
-        standing = self._local.standing(tenant, quotas)
+    def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
+        status = self._local.rate_limit_status(tenant, quotas)
         if not self.shared:
-            return standing
-        remaining = min(standing.remaining * self._local.routers + max(self._tokens.cached(tenant), 0), quotas.burst)
-        return Standing(quotas.rate, quotas.burst, remaining, standing.reset_s)
+            return status
+        remaining = min(status.remaining * self._local.routers + max(self._tokens.cached(tenant), 0), quotas.burst)
+        return RateLimitStatus(quotas.rate, quotas.burst, remaining, status.reset_s)
 
     def status(self) -> dict[str, object]:
         return {

@@ -212,7 +212,7 @@ class Application:
         with self._call_limit.of(caller.tenant, priority=False):
             states = await self._operations.watch(caller, asked)
         events = _Events(self._streamed(request, caller, event_stream.shown(states)), states.end)
-        events.add(responses.rate_limit(self._operations.standing(caller)))
+        events.add(responses.rate_limit(self._operations.rate_limit_status(caller)))
         if request.scope["method"] == "HEAD":
             states.end()
             return Response(media_type=event_stream.MEDIA_TYPE, headers=events.headers)
@@ -271,7 +271,7 @@ class Application:
         try:
             with self._call_limit.of(caller.tenant, priority=endpoint.priority):
                 answer = await self._answered(endpoint, request, caller, task)
-            answer.add(responses.rate_limit(self._operations.standing(caller)))
+            answer.add(responses.rate_limit(self._operations.rate_limit_status(caller)))
             status = answer.status_code
             return answer
         except HoldfastError as error:

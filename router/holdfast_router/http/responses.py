@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 
 from holdfast.errors import HoldfastError
 
-from ..admission.decision import RATE, Standing
+from ..admission.decision import RATE, RateLimitStatus
 from ..operations.requests import LockState
 from .connection import EXCHANGE, HEAD_TOO_LARGE, Exchange
 from .endpoints import Endpoint
@@ -88,10 +88,10 @@ def answer(endpoint: Endpoint, request: Request, answer: Struct, *, replayed: bo
     return Answer(endpoint.status, msgspec.json.encode(answer), fields=fields)
 
 
-def rate_limit(standing: Standing) -> list[tuple[bytes, bytes]]:
+def rate_limit(status: RateLimitStatus) -> list[tuple[bytes, bytes]]:
     """The ``RateLimit`` header fields (draft-ietf-httpapi-ratelimit-headers), in operations."""
-    left = f'"{RATE}";r={max(standing.remaining, 0)};t={math.ceil(standing.reset_s)}'
-    return [_policy(standing.burst, standing.limit), (b"ratelimit", left.encode())]
+    left = f'"{RATE}";r={max(status.remaining, 0)};t={math.ceil(status.reset_s)}'
+    return [_policy(status.burst, status.limit), (b"ratelimit", left.encode())]
 
 
 @lru_cache(1024)

@@ -17,7 +17,7 @@ from holdfast.protocol.errors import Overloaded
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.limits import BUSY_RETRY_MS
 
-from ..admission.decision import Standing
+from ..admission.decision import RateLimitStatus
 from ..admission.limiter import RateLimiter
 from .requests import (
     Acquire,
@@ -119,8 +119,8 @@ class AdmissionGuard:
         """A watcher was shown how a lock looks."""
         self._limiter.told(tenant, 1)
 
-    def standing(self, tenant: int) -> Standing:
-        return self._limiter.standing(tenant)
+    def rate_limit_status(self, tenant: int) -> RateLimitStatus:
+        return self._limiter.rate_limit_status(tenant)
 
 
 def has_priority(asked: Any) -> bool:

@@ -26,7 +26,7 @@ from holdfast.protocol.permissions import check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
 
 from ..admin.service import Administration
-from ..admission.decision import Standing
+from ..admission.decision import RateLimitStatus
 from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets
 from ..sdk.listener import ClientListener
@@ -128,9 +128,9 @@ class Operations:
         check_tenant(tenant)
         return self._holding_links.core(tenant)
 
-    def standing(self, caller: Caller) -> Standing:
+    def rate_limit_status(self, caller: Caller) -> RateLimitStatus:
         """How much of its rate the caller's tenant has left."""
-        return self._admission.standing(caller.tenant)
+        return self._admission.rate_limit_status(caller.tenant)
 
     async def _admitted(self, caller: Caller, asked: A, carry_out: Callable[[Caller, A], Awaitable[R]]) -> R:
         outcome: object = None

@@ -122,23 +122,23 @@ def test_the_shares_of_all_routers_are_the_quota(routers: int, rate: int, seed: 
 def test_a_share_shrinks_and_grows_with_the_number_of_routers_and_with_the_quota() -> None:
     clock = Clock()
     local = LocalLimiter(clock)
-    assert local.standing(1, quotas(100, 200)).remaining == 200
+    assert local.rate_limit_status(1, quotas(100, 200)).remaining == 200
     local.follow(4)
-    assert local.standing(1, quotas(100, 200)).remaining == 50
+    assert local.rate_limit_status(1, quotas(100, 200)).remaining == 50
     local.follow(1)
-    assert local.standing(1, quotas(100, 200)).remaining == 50
+    assert local.rate_limit_status(1, quotas(100, 200)).remaining == 50
     clock.now += 1
-    assert local.standing(1, quotas(50, 200)).remaining == 150
+    assert local.rate_limit_status(1, quotas(50, 200)).remaining == 150
     clock.now += 1
-    assert local.standing(1, quotas(50, 200)).remaining == 200
+    assert local.rate_limit_status(1, quotas(50, 200)).remaining == 200
 
 
 def test_policy_and_rest_are_both_told_of_the_share() -> None:
     local = LocalLimiter(Clock(), 3)
-    told = dict(rate_limit(local.standing(1, quotas(100, 200))))
+    told = dict(rate_limit(local.rate_limit_status(1, quotas(100, 200))))
     assert told == {b"ratelimit-policy": b'"rate";q=66;w=2', b"ratelimit": b'"rate";r=66;t=0'}
     assert ask(local, quotas(100, 200), 60) is None
-    told = dict(rate_limit(local.standing(1, quotas(100, 200))))
+    told = dict(rate_limit(local.rate_limit_status(1, quotas(100, 200))))
     assert told == {b"ratelimit-policy": b'"rate";q=66;w=2', b"ratelimit": b'"rate";r=6;t=2'}
 
 
@@ -155,7 +155,7 @@ def test_full_buckets_are_dropped_and_nothing_changes_by_it() -> None:
     local = LocalLimiter(clock)
     assert ask(local, quotas(1, 1000), 1000) is None
     for tenant in range(2, 100):
-        local.standing(tenant, quotas(1, 1000))
+        local.rate_limit_status(tenant, quotas(1, 1000))
     assert len(local.used()) == 99
     clock.now += FORGET_EVERY_S
     assert ask(local, quotas(1, 1000), 61) is None

@@ -76,19 +76,19 @@ def test_what_is_priority_is_charged() -> None:
     assert denied is not None
     assert denied.quota == RATE
     assert denied.retry_after_ms == pytest.approx(2010, abs=2)
-    assert tenants.limiter.standing(1).remaining == 0
+    assert tenants.limiter.rate_limit_status(1).remaining == 0
     assert tenants.limiter.status() == {"admitted": 1000, "throttled": {RATE: 1, IN_FLIGHT: 0}, "under_way": 1000}
 
 
 def test_what_is_refused_for_load_is_counted_for_its_tenant_and_not_charged() -> None:
     tenants = Tenants()
     assert tenants.ask(ACQUIRE) is None
-    before = tenants.limiter.standing(1)
+    before = tenants.limiter.rate_limit_status(1)
     tenants.limiter.overloaded(1, 300)
     tenants.limiter.overloaded(2, 7)
     assert {tenant: counts["overloaded"] for tenant, counts in tenants.limiter.counts.items()} == {1: 300, 2: 7}
     assert tenants.limiter.counts[1]["admitted"] == 1
-    assert tenants.limiter.standing(1) == before
+    assert tenants.limiter.rate_limit_status(1) == before
     tenants.limiter.forget([1])
     assert tenants.limiter.counts.keys() == {2}
 
@@ -111,9 +111,9 @@ def test_what_reads_looked_at_is_charged_afterwards_and_overdraws_by_one_burst()
     tenants = Tenants()
     for _ in range(2):
         tenants.limiter.looked(1, 10 * ROWS_PER_OPERATION - 1)
-    assert tenants.limiter.standing(1).remaining == 181
+    assert tenants.limiter.rate_limit_status(1).remaining == 181
     tenants.limiter.looked(1, 2)
-    assert tenants.limiter.standing(1).remaining == 180
+    assert tenants.limiter.rate_limit_status(1).remaining == 180
     tenants.limiter.looked(1, 10_000 * ROWS_PER_OPERATION)
     denied = tenants.ask(ACQUIRE)
     assert denied is not None
@@ -124,11 +124,11 @@ def test_what_reads_looked_at_is_charged_afterwards_and_overdraws_by_one_burst()
 def test_how_a_tenant_stands() -> None:
     tenants = Tenants(in_flight=1000)
     assert tenants.ask(150 * ACQUIRE) is None
-    standing = tenants.limiter.standing(1)
-    assert (standing.limit, standing.burst, standing.remaining) == (100, 200, 50)
-    assert standing.reset_s == pytest.approx(1.5)
+    status = tenants.limiter.rate_limit_status(1)
+    assert (status.limit, status.burst, status.remaining) == (100, 200, 50)
+    assert status.reset_s == pytest.approx(1.5)
     tenants.clock.now += 1
-    assert tenants.limiter.standing(1).remaining == 150
+    assert tenants.limiter.rate_limit_status(1).remaining == 150
 
 
 class Slow:

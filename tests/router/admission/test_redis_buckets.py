@@ -101,10 +101,10 @@ async def test_routers_share_one_bucket_and_tenants_do_not(server: RedisServer) 
 
 async def test_how_a_tenant_stands_is_told_of_the_whole_and_while_alone_of_the_share(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
-        whole = router.standing(1, LIMIT)
+        whole = router.rate_limit_status(1, LIMIT)
         assert (whole.limit, whole.burst) == (LIMIT.rate, LIMIT.burst)
         assert LIMIT.burst - ROUTERS < whole.remaining <= LIMIT.burst
-    share = router.standing(1, LIMIT)
+    share = router.rate_limit_status(1, LIMIT)
     assert (share.limit, share.burst) == (LIMIT.rate / ROUTERS, LIMIT.burst // ROUTERS)
     assert share.remaining == share.burst
 
