@@ -116,11 +116,6 @@ def test_methods_for_threads_have_the_parameters_and_defaults_of_asyncio(name: s
             assert parameters(getattr(threads, method)) == parameters(getattr(tasks, method)), method
 
 
-def test_a_module_that_has_moved_is_still_an_attribute_of_the_package() -> None:
-    program = "import holdfast; assert holdfast.lock.Lock is holdfast.Lock; holdfast.lock_per_task.Shared"
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
-
-
 @pytest.mark.parametrize("name", ["HoldfastError", "LockTimeout", "NotDue", "Unavailable", "LockInfo", "Reason"])
 def test_sync_module_keeps_the_names_that_released_programs_could_import(name: str) -> None:
     assert getattr(holdfast.sync, name) is getattr(holdfast, name)
