@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
-from holdfast._client.recipes import _sigterm, _windows, election
-from holdfast._client.recipes._windows import Windows
+from holdfast._client.recipes import election, sigterm, windows
+from holdfast._client.recipes.windows import Windows
 from holdfast._transport import exit_handlers
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -44,11 +44,11 @@ MUTANTS = (
     Mutant(
         "leader: outlives its lease after SIGTERM",
         Promise.LEADER,
-        patch(_sigterm, "ms_until_succession", lambda: inf),
+        patch(sigterm, "ms_until_succession", lambda: inf),
         _signalled("test_leader_whose_work_never_ends_dies_before_its_lease_ends[a blocked event loop]"),
     ),
     Mutant(
-        "window: the mark ends within a long day", Promise.WINDOW, patch(_windows, "CLOCK_CHANGE_MS_MAX", 0), _WINDOWS
+        "window: the mark ends within a long day", Promise.WINDOW, patch(windows, "CLOCK_CHANGE_MS_MAX", 0), _WINDOWS
     ),
     Mutant(
         "window: the mark hides a run from hosts in UTC",

@@ -7,12 +7,12 @@ from functools import partial, wraps
 from typing import ParamSpec, TypeVar
 
 from holdfast._client.recipes import election
-from holdfast._client.recipes._sigterm import exit_on_sigterm
 from holdfast._client.recipes.base import RecipeSteps
 from holdfast._client.recipes.claims import ClaimSteps
 from holdfast._client.recipes.election import Leader, LeadershipSteps
 from holdfast._client.recipes.lock_set import LockSetSteps
 from holdfast._client.recipes.once import OnceSteps
+from holdfast._client.recipes.sigterm import exit_on_sigterm
 from holdfast._sync.process import ProcessClient
 from holdfast._transport.blocking import BlockingLink
 from holdfast._util.arguments import Seconds

@@ -18,10 +18,10 @@ from holdfast._util.arguments import Seconds, metadata_of, wait_ms_of
 from holdfast.errors import LockLost, LockTimeout, NotHeld, Unavailable
 from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status, WaiterView
 
-from ._resigning import LateResignation, must_wait, note_leader, wait_for_threads
-from ._sigterm import exit_on_sigterm
 from .base import RecipeLock, RecipeSteps, WaitLimit
 from .parallel import accepted, ask_each
+from .resigning import LateResignation, must_wait, note_leader, wait_for_threads
+from .sigterm import exit_on_sigterm
 
 CAMPAIGN_PAUSE_S: Final = 0.5
 """Longest pause before a campaign that an outage has interrupted goes on."""

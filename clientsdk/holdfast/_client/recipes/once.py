@@ -28,9 +28,9 @@ from holdfast.errors import (
 )
 from holdfast.protocol.frames import Kind, LockView, MarkKind, Options, Status
 
-from ._windows import Windows
 from .base import RecipeLock, RecipeSteps, WaitLimit
 from .parallel import ask_each
+from .windows import Windows
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -27,7 +27,7 @@ from typing import Final
 from holdfast._transport import exit_handlers
 from holdfast._transport.threads import start_thread
 
-from ._resigning import POLL_S, ms_until_succession, note_sigterm
+from .resigning import POLL_S, ms_until_succession, note_sigterm
 
 EXIT_CODE: Final = 128 + signal.SIGTERM
 REPEAT_S: Final = 0.5
