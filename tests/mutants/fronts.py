@@ -26,14 +26,17 @@ from holdfast_shard.machine.rows import TOLD, Answer
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_IDEMPOTENCY = Selection(("tests/router/test_idempotency.py",))
+_IDEMPOTENCY = Selection(("tests/router/http/test_idempotency.py",))
 _RETRY_ABUSE = Selection(("tests/router/test_retry_abuse.py",))
 _REQUESTS = Selection(("tests/router/test_requests.py",))
-_DRIFT = Selection(("tests/router/test_drift.py",))
-_LOST = Selection(("tests/router/test_operations.py::test_a_keepalive_names_what_was_lost_until_its_owner_knows",))
-_GIVEN_UP = Selection(("tests/router/test_given_up.py",))
+_DRIFT = Selection(("tests/router/operations/test_drift.py",))
+_LOST = Selection(
+    ("tests/router/operations/test_operations.py::test_a_keepalive_names_what_was_lost_until_its_owner_knows",)
+)
+_GIVEN_UP = Selection(("tests/router/operations/test_given_up.py",))
 _COPIES = Selection(
-    ("tests/router/test_given_up.py::test_the_first_copy_is_given_up_after_the_second_was_told",), children=True
+    ("tests/router/operations/test_given_up.py::test_the_first_copy_is_given_up_after_the_second_was_told",),
+    children=True,
 )
 _RATE_LIMITER = Selection(("tests/router/admission/test_rate_limiter.py",))
 

@@ -17,7 +17,7 @@ from tests.system.languages import test_shell
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_HOLD = (Selection(("tests/router/test_http_hold.py",)),)
+_HOLD = (Selection(("tests/router/http/test_hold.py",)),)
 _END_CONNECTION = ConnectionHolding.end
 _END_RESUMABLE = ResumableHolding.end
 

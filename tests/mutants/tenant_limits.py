@@ -45,7 +45,7 @@ MUTANTS = (
     ),
     Mutant(
         "kept answers are counted but not weighed", Promise.COUNTED,
-        patch(idempotency, "_size_of", lambda outcome: 1), (Selection(("tests/router/test_idempotency.py",)),),
+        patch(idempotency, "_size_of", lambda outcome: 1), (Selection(("tests/router/http/test_idempotency.py",)),),
     ),
     Mutant(
         "unread changes of watches are not weighed", Promise.COUNTED,

@@ -29,13 +29,13 @@ from holdfast_router.operations.requests import (
     Watch,
 )
 from tests.router.grpc.calling import PATIENCE_S, Api, refused
-from tests.router.grpc.test_front import ClientListener
+from tests.router.grpc.stub_server import StubServer
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, key_of, key_text, meta_of, tenant_of
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 
 
-Listening = Callable[..., Awaitable[ClientListener]]
+Listening = Callable[..., Awaitable[StubServer]]
 
 
 @pytest.fixture
@@ -44,10 +44,10 @@ async def listening(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listening]
     ending."""
     async with AsyncExitStack() as stack:
 
-        async def listen(**options: Any) -> ClientListener:
+        async def listen(**options: Any) -> StubServer:
             named = dict(server._OPTIONS) | {f"grpc.{name}": value for name, value in options.items()}
             monkeypatch.setattr(server, "_OPTIONS", tuple(named.items()))
-            front = ClientListener()
+            front = StubServer()
             await front.front.listen("127.0.0.1", 0, None)
             stack.push_async_callback(front.front.close)
             return front
@@ -55,9 +55,7 @@ async def listening(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listening]
         yield listen
 
 
-async def dial(
-    front: ClientListener, says: bytes = PREFACE
-) -> tuple[bytes, asyncio.StreamReader, asyncio.StreamWriter]:
+async def dial(front: StubServer, says: bytes = PREFACE) -> tuple[bytes, asyncio.StreamReader, asyncio.StreamWriter]:
     """The first that is answered: settings, or nothing when there is no room."""
     host, _, port = front.front.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))

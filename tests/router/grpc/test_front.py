@@ -7,7 +7,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import grpc
 import pytest
@@ -23,22 +23,18 @@ from holdfast import errors
 from holdfast.cluster import LocalCluster
 from holdfast.errors import LockTimeout
 from holdfast.protocol.errors import Throttled
-from holdfast.protocol.messages import MetaRecord
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast.v1.types_pb2 import Grant, GrantRef
-from holdfast_router.grpc import GrpcServer, calls
+from holdfast_router.grpc import calls
 from holdfast_router.grpc.calls import FIRST_MESSAGE_S, address_of
 from holdfast_router.grpc.server import GRPC_METADATA_BYTES_MAX, GRPC_REQUEST_BYTES_MAX, STREAMS_PER_CONNECTION_MAX
-from holdfast_router.meta.directory import Directory
-from holdfast_router.operations import PROBLEMS, Caller, Operations
-from holdfast_router.operations.requests import Acquire, Done, Get, LockState, Release, Watch
-from holdfast_router.operations.requests import Grant as Granted
+from holdfast_router.operations import PROBLEMS
 from tests.router.grpc.calling import Api, Refusal, refused
+from tests.router.grpc.stub_server import BUSY, StubServer
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, key_of, meta_of, tenant_of
 
-BUSY = "busy"
 SERVICES = ("holdfast.v1.LockService", "holdfast.v1.SessionService", "holdfast.v1.AdminService")
 RPCS = [
     (service, method.name, method.client_streaming, method.server_streaming)
@@ -106,80 +102,21 @@ async def test_the_operators_key_takes_no_locks(service: LocalCluster, channel: 
 # Errors, with operations that fail as they are told to.
 
 
-class Failing:
-    """Stands in for the operations of a router."""
-
-    def __init__(self, directory: Directory) -> None:
-        self._directory = directory
-        self.error: BaseException | None = None
-        self.callers: list[Caller] = []
-        self.shown = 0
-        """How many changes of ``BUSY`` were handed out, which has one after the other."""
-        self.watched = 0
-        """How many watches go on."""
-
-    def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
-        return Caller(self._directory.authenticate(key), 0.0, address, request)
-
-    async def acquire(self, caller: Caller, asked: Acquire) -> Granted:
-        self.callers.append(caller)
-        if self.error is not None:
-            raise self.error
-        await asyncio.Event().wait()
-        raise AssertionError
-
-    async def release(self, caller: Caller, asked: Release) -> Done:
-        self.callers.append(caller)
-        await asyncio.Event().wait()
-        raise AssertionError
-
-    async def get(self, caller: Caller, asked: Get) -> LockState:
-        return LockState(
-            name=asked.name, held=False, holder_count=0, waiters=0, capacity=0, closed_ms=0, holders=[], marks=[]
-        )
-
-    async def watch(self, caller: Caller, asked: Watch) -> AsyncIterator[LockState]:
-        return self._shown(caller, asked)
-
-    async def _shown(self, caller: Caller, asked: Watch) -> AsyncIterator[LockState]:
-        self.watched += 1
-        try:
-            yield await self.get(caller, Get(name=asked.name or ""))
-            while asked.name == BUSY:
-                self.shown += 1
-                yield await self.get(caller, Get(name=BUSY * 10_000))
-            await asyncio.Event().wait()
-        finally:
-            self.watched -= 1
-
-
-class ClientListener:
-    def __init__(self) -> None:
-        self.directory = Directory(lambda: 0.0)
-        self.directory.adopt(meta_of())
-        self.failing = Failing(self.directory)
-        self.is_ready = True
-        self.front = GrpcServer(cast(Operations, self.failing), self.directory, lambda: self.is_ready)
-
-    def hears(self, record: MetaRecord) -> None:
-        assert self.directory.adopt(record)
-
-
 @pytest.fixture
-async def front() -> AsyncIterator[ClientListener]:
-    front = ClientListener()
+async def front() -> AsyncIterator[StubServer]:
+    front = StubServer()
     await front.front.listen("127.0.0.1", 0, None)
     yield front
     await front.front.close()
 
 
 @pytest.fixture
-async def near(front: ClientListener) -> AsyncIterator[Any]:
+async def near(front: StubServer) -> AsyncIterator[Any]:
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         yield channel
 
 
-async def test_every_error_has_its_status_and_its_reason(front: ClientListener, near: Any) -> None:
+async def test_every_error_has_its_status_and_its_reason(front: StubServer, near: Any) -> None:
     api = Api(near, TENANT_KEY)
     for kind, problem in PROBLEMS.items():
         error = kind.__new__(kind)
@@ -202,7 +139,7 @@ def test_the_page_lists_every_reason_beside_its_status() -> None:
             assert f"`{problem.slug.upper().replace('-', '_')}`" in rows[problem.grpc]
 
 
-async def test_a_refusal_says_when_to_come_again_and_which_quota(front: ClientListener, near: Any) -> None:
+async def test_a_refusal_says_when_to_come_again_and_which_quota(front: StubServer, near: Any) -> None:
     api = Api(near, TENANT_KEY)
     front.failing.error = Throttled("slower", 1250, "rate", 100)
     throttled = await refused(api.acquire("a"))
@@ -217,7 +154,7 @@ async def test_a_refusal_says_when_to_come_again_and_which_quota(front: ClientLi
 
 
 async def test_what_fails_unforeseen_is_internal_and_tells_nothing(
-    front: ClientListener, near: Any, caplog: pytest.LogCaptureFixture
+    front: StubServer, near: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     front.failing.error = ZeroDivisionError("a secret of ours")
     answer = await refused(Api(near, TENANT_KEY).acquire("a"))
@@ -225,7 +162,7 @@ async def test_what_fails_unforeseen_is_internal_and_tells_nothing(
     assert caplog.records[-1].__dict__["tenant_id"] == 1
 
 
-async def test_a_revoked_key_ends_a_stream_whose_reader_is_slow(front: ClientListener, near: Any) -> None:
+async def test_a_revoked_key_ends_a_stream_whose_reader_is_slow(front: StubServer, near: Any) -> None:
     watch = Api(near, TENANT_KEY).locks("Watch", pb.WatchRequest(name=BUSY))
     await watch.read()
     before = 0
@@ -244,7 +181,7 @@ async def test_a_revoked_key_ends_a_stream_whose_reader_is_slow(front: ClientLis
 
 
 async def test_a_revoked_key_ends_a_stream_that_nobody_reads(
-    front: ClientListener, near: Any, monkeypatch: pytest.MonkeyPatch
+    front: StubServer, near: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "UNREAD_S", 0.1)
     watch = Api(near, TENANT_KEY).locks("Watch", pb.WatchRequest(name=BUSY))
@@ -261,7 +198,7 @@ async def test_a_revoked_key_ends_a_stream_that_nobody_reads(
     watch.cancel()
 
 
-async def test_calls_of_a_revoked_key_end_at_once(front: ClientListener, near: Any) -> None:
+async def test_calls_of_a_revoked_key_end_at_once(front: StubServer, near: Any) -> None:
     api = Api(near, TENANT_KEY)
     waiting = asyncio.ensure_future(api.acquire("a"))
     stealing = asyncio.ensure_future(api.acquire("a", steal=True))
@@ -280,7 +217,7 @@ async def test_calls_of_a_revoked_key_end_at_once(front: ClientListener, near: A
         assert answer.details["ErrorInfo"].metadata["definite"] == definite
 
 
-async def test_callers_are_known_by_their_address(front: ClientListener, near: Any) -> None:
+async def test_callers_are_known_by_their_address(front: StubServer, near: Any) -> None:
     front.failing.error = errors.Unavailable("later")
     await refused(Api(near, TENANT_KEY).acquire("a"))
     assert front.failing.callers[0].address == "127.0.0.1"
@@ -299,7 +236,7 @@ async def health(channel: Any, service: str = "") -> int:
     return int(answer.status)
 
 
-async def test_a_code_and_the_name_of_a_call_come_back_as_plain_metadata(front: ClientListener, near: Any) -> None:
+async def test_a_code_and_the_name_of_a_call_come_back_as_plain_metadata(front: StubServer, near: Any) -> None:
     metadata = (*Api(near, TENANT_KEY).metadata, ("x-request-id", "7f3a"))
     front.failing.error = LockTimeout("a", 1.0)
     ask = near.unary_unary(
@@ -324,7 +261,7 @@ async def test_every_answer_has_a_request_id(api: Api, channel: Any) -> None:
     assert len({(await call.trailing_metadata())["x-request-id"] for call in made}) == len(made)
 
 
-async def test_the_health_service_needs_no_key_and_follows_the_router(front: ClientListener, near: Any) -> None:
+async def test_the_health_service_needs_no_key_and_follows_the_router(front: StubServer, near: Any) -> None:
     serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
     for service in ("", *SERVICES):
         assert await health(near, service) == serving
@@ -380,7 +317,7 @@ async def test_what_is_compressed_is_refused(service: LocalCluster) -> None:
     assert answer.status == grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_a_connection_has_a_bounded_number_of_calls_under_way(front: ClientListener, near: Any) -> None:
+async def test_a_connection_has_a_bounded_number_of_calls_under_way(front: StubServer, near: Any) -> None:
     """Those beyond wait on the caller's side until others have ended."""
     api = Api(near, TENANT_KEY)
     calls = [asyncio.ensure_future(api.acquire("a")) for _ in range(STREAMS_PER_CONNECTION_MAX + 20)]

@@ -522,7 +522,7 @@ async def test_nothing_that_schemathesis_makes_up_breaks_the_service_or_its_docu
     """As the administrator of a tenant of its own, which has as many keys in the end as it may.
 
     Left out: ``watch`` and ``hold``, whose answers have no end (tests/router/grpc/test_event_stream.py,
-    tests/router/test_http_hold.py). ``ignored_auth``: an address that shows thirty wrong keys is told so instead of 401
+    tests/router/http/test_hold.py). ``ignored_auth``: an address that shows thirty wrong keys is told so instead of 401
     (tests/system/isolation/test_fronts.py); that nothing is done without a key is shown above. Checks of what is left
     after a DELETE: no session is made by the id that it is deleted by. The coverage phase is as long as the document:
     by ``make api`` alone.

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import httpx
@@ -15,90 +13,9 @@ from holdfast.servers.connections import AddressLimit
 from holdfast_router.http import application, connection, request, server
 from holdfast_router.http.connection import EXCHANGE, HttpConnection
 from holdfast_router.operations.request_limits import RESERVE_PART
-from holdfast_router.operations.requests import Get
 from holdfast_router.process import Router
+from tests.router.http.raw_client import Dial, listening, waiters
 from tests.router.routers import OTHER, Node
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node(tmp_path_factory.mktemp("http") / "cluster")
-    yield node
-    assert node.process.stop() == 0
-
-
-@pytest.fixture
-async def router(node: Node) -> AsyncIterator[Router]:
-    router = await node.router()
-    yield router
-    await router.close()
-
-
-async def listening(router: Router, **options: Any) -> str:
-    await router.listen_http("127.0.0.1", 0, None, **options)
-    assert router.http is not None
-    return router.http.address
-
-
-class Caller:
-    """Says over HTTP what no library would."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, key: str) -> None:
-        self.reader = reader
-        self.writer = writer
-        self._key = key
-
-    def say(self, text: str | bytes) -> None:
-        self.writer.write(text.encode() if isinstance(text, str) else text)
-
-    def head(self, method: str, path: str, **fields: str) -> str:
-        named = {"Host": "a", "Authorization": f"Bearer {self._key}", **fields}
-        lines = [f"{name.replace('_', '-')}: {value}\r\n" for name, value in named.items()]
-        return f"{method} {path} HTTP/1.1\r\n{''.join(lines)}\r\n"
-
-    def post(self, path: str, body: bytes, **fields: str) -> bytes:
-        given = {"Content_Type": "application/json", "Content_Length": str(len(body)), **fields}
-        return self.head("POST", path, **given).encode() + body
-
-    async def answer(self) -> tuple[int, dict[str, str], dict[str, Any]]:
-        head = (await self.reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
-        fields = {name.lower(): value for name, _, value in (line.partition(": ") for line in head[1:-2])}
-        body = await self.reader.readexactly(int(fields["content-length"]))
-        return int(head[0].split()[1]), fields, json.loads(body)
-
-    async def until_closed(self) -> bytes:
-        """What else was said."""
-        try:
-            return await self.reader.read()
-        except ConnectionError:
-            return b""
-
-    async def trickle(self, text: str) -> None:
-        """For ever, until nobody takes it."""
-        while not self.writer.is_closing():
-            self.say(text)
-            await asyncio.sleep(0.02)
-
-
-Dial = Callable[[], Any]
-
-
-@pytest.fixture
-async def dial(router: Router, node: Node) -> AsyncIterator[Dial]:
-    """Connects to the router, which begins to listen with the first."""
-    opened: list[Caller] = []
-
-    async def dial() -> Caller:
-        address = router.http.address if router.http is not None else await listening(router)
-        host, _, port = address.rpartition(":")
-        opened.append(Caller(*await asyncio.open_connection(host, int(port)), node.key))
-        return opened[-1]
-
-    yield dial
-    for caller in opened:
-        caller.writer.transport.abort()
-    await asyncio.sleep(0)
-
 
 # Slow ones.
 
@@ -264,12 +181,6 @@ async def test_who_is_cancelled_while_its_answer_is_not_taken_has_a_last_word() 
             said = said[-100:] + await loop.sock_recv(theirs, 1 << 20)
     connection.transport.abort()
     theirs.close()
-
-
-async def waiters(router: Router, node: Node, name: str, count: int) -> None:
-    async with asyncio.timeout(10):
-        while (await router.operations.get(node.caller(router), Get(name=name))).waiters != count:
-            await asyncio.sleep(0.001)
 
 
 # Large ones.

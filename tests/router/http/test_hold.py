@@ -12,10 +12,8 @@ from holdfast.errors import InvalidArgument, LockTimeout, Unauthenticated
 from holdfast_router.operations import locks
 from holdfast_router.operations.requests import Acquire, Break, Check, Release, Renew
 from holdfast_router.process import Router
+from tests.router.http.raw_client import Caller, Dial, listening
 from tests.router.routers import Node
-from tests.router.test_http_limits import Caller, Dial, dial, listening, node, router
-
-__all__ = ["dial", "node", "router"]  # fixtures
 
 
 async def hold(caller: Caller, **fields: Any) -> dict[str, Any]:

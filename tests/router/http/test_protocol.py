@@ -10,10 +10,8 @@ import pytest
 from holdfast.errors import Unavailable
 from holdfast_router.operations.requests import LockState, Release
 from holdfast_router.process import Router
+from tests.router.http.raw_client import Dial, waiters
 from tests.router.routers import Node
-from tests.router.test_http_limits import Dial, dial, node, router, waiters
-
-__all__ = ["dial", "node", "router"]  # fixtures
 
 H2C = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2_Settings": "AAMAAABkAAQAAP__"}
 """What Java's HttpClient sends along with its first request."""

@@ -6,9 +6,6 @@ import asyncio
 
 from holdfast_router.http import arriving
 from tests.router.routers import OTHER
-from tests.router.test_http_limits import dial, node, router
-
-__all__ = ["dial", "node", "router"]  # fixtures
 
 BODY = b'{"name": "padded"}'.ljust(30_000)
 

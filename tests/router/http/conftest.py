@@ -1,0 +1,41 @@
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+from holdfast_router.process import Router
+from tests.router.http.raw_client import Caller, Dial, listening
+from tests.router.routers import Node
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    node = Node(tmp_path_factory.mktemp("http") / "cluster")
+    yield node
+    assert node.process.stop() == 0
+
+
+@pytest.fixture
+async def router(node: Node) -> AsyncIterator[Router]:
+    router = await node.router()
+    yield router
+    await router.close()
+
+
+@pytest.fixture
+async def dial(router: Router, node: Node) -> AsyncIterator[Dial]:
+    """Connects to the router, which begins to listen with the first."""
+    opened: list[Caller] = []
+
+    async def dial() -> Caller:
+        address = router.http.address if router.http is not None else await listening(router)
+        host, _, port = address.rpartition(":")
+        opened.append(Caller(*await asyncio.open_connection(host, int(port)), node.key))
+        return opened[-1]
+
+    yield dial
+    for caller in opened:
+        caller.writer.transport.abort()
+    await asyncio.sleep(0)
