@@ -22,7 +22,7 @@ COMPILED = {
         core/claim core/watch _util/sampling
     """,
     "shard/holdfast_shard": """
-        raft/host raft/links raft/log raft/member raft/replication raft/segments
+        raft/host raft/links raft/log raft/member raft/replica raft/replication raft/segments
         machine/account machine/backlog machine/claims machine/deadlines machine/expiry machine/lock_table
         machine/name_index machine/operations machine/rows machine/tree machine/work
     """,

@@ -24,8 +24,8 @@ import holdfast_shard
 from holdfast.servers.formation import read_formation
 from holdfast_router.process import Router
 from holdfast_shard.formation import FORMATION_FILE, new_formation, open_directory, write_directory, write_formation
+from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import Node
-from holdfast_shard.node.surroundings import Surroundings
 
 TIERS = {
     name: str(Path(str(package.__file__)).parent) + os.sep
@@ -57,7 +57,7 @@ async def _entered_by_one() -> Counter[Function]:
         data = Path(directory)
         formation, api_key, _ = new_formation([_free_address()], 1, 1, int(time.time() * 1000))
         write_directory(formation, 1, data / "node-1")
-        node = Node(Surroundings(open_directory(data / "node-1")))
+        node = Node(NodeEnvironment(open_directory(data / "node-1")))
         await node.run()
         write_formation(formation, data / FORMATION_FILE)
         router = Router(read_formation(data / FORMATION_FILE))

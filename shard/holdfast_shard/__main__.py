@@ -34,8 +34,8 @@ from .formation import (
 )
 from .machine import NewerRelease
 from .machine.text_rules import PythonUnknown
+from .node.environment import NodeEnvironment
 from .node.process import Node, listening_line
-from .node.surroundings import Surroundings
 from .raft import LogDamaged
 from .raft.disk import DirectoryInUse, DiskError, DiskFull
 from .raft.journal import JournalDamaged, JournalFailed
@@ -144,7 +144,7 @@ async def _measure(
 
 async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitStack) -> None:
     tls = _certificates(options)
-    surroundings = Surroundings(open_directory(options.data), replay_as_python=options.replay_as_python)
+    surroundings = NodeEnvironment(open_directory(options.data), replay_as_python=options.replay_as_python)
     node = Node(surroundings, options.listen, options.advertise, tls=tls)
     where = node.listening
     try:

@@ -9,9 +9,9 @@ from holdfast_shard.raft import Applied, MultiRaftHost, Role, elections
 from holdfast_shard.raft.compaction import Compaction
 from holdfast_shard.raft.elections import Elections
 from holdfast_shard.raft.engine import Engine
-from holdfast_shard.raft.host import Replica
 from holdfast_shard.raft.log import Durability, Log
 from holdfast_shard.raft.messages import Append, AskPreVote, PreVote, Reject, TimeoutNow
+from holdfast_shard.raft.replica import Replica
 from holdfast_shard.raft.replication import Follower, Replication, Sending
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches

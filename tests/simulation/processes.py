@@ -15,8 +15,8 @@ from holdfast._transport.url import Address
 from holdfast.servers.formation import FormationError, FormationFile
 from holdfast_router.process import Router
 from holdfast_shard.formation import Formation, fill_directory
+from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import Node
-from holdfast_shard.node.surroundings import Surroundings
 from holdfast_shard.raft import LogDamaged, ReplicaConfig
 from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.journal import JournalDamaged, JournalFailed
@@ -124,7 +124,7 @@ class NodeMachine(Machine):
         process.spawn(self._main(process), "main")
 
     async def _main(self, process: Process) -> None:
-        surroundings = Surroundings(
+        environment = NodeEnvironment(
             self.disk,
             process.clock_s,
             process.clock_s,
@@ -132,7 +132,7 @@ class NodeMachine(Machine):
             self.world.stream(f"engine of {process.name}"),
         )
         try:
-            self.node = Node(surroundings, config=CONFIG)
+            self.node = Node(environment, config=CONFIG)
             self._on_start(self)
             await self.node.run()
             self.node.heed_signals()

@@ -39,8 +39,8 @@ from holdfast.protocol.tls import Certificates, names_shown, node_name, router_n
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
 from ..formation import Formation
+from .environment import Clocks
 from .service import GroupService, Sender, Told, read_group_request
-from .surroundings import Clocks
 from .timing import Timing
 
 REMIND_EVERY_S = 1.0

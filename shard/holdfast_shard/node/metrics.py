@@ -15,10 +15,10 @@ from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import Instruments, Measured, Observe, single
 
 from ..machine import Machine
-from ..raft.host import MultiRaftHost, Replica
+from ..raft import MultiRaftHost, Replica
+from .environment import Clocks
 from .leadership import LeadershipLog
 from .service import GroupService
-from .surroundings import Clocks
 from .tenant_metrics import TenantMetrics
 
 POINTS_MAX: Final = 10_000

@@ -16,7 +16,7 @@ from holdfast.protocol.tls import Certificates, node_name
 from holdfast.servers.links import Dialer
 
 from ..formation import Formation
-from .surroundings import Clocks
+from .environment import Clocks
 
 log = logging.getLogger("holdfast.node")
 

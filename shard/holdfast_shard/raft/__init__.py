@@ -6,7 +6,7 @@ This package is the only importer of pysyncobj.
 from __future__ import annotations
 
 from .compaction import SnapshotJob
-from .host import MultiRaftHost, Replica
+from .host import MultiRaftHost
 from .interface import (
     Applied,
     EntryTooLarge,
@@ -19,6 +19,7 @@ from .interface import (
     StateMachine,
     UnsupportedEngine,
 )
+from .replica import Replica
 
 __all__ = [
     "Applied",

@@ -13,8 +13,8 @@ from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Connection
 from holdfast_shard.formation import new_formation
+from holdfast_shard.node.environment import Clocks
 from holdfast_shard.node.peers import Peers
-from holdfast_shard.node.surroundings import Clocks
 
 
 @pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (KNOWN, True)])

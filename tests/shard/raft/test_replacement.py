@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_shard.raft.host import Replica
+from holdfast_shard.raft.replica import Replica
 from tests.shard.raft.cluster import Cluster, Node
 from tests.simulation.disk import SimDisk
 

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from holdfast_shard.raft import ReplicaHalted
-from holdfast_shard.raft.host import Replica
 from holdfast_shard.raft.journal import JournalFailed
 from holdfast_shard.raft.messages import (
     Ack,
@@ -28,6 +27,7 @@ from holdfast_shard.raft.messages import (
     decode,
     encode,
 )
+from holdfast_shard.raft.replica import Replica
 from tests.shard.raft.cluster import Cluster, Node
 from tests.shard.raft.schedules import SMALL
 

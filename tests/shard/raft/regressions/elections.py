@@ -10,10 +10,10 @@ from holdfast_shard.raft import (
     engine,
 )
 from holdfast_shard.raft import host as host_module
-from holdfast_shard.raft.host import Replica
 from holdfast_shard.raft.messages import (
     RequestVote,
 )
+from holdfast_shard.raft.replica import Replica
 from tests.shard.raft.cluster import Cluster
 from tests.shard.raft.regressions.rows import (
     GROUP,

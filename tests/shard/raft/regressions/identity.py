@@ -12,7 +12,6 @@ from holdfast_shard.raft import (
     elections,
     links,
 )
-from holdfast_shard.raft.host import Replica
 from holdfast_shard.raft.log import Durability
 from holdfast_shard.raft.messages import (
     Ack,
@@ -21,6 +20,7 @@ from holdfast_shard.raft.messages import (
     decode,
     encode,
 )
+from holdfast_shard.raft.replica import Replica
 from tests.shard.raft.cluster import Cluster, Node
 from tests.shard.raft.regressions.rows import (
     GROUP,

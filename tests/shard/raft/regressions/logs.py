@@ -11,12 +11,12 @@ from holdfast_shard.raft import (
     Role,
     replication,
 )
-from holdfast_shard.raft.host import Applier, Replica
 from holdfast_shard.raft.messages import (
     Append,
     RequestVote,
     SnapshotChunk,
 )
+from holdfast_shard.raft.replica import Applier, Replica
 from holdfast_shard.raft.replication import Follower
 from tests.shard.raft.cluster import Cluster, Node
 from tests.shard.raft.regressions.rows import (

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from holdfast_shard.raft.host import Replica
 from holdfast_shard.raft.messages import (
     Append,
     decode,
 )
+from holdfast_shard.raft.replica import Replica
 from tests.shard.raft.cluster import Cluster, Node
 
 GROUP = 1

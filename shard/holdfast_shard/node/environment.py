@@ -46,7 +46,7 @@ def _wall() -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class NodeEnvironment:
     disk: Disk
     """The data directory."""
     monotonic: Callable[[], float] = time.monotonic
@@ -59,3 +59,7 @@ class Surroundings:
     """Spreads elections; nothing secret."""
     replay_as_python: str | None = None
     """The version of Python under which earlier releases ran on this data, if the operator has stated it."""
+
+
+Surroundings = NodeEnvironment
+"""The name of :class:`NodeEnvironment` in earlier releases."""

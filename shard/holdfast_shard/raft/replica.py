@@ -1,0 +1,361 @@
+"""One replica of a Raft group. It connects the components around the PySyncObj core and applies committed entries."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.servers.telemetry.histogram import recent_durations
+
+from .compaction import Compaction, SnapshotTransfer
+from .elections import Elections
+from .engine import Engine, LibraryClock
+from .interface import Applied, EntryTooLarge, NotLeader, Proposal, ReplicaConfig, Role, StateMachine
+from .log import NO_OP, REGULAR, Durability, Log
+from .member import Member, ReplicaHost
+from .messages import (
+    Ack,
+    Append,
+    AskPreVote,
+    GroupMessage,
+    PreVote,
+    Reject,
+    RequestVote,
+    Resigned,
+    SnapshotChunk,
+    SnapshotProgress,
+    TermNotice,
+    TimeoutNow,
+    Vote,
+)
+from .replication import Follower, Replication
+
+if TYPE_CHECKING:
+    from .journal import Journal, RecoveredGroup
+    from .snapshots import SnapshotStore
+
+REPLACES: Final = ("_SyncObj__applyLogEntries", "_SyncObj__doApplyCommand", "_SyncObj__raftLastApplied")
+
+_ANSWERED_WITH_OWN_TERM: Final = (Append, SnapshotChunk, RequestVote, AskPreVote, TimeoutNow)
+"""Their senders may be stuck in the past, and learn of the present only by being told."""
+_TERM_TAKEN_BY_THE_LIBRARY: Final = (Append, SnapshotChunk, RequestVote)
+_TERM_NOT_TAKEN: Final = (AskPreVote, PreVote)
+"""A pre-vote changes nobody's term."""
+
+
+class Applier:
+    def __init__(
+        self, replica: Replica, machine: StateMachine, config: ReplicaConfig, stopwatch: Callable[[], float] | None
+    ) -> None:
+        self._replica = replica
+        self._machine = machine
+        self._config = config
+        self._stopwatch = stopwatch
+        self.runs: list[float] | None = None
+        """How long they took, until the node's metrics count them; None if it has none."""
+        self.recent_runs = recent_durations()
+
+    def is_spent(self, bytes_left: int, ends: float) -> bool:
+        """Whether the loop must get its turn before more is applied."""
+        return bytes_left <= 0 or (self._stopwatch is not None and self._stopwatch() >= ends)
+
+    def run(self, out: list[tuple[int, Applied]]) -> bool:
+        """Apply what is due, within the budget; returns whether some is left."""
+        replica = self._replica
+        engine = replica.engine
+        index = engine.applied_index
+        limit = replica.durability.appliable(replica.log.commit_index)
+        if index >= limit:
+            return False
+        began = self._stopwatch() if self._stopwatch else 0.0
+        ends = began + self._config.apply_budget_s
+        left = self._config.apply_bytes
+        while index < limit:
+            command, index, term = replica.log.entry(index + 1)
+            noop = command == NO_OP
+            result = self._machine.apply(index, term, None if noop else command[1:])
+            engine.applied_index = index
+            out.append((replica.group, Applied(index, term, result, noop)))
+            left -= len(command)
+            if index < limit and self.is_spent(left, ends):
+                break
+        if self._stopwatch:
+            took_s = self._stopwatch() - began
+            self.recent_runs.append(took_s)
+            if self.runs is not None:
+                self.runs.append(took_s)
+        return index < limit
+
+
+class Replica(Member):
+    def __init__(
+        self,
+        group: int,
+        me: int,
+        members: Sequence[int],
+        host: ReplicaHost,
+        machine: StateMachine,
+        journal: Journal,
+        recovered: RecoveredGroup | None,
+        store: SnapshotStore,
+        rng: random.Random,
+        config: ReplicaConfig,
+        stopwatch: Callable[[], float] | None,
+        now: float,
+        fresh: bool,
+    ) -> None:
+        super().__init__(group, me, members, host, fresh)
+        self._config = config
+        self._now = now
+        self._leadership: tuple[int, float | None] | None = None
+        """(index of this term's first entry, uptime when the stopwatch started) while leading."""
+        self.ready = False
+        """Leads, and has applied everything of earlier terms."""
+        self.compaction = Compaction(self, machine, journal, store, config, stopwatch)
+        self.log = Log(group, journal, recovered, self.compaction.anchor())
+        self.log.on_vote = self._wrote_vote
+        self.durability = Durability(self.log)
+        self.elections = Elections(self, config, rng, now)
+        self.follower = Follower(self, self.elections)
+        self.snapshot_transfer = SnapshotTransfer(self, self.compaction, self.elections, config)
+        self.replication = Replication(self, self.snapshot_transfer, config)
+        self.applier = Applier(self, machine, config, stopwatch)
+        self.engine = Engine(me, self.members, self.log, self, config.election_min_s, now)
+        self.term = self.engine.term
+        self.compaction.started()
+        self._handlers: dict[type, Callable[[int, Any, float], None]] = {
+            Append: self.follower.on_append,
+            Ack: self.replication.on_ack,
+            Reject: self.replication.on_reject,
+            RequestVote: self.elections.on_request_vote,
+            Vote: self.elections.on_vote,
+            AskPreVote: self.elections.on_ask_pre_vote,
+            PreVote: self.elections.on_pre_vote,
+            TermNotice: self.elections.on_term_notice,
+            Resigned: self.elections.on_resigned,
+            TimeoutNow: self.elections.on_timeout_now,
+            SnapshotChunk: self.snapshot_transfer.on_chunk,
+            SnapshotProgress: self.snapshot_transfer.on_progress,
+        }
+
+    # What the driver may ask, beside what it shares with its parts.
+
+    @property
+    def role(self) -> Role:
+        return self.engine.role
+
+    @property
+    def proposes(self) -> bool:
+        """Ready, and not handing leadership over: nothing is proposed meanwhile."""
+        return self.ready and self.elections.handover is None
+
+    def elapsed_ms(self, now: float) -> int:
+        """Whole milliseconds since it became leader, never more than real time; 0 when it does not lead."""
+        if self._leadership is None or self._leadership[1] is None:
+            return 0
+        return int((self._host.uptime(now) - self._leadership[1]) * 1000)
+
+    def status(self) -> dict[str, object]:
+        return {
+            "group": self.group,
+            "role": self.role.value,
+            "term": self.term,
+            "leader": self.leader,
+            "ready": self.ready,
+            "commit": self.commit_index,
+            "applied": self.applied_index,
+            "first": self.log.first_index,
+            "last": self.last_index,
+            "durable": self.durability.index,
+            "log_bytes": self.log.size_bytes,
+            "snapshot": self.compaction.snapshot.index if self.compaction.snapshot else 0,
+            "snapshots_taken": self.compaction.taken,
+            "snapshots_installed": self.snapshot_transfer.installed,
+            "snapshots_refused": self.snapshot_transfer.refused,
+            "refused": self.refused,
+            "lost_acknowledged": sorted(self.replication.diverged),
+            "match": {peer: self.replication.match(peer) for peer in self.peers} if self._leadership else {},
+        }
+
+    # Proposing.
+
+    def may_propose(self, payload: bytes) -> None:
+        """Raises NotLeader and EntryTooLarge."""
+        if len(payload) >= self._config.entry_bytes_max:
+            raise EntryTooLarge(f"{len(payload)} bytes, at most {self._config.entry_bytes_max - 1} are possible")
+        if not self.engine.leading or self.elections.handover is not None:
+            raise NotLeader(self.group, None if self.engine.leading else self.leader)
+
+    def propose(self, payload: bytes, now: float) -> Proposal:
+        """Append in the present term, at once or never. To be called when `may_propose` has raised nothing."""
+        self._now = now
+        index, term = self.log.last_index + 1, self.term
+        self.log.add(REGULAR + payload, index, term)
+        self._host.wake(self.group)
+        return Proposal(index, term)
+
+    def transfer(self, target: int, now: float) -> None:
+        """Hand leadership to `target`; nothing is proposed meanwhile. Raises NotLeader, ValueError for a stranger."""
+        if target not in self.peers:
+            raise ValueError(f"node {target} is not another member of group {self.group}")
+        if not self.engine.leading:
+            raise NotLeader(self.group, self.leader)
+        self.elections.hand_over(target, now)
+        self.replication.need_all()
+        self.note_change()
+        self._host.wake(self.group)
+
+    # What the host passes on.
+
+    def receive(self, peer: int, message: GroupMessage, now: float) -> None:
+        self._now = now
+        mine = self.term
+        if self.is_of_the_past(message):
+            if isinstance(message, _ANSWERED_WITH_OWN_TERM):
+                self.answer_lower_term(peer)
+            return
+        if message.term > mine and not isinstance(message, _TERM_TAKEN_BY_THE_LIBRARY + _TERM_NOT_TAKEN):
+            self.elections.take_term(message.term, now)
+        self._handlers[type(message)](peer, message, now)
+        if not (isinstance(message, Ack) and self._changes_nothing(peer)):
+            self._host.wake(self.group)
+
+    def _changes_nothing(self, peer: int) -> bool:
+        """Whether an acknowledgement just counted leaves nothing to do: of most entries that is every second one."""
+        return not self._count_due and self.elections.handover is None and self.replication.complete(peer)
+
+    def is_of_the_past(self, message: GroupMessage) -> bool:
+        """Of a lower term; a pre-vote says nothing about its sender's term."""
+        return message.term < self.term and not isinstance(message, PreVote)
+
+    def answer_lower_term(self, peer: int) -> None:
+        self.send(peer, TermNotice(self.group, self.term))
+
+    def on_beat(self, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
+        """A leader's heartbeat. Returns the durable match to answer with, None when there is nothing to answer."""
+        self._now = now
+        if term < self.term:
+            self.answer_lower_term(peer)
+            return None
+        answer = self.follower.on_beat(peer, term, commit, sent, now)
+        if self.log.commit_index > self.engine.applied_index:
+            self._host.wake(self.group)
+        return answer
+
+    def on_beat_reply(self, peer: int, term: int, index: int, now: float) -> None:
+        self._now = now
+        if term == self.term:
+            self.replication.acknowledged(peer, index, now)
+            if not self._changes_nothing(peer):
+                self._host.wake(self.group)
+
+    def connected(self, peer: int, now: float) -> None:
+        self._now = now
+        self._connection_changed(peer)
+        self.elections.connected(now)
+
+    def disconnected(self, peer: int, now: float) -> None:
+        self._now = now
+        self._connection_changed(peer)
+        if self.leader == peer:
+            self.elections.leader_lost(now)
+
+    def _connection_changed(self, peer: int) -> None:
+        self.replication.connection_changed(peer)
+        self.snapshot_transfer.lost(peer)
+        self._host.wake(self.group)
+
+    def synced(self, write: int, now: float) -> bool:
+        """Returns whether everything of this replica is durable."""
+        self._now = now
+        if self.durability.synced(write):
+            self._host.wake(self.group)
+            if self.replication.progress:
+                self.replication.durable_grew(now)
+            else:
+                self._count_due = True  # it may be alone
+        if self._held and self.durability.term_is_durable():
+            held, self._held = self._held, []
+            for peer, connection, message in held:
+                if message.term == self.term and self._host.connection(peer) == connection:
+                    self._host.post(peer, message)
+        return self.durability.index == self.log.last_index and self.durability.term_is_durable()
+
+    def timer(self, now: float) -> None:
+        if self._leadership is not None and self._leadership[1] is None:
+            self._leadership = (self._leadership[0], self._host.uptime(now))
+        if now >= self.elections.deadline:
+            self._now = now
+            self.elections.due(now)
+            self._host.wake(self.group)
+
+    def step_down(self, now: float) -> None:
+        """The disk has stalled: a leader that cannot write must not hold up a group that could."""
+        self._now = now
+        if self.engine.leading:
+            self.engine.resign()
+            self.elections.resigned(now)
+
+    def work(self, applied: list[tuple[int, Applied]], now: float) -> bool:
+        """Commit, apply and send what there is; returns whether something is left to apply."""
+        self._now = now
+        if self._count_due and self.engine.leading:
+            self._count_due = False
+            LibraryClock.now = now
+            self.engine.tick()
+            if self.engine.role is not Role.LEADER:
+                self.elections.resigned(now)
+        left = False
+        if self.log.commit_index > self.engine.applied_index:
+            left = self.applier.run(applied)
+            if not self.ready and self._leadership and self.engine.applied_index >= self._leadership[0]:
+                self.ready = True
+                self.note_change()
+        if self.engine.leading:
+            if self.elections.handover is not None:
+                self.elections.hand_over_if_ready(self.replication.match(self.elections.handover[0]))
+            if self.replication.progress:
+                due = self.replication.pump(now)
+                if due < inf:
+                    self._host.wake_at(self.group, due)
+        return left
+
+    # What log and core report.
+
+    def _wrote_vote(self) -> None:
+        self.term = self.log.term
+        self.note_change()
+        # Only who is awake is told when its writes are durable.
+        self._host.wake(self.group)
+
+    def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None:
+        self.send(peer, RequestVote(self.group, term, last_index, last_term))
+
+    def vote_given(self, peer: int, term: int) -> None:
+        self.elections.vote_given(self._now)
+        self.send(peer, Vote(self.group, term))
+
+    def role_changed(self, old: Role, new: Role) -> None:
+        self.note_change()
+        self.elections.role_changed(old, new, self._now)
+        if new is Role.LEADER:
+            self._host.leading(1)
+        if old is Role.LEADER:
+            self._host.leading(-1)
+            self._leadership = None
+            self.ready = False
+            self.replication.stepped_down()
+            self.snapshot_transfer.stepped_down()
+
+    def became_leader(self) -> None:
+        # The stopwatch starts with the next turn: certainly after the win.
+        self._leadership = (self.log.last_index, None)
+        self.elections.deadline = self._now
+        self.replication.became_leader()
+        self._count_due = True
+        self._host.wake(self.group)
+
+    def matched(self, peer: int, index: int) -> None:
+        self.durability.match(self.term, index)
