@@ -22,7 +22,7 @@ from uhashring import HashRing
 
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, new_key
-from holdfast.protocol.levels import NEWEST
+from holdfast.protocol.levels import NEWEST, OLDEST
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Tenant, TenantState
@@ -51,7 +51,7 @@ VIRTUAL_NODES = 160
 
 class _Versioned(msgspec.Struct):
     version: int
-    requires: int = 1
+    requires: int = OLDEST
 
 
 class Formation(FormationFile, frozen=True):
@@ -65,9 +65,9 @@ class Formation(FormationFile, frozen=True):
     ``nodes`` stays as it was: it is the genesis of the meta group, where every replica has to begin alike, whether it
     was there before the replacement or comes after it."""
 
-    first_level: int = 1
+    first_level: int = OLDEST
     """With which the log of every group begins: a part of its genesis."""
-    requires: int = 1
+    requires: int = OLDEST
     """The level that whoever takes part has to know; raised before any group rises to it."""
 
     def check(self) -> None:

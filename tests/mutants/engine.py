@@ -34,7 +34,7 @@ def _counts_everybody(self: Replication, now: float) -> None:
         self._replica.count_soon()
 
 
-def _counts_every_term(self: Engine) -> None:
+def _counts_every_term(self: Engine, now: float) -> bool:
     """Commits by counting, whatever the term (Raft, figure 8)."""
     if self.leading:
         counted = sorted((self._SyncObj__raftMatchIndex.get(peer, 0) for peer in self._nodes), reverse=True)
@@ -43,7 +43,7 @@ def _counts_every_term(self: Engine) -> None:
         if held > self.commit_index:
             self._SyncObj__raftCommitIndex = held
             self._log.setRaftCommitIndex(held)
-    _TICK(self)
+    return _TICK(self, now)
 
 
 def _believes_every_index(self: Replication, peer: int, index: int, now: float) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from math import inf
 
 from holdfast.protocol.stream import turn_end
-from holdfast.servers.telemetry.histogram import recent_durations
+from holdfast.servers.telemetry.histogram import Durations, recent_durations
 
 from ..formation import (
     Formation,
@@ -74,8 +74,8 @@ class EngineLoop:
         """When the timer does: not after the next turn is due, but often before."""
         self._synced_at = self._now()
         """When the journal had something to sync last."""
-        self.syncs: list[float] | None = None
-        """How long they took, until the node's metrics count them; None if it has none."""
+        self.syncs = Durations()
+        """The histogram of how long each journal flush and sync took."""
         self.recent_syncs = recent_durations()
         self.recent_lateness = recent_durations()
         """How late the timer rang."""
@@ -147,8 +147,7 @@ class EngineLoop:
                 journal.sync()
                 now = self._synced_at = self._now()
                 self.recent_syncs.append(now - began_sync)
-                if self.syncs is not None:
-                    self.syncs.append(now - began_sync)
+                self.syncs.add(now - began_sync)
                 host.synced(journal.durable, now)
                 host.step(now)
                 if messages := host.take_messages():
@@ -161,15 +160,14 @@ class EngineLoop:
         if host.jobs:
             for job in host.take_snapshot_jobs():
                 self._write_snapshot(job)
-        changed, host.changed = host.changed, set()
+        changed = host.take_changed()
         self._on_progress(changed)
         self._rest(changed, now)
 
     def _hand_out(self, now: float) -> bool:
         """Returns whether a service has more to do now that its entries were applied."""
         more = False
-        applied, self.host.applied = self.host.applied, []
-        for group, entry in applied:
+        for group, entry in self.host.take_applied():
             more = self.services[group].applied(entry, now) or more
             if self.machines[group].level != self._levels[group]:
                 self._levels[group] = self.machines[group].level

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated, VersionMismatch, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, Event, encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import KNOWN, OLDEST
 from holdfast.protocol.limits import (
     HELLO_BYTES_MAX,
     MESSAGE_BYTES_MAX,
@@ -63,7 +63,7 @@ class Caller:
         self.role: str = ""
         self.node = 0
         self.identity = ""
-        self.level = 1
+        self.level = OLDEST
         """The newest that it knows."""
         self.missed: set[int] = set()
         """Groups of which it has missed events, for it did not read."""

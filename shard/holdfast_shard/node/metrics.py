@@ -33,7 +33,7 @@ class Watched(Protocol):
     host: MultiRaftHost
     machines: dict[int, Machine]
     services: dict[int, GroupService]
-    syncs: list[float] | None
+    syncs: Durations
 
 
 class NodeMetrics:
@@ -53,12 +53,10 @@ class NodeMetrics:
         self._counts: dict[int, dict[str, int]] = {}
         self._checkpoints: dict[int, dict[int, tuple[int, bytes]]] = {}
         self._clock_ahead_s = 0.0
-        self._uncounted: list[tuple[Durations, list[float]]] = []
         self._tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
         self.instruments = Instruments(
             "holdfast.node", POINTS_MAX, lambda: tls.files.certificates if tls is not None else (), look=self._look
         )
-        self.instruments.loop_watch.on_look = self._count_durations
         self._create()
         self._tenants.create(self.instruments)
 
@@ -75,29 +73,13 @@ class NodeMetrics:
         }
         self._clock_ahead_s = self._clocks.ahead_s()
         self._tenants.collect()
-        self._count_durations()
-
-    def _counted_later(self) -> tuple[Durations, list[float]]:
-        """A histogram, and where to append to it. With cold caches, counting many at once is far cheaper."""
-        self._uncounted.append((Durations(), []))
-        return self._uncounted[-1]
-
-    def _count_durations(self) -> None:
-        for durations, uncounted in self._uncounted:
-            for seconds in uncounted:
-                durations.add(seconds)
-            uncounted.clear()
 
     def _create(self) -> None:
         counter, gauge, histogram = self.instruments.counter, self.instruments.gauge, self.instruments.histogram
         engine, replicas = self._engine, self._replicas
-        syncs, engine.syncs = self._counted_later()
-        commits: dict[int, Durations] = {}
-        applies: dict[int, Durations] = {}
-        for group, service in engine.services.items():
-            commits[group] = service.commits = Durations()
-            applies[group], engine.host.replicas[group].applier.runs = self._counted_later()
-        histogram("sync_seconds", lambda: [({}, syncs)], "How long writes to the disk took")
+        commits = {group: service.commits for group, service in engine.services.items()}
+        applies = {group: replica.applier.runs for group, replica in engine.host.replicas.items()}
+        histogram("sync_seconds", lambda: [({}, engine.syncs)], "How long writes to the disk took")
         histogram(
             "group.commit_seconds",
             lambda: _by_group(commits),

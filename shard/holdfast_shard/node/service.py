@@ -11,13 +11,13 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import ceil, inf
-from operator import attrgetter
 from typing import Protocol
 
 import msgspec
 
 from holdfast.protocol.errors import BadMessage, Code, TooLarge
 from holdfast.protocol.frames import UNREADABLE, Event, decode_raw_list, decoder, encode
+from holdfast.protocol.levels import REVOKING
 from holdfast.protocol.limits import (
     BATCHES_PER_GROUP_REQUEST_MAX,
     ENTRY_BYTES_MAX,
@@ -43,7 +43,6 @@ PENDING_RETRY_MS = 100
 
 READ_RETRY_MS = 100
 _NO_ANSWERS = encode([])
-_body_of = attrgetter("body")
 
 Told = Callable[[Refusal | None], None]
 
@@ -80,7 +79,7 @@ class GroupRequest(msgspec.Struct, frozen=True):
             if not time_left_ms or now < self.arrived + time_left_ms / 1000:
                 batches.append(batch)
                 kept.append(at)
-        late_at = self.arrived + min(filter(None, [self.time_left_ms[at] for at in kept]), default=inf) / 1000
+        late_at = self.arrived + _shortest_wait_s([self.time_left_ms[at] for at in kept])
         return msgspec.structs.replace(self, body=encode(batches), late_at=late_at, kept=tuple(kept))
 
     @property
@@ -96,6 +95,11 @@ class GroupRequest(msgspec.Struct, frozen=True):
         for at, answer in zip(self.kept, decode_raw_list(answers), strict=True):
             told[at] = answer
         return encode(told)
+
+
+def _shortest_wait_s(time_left_ms: Sequence[int]) -> float:
+    """Return the shortest of the time limits in seconds. Zero means no limit; return infinity if there is none."""
+    return min(filter(None, time_left_ms), default=inf) / 1000
 
 
 class _ClientOf(msgspec.Struct, array_like=True, gc=False):
@@ -129,7 +133,7 @@ def read_group_request(caller: object, request: int, body: bytes, now: float) ->
         raise TooLarge(f"a group request has at most {BATCHES_PER_GROUP_REQUEST_MAX} batches")
     if time_left_ms and len(time_left_ms) != len(senders):
         raise BadMessage("a group request has a waiting time for each of its batches, or none")
-    late_at = now + min(filter(None, time_left_ms), default=inf) / 1000
+    late_at = now + _shortest_wait_s(time_left_ms)
     return GroupRequest(caller, request, batches, now, time_left_ms, late_at, None, asked.traceparent), senders
 
 
@@ -190,8 +194,8 @@ class GroupService:
         """Reads whose entry was applied: any state from now on answers them."""
         self._in_flight: dict[int, _ProposedEntry] = {}
         """By index, ascending: what was proposed here and is not resolved."""
-        self.commits: Durations | None = None
-        """From the proposal of an entry until it was committed, if the node has metrics."""
+        self.commits = Durations()
+        """The histogram of the time from proposing an entry to committing it."""
         self.recent_commits = recent_durations()
         self.handovers = Handovers()
         self.due_at = 0.0
@@ -272,8 +276,7 @@ class GroupService:
                 arrived = proposed.group_requests[0].arrived if proposed.group_requests else 0.0
                 self.handovers.add(result.events, now - (arrived or proposed.proposed_at))
             self.recent_commits.append(now - proposed.proposed_at)
-            if self.commits is not None:
-                self.commits.add(now - proposed.proposed_at)
+            self.commits.add(now - proposed.proposed_at)
             for group_request, answers in zip(proposed.group_requests, result.answers, strict=True):
                 if group_request.caller is not None:
                     if group_request.kept is not None:
@@ -416,7 +419,7 @@ class GroupService:
         # clock).
         term, elapsed_ms = self._replica.term, self._replica.elapsed_ms(now)
         control = self._control() if self._rising or self._stamped_term != term else None
-        entry = build_entry(term, elapsed_ms, list(map(_body_of, group_requests)), control)
+        entry = build_entry(term, elapsed_ms, [request.body for request in group_requests], control)
         try:
             proposal = self._propose(self.group, entry, now)
         except NotLeader:
@@ -437,7 +440,7 @@ class GroupService:
         With the first comes a stamp: this state may be one that was put back, and what was given after it must not be
         given again."""
         level = max(level for level, _ in self._rising) if self._rising else 0
-        if not level and self.machine.level < 2:
+        if not level and self.machine.level < REVOKING:
             return None
         stamp = self._stamp()
         return Control(level, stamp) if level or stamp else None

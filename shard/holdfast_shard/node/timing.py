@@ -21,10 +21,10 @@ class Timing:
         self._entry = (0, 0)
         self._passed = (self._arrived,) * 3
 
-    def applied(self, entry: Applied, proposed: float, committed: float, commits: Durations | None) -> None:
+    def applied(self, entry: Applied, proposed: float, committed: float, commits: Durations) -> None:
         self._entry = entry.term, entry.index
         self._passed = proposed, committed, self._clock()
-        if commits is not None and self._span is not None:
+        if self._span is not None:
             commits.keep(Exemplar(committed - proposed, self._span[0], self._span[1], time.time()))
 
     def answered(self) -> LeaderTimes:

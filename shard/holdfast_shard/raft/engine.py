@@ -8,8 +8,6 @@ from __future__ import annotations
 import _socket
 import socket
 from collections.abc import Callable, Iterable
-from functools import partial
-from operator import attrgetter
 from typing import Any, ClassVar, Final, Protocol
 
 from pysyncobj import SyncObj, SyncObjConf, syncobj
@@ -68,12 +66,9 @@ class LibraryClock:
     now: ClassVar[float] = 0.0
 
 
-_IDLE: Final = bool
-"""In the place of what a tick of the library does besides counting: it does nothing, says False, and costs no frame."""
-
-
 class _NoPoller:
-    poll = _IDLE
+    def poll(self, timeout: float) -> None:
+        pass
 
 
 class _NoSerializer:
@@ -84,7 +79,7 @@ class _NoSerializer:
 
 
 def _set_library_globals() -> None:
-    syncobj.monotonicTime = partial(getattr, LibraryClock, "now")
+    syncobj.monotonicTime = lambda: LibraryClock.now
     syncobj.createJournal = lambda log: log
     syncobj.createPoller = lambda _: _NoPoller()
     syncobj.Serializer = _NoSerializer
@@ -94,8 +89,12 @@ class PeerNode(int, Node):  # type: ignore[misc]  # the library has no types
     """A node is its number. So sets of nodes iterate alike in every process, and the library, which keeps all that it
     knows of nodes in dictionaries, finds it there without a call."""
 
-    __str__ = int.__repr__
-    id = property(int)
+    def __str__(self) -> str:
+        return str(self.id)
+
+    @property
+    def id(self) -> int:
+        return int(self)
 
 
 class Owner(Protocol):
@@ -146,9 +145,6 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.applied_index = log.commit_index
         """Whoever applies entries sets it."""
         self._nodes = {number: PeerNode(number) for number in sorted(members)}
-        # The library would look up entries for each of these, several times a tick.
-        self._SyncObj__getCurrentLogIndex = partial(getattr, log, "last_index")
-        self._SyncObj__getEntries = log.entries
         transport = _OwnerTransport(owner)
         super().__init__(
             self._nodes[me],
@@ -173,8 +169,11 @@ class Engine(SyncObj):  # type: ignore[misc]
     def term(self) -> int:
         return int(self._SyncObj__raftCurrentTerm)
 
-    leader: Any = property(attrgetter("_SyncObj__raftLeader"))
-    """The `PeerNode` it follows, itself when it leads; None while unknown. Read for each entry, without a frame."""
+    @property
+    def leader(self) -> int | None:
+        """The node number of the current leader, which may be this node, or None if the leader is unknown."""
+        leader = self._SyncObj__raftLeader
+        return None if leader is None else int(leader)
 
     @property
     def commit_index(self) -> int:
@@ -182,8 +181,15 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     # What the owner makes it do.
 
-    tick = SyncObj._onTick
-    """Commit what a majority holds; step down without one. Set the clock before."""
+    def tick(self, now: float | None = None) -> bool:
+        """Advance the commit index, and step down if no quorum responds. Return whether this node is still the leader.
+
+        Without `now`, the library's clock keeps its last value.
+        """
+        if now is not None:
+            LibraryClock.now = now
+        self._onTick(0)
+        return self.leading
 
     def campaign(self, now: float) -> None:
         """Take the next term and ask for votes."""
@@ -265,11 +271,26 @@ class Engine(SyncObj):  # type: ignore[misc]
         assert nextNodeIdx is not None
         self._owner.matched(int(node), nextNodeIdx - 1)
 
-    _SyncObj__generateRaftTimeout = staticmethod(partial(float, FAR))  # Python 3.14 would bind a bare partial
-    _SyncObj__applyLogEntries = _IDLE
-    _SyncObj__sendAppendEntries = _IDLE
-    _SyncObj__tryLogCompaction = _IDLE
-    _checkCommandsToApply = _IDLE  # noqa: N815 - the library's name
+    def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802
+        return self._log.last_index
+
+    def _SyncObj__getEntries(self, index: int, count: int | None = None) -> list[Entry]:  # noqa: N802
+        return self._log.entries(index, count)
+
+    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
+        return FAR
+
+    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
+        return False
+
+    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
+        pass
+
+    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
+        pass
+
+    def _checkCommandsToApply(self) -> None:  # noqa: N802
+        pass
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
         raise AssertionError("snapshots are not the library's")

@@ -363,6 +363,16 @@ class MultiRaftHost:
                 if ack is not None:
                     self._links[leader].outbox.append(ack)
 
+    def take_applied(self) -> list[tuple[int, Applied]]:
+        """Return and clear the (group, entry) pairs that were applied since the last call, in order."""
+        applied, self.applied = self.applied, []
+        return applied
+
+    def take_changed(self) -> set[int]:
+        """Return and clear the set of groups whose replicas changed since the last call."""
+        changed, self.changed = self.changed, set()
+        return changed
+
     def take_snapshot_jobs(self) -> list[SnapshotJob]:
         """Snapshots to be written: call `step(budget_s)` of each between turns until it returns True."""
         jobs, self.jobs = self.jobs, []

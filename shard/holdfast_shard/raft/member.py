@@ -52,8 +52,7 @@ class Member:
     @property
     def leader(self) -> int | None:
         """Whom this replica follows, itself when it leads; None while unknown."""
-        leader = self.engine.leader
-        return None if leader is None else int(leader)
+        return self.engine.leader
 
     @property
     def may_vote(self) -> bool:

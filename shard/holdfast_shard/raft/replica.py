@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.servers.telemetry.histogram import recent_durations
+from holdfast.servers.telemetry.histogram import Durations, recent_durations
 
 from .compaction import Compaction, SnapshotTransfer
 from .elections import Elections
-from .engine import Engine, LibraryClock
+from .engine import Engine
 from .interface import Applied, EntryTooLarge, NotLeader, Proposal, ReplicaConfig, Role, StateMachine
 from .log import NO_OP, REGULAR, Durability, Log
 from .member import Member, ReplicaHost
@@ -53,8 +53,8 @@ class Applier:
         self._machine = machine
         self._config = config
         self._stopwatch = stopwatch
-        self.runs: list[float] | None = None
-        """How long they took, until the node's metrics count them; None if it has none."""
+        self.runs = Durations()
+        """The histogram of how long each call of `run` spent applying entries."""
         self.recent_runs = recent_durations()
 
     def is_spent(self, bytes_left: int, ends: float) -> bool:
@@ -84,8 +84,7 @@ class Applier:
         if self._stopwatch:
             took_s = self._stopwatch() - began
             self.recent_runs.append(took_s)
-            if self.runs is not None:
-                self.runs.append(took_s)
+            self.runs.add(took_s)
         return index < limit
 
 
@@ -303,9 +302,7 @@ class Replica(Member):
         self._now = now
         if self._count_due and self.engine.leading:
             self._count_due = False
-            LibraryClock.now = now
-            self.engine.tick()
-            if self.engine.role is not Role.LEADER:
+            if not self.engine.tick(now):
                 self.elections.resigned(now)
         left = False
         if self.log.commit_index > self.engine.applied_index:

@@ -264,7 +264,7 @@ class Cluster:
                 node.syncing_until = self.now + node.sync_delay_s
 
     def _collect(self, node: Node) -> None:
-        entries, node.host.applied = node.host.applied, []
+        entries = node.host.take_applied()
         for group, applied in entries:
             rows = node.machines[group].rows
             payload = rows[applied.index - rows[0][0]][2] if applied.index >= rows[0][0] else None

@@ -52,7 +52,7 @@ def test_global_is_read_at_run_time(name: str) -> None:
     assert re.search(rf"\b{name}\(", LIBRARY)
 
 
-@pytest.mark.parametrize("name", engine.OVERRIDDEN)
+@pytest.mark.parametrize("name", [*engine.OVERRIDDEN, *engine.ANSWERED_BY_THE_LOG])
 def test_what_is_overridden_is_ours(name: str) -> None:
     assert name in vars(engine.Engine)
 

@@ -237,7 +237,6 @@ class LoopWatch:
         self.late = Durations()
         self.recent = recent_durations()
         self.clock_steps = 0
-        self.on_look: Callable[[], None] = lambda: None
         self._ahead_s = _wall_ahead_s()
         self._loop = asyncio.get_running_loop()
         self._arm()
@@ -258,7 +257,6 @@ class LoopWatch:
             self.clock_steps += abs(ahead_s - self._ahead_s) > CLOCK_STEP_S
         self._ahead_s = ahead_s
         self._arm()
-        self.on_look()
 
     def close(self) -> None:
         self._timer.cancel()
