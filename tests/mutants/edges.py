@@ -16,7 +16,7 @@ from holdfast_shard.node.listener import Listener
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_ABUSE = Selection(("tests/router/test_abuse.py",))
+_ABUSE = Selection(("tests/router/sdk/test_client_limits.py",))
 _TLS = Selection(("tests/protocol/test_tls.py",))
 _CERTIFICATES = Selection(
     (
@@ -24,9 +24,9 @@ _CERTIFICATES = Selection(
     ),
     children=True,
 )
-_FRONT = Selection(("tests/router/test_front.py",))
+_FRONT = Selection(("tests/router/sdk/test_handshake.py",))
 _LINKS = Selection(("tests/servers/test_links.py",))
-_DIRECTORY = Selection(("tests/router/test_directory.py",))
+_DIRECTORY = Selection(("tests/router/meta/test_directory.py",))
 _NODES = Selection(
     ("tests/shard/node/test_processes.py::test_bad_callers_are_refused_with_the_reason_and_do_no_harm",), children=True
 )

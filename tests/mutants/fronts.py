@@ -27,8 +27,8 @@ from holdfast_shard.machine.rows import TOLD, Answer
 from .mutant import Mutant, Promise, Selection, patch
 
 _IDEMPOTENCY = Selection(("tests/router/http/test_idempotency.py",))
-_RETRY_ABUSE = Selection(("tests/router/test_retry_abuse.py",))
-_REQUESTS = Selection(("tests/router/test_requests.py",))
+_RETRY_ABUSE = Selection(("tests/router/sdk/test_retry_abuse.py",))
+_REQUESTS = Selection(("tests/router/sdk/test_batch_admission.py",))
 _DRIFT = Selection(("tests/router/operations/test_drift.py",))
 _LOST = Selection(
     ("tests/router/operations/test_operations.py::test_a_keepalive_names_what_was_lost_until_its_owner_knows",)

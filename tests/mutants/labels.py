@@ -12,7 +12,7 @@ from .mutant import Mutant, Promise, Selection, patch
 _VERSIONS = "tests/system/released/test_python_versions.py"
 _MACHINE = Selection((_VERSIONS,))
 _NODE = Selection((f"{_VERSIONS}::test_leader_below_level_5_does_not_propose_a_disputed_label",), children=True)
-_ROUTER = Selection(("tests/router/test_metadata_client.py",))
+_ROUTER = Selection(("tests/router/meta/test_metadata_client.py",))
 
 
 def _asks_the_interpreter(self: TextRules, text: str, *, stored: bool = False) -> bool:

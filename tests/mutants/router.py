@@ -27,11 +27,11 @@ from holdfast_router.sdk.requests import RequestChecker
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
-_BREAKER = Selection(("tests/router/test_breaker.py",))
-_LIMIT = Selection(("tests/router/test_concurrency_limit.py",))
-_QUEUE = Selection(("tests/router/test_fair_queue.py",))
-_DISPATCH = Selection(("tests/router/test_dispatch.py",))
-_REQUEST_CHECKER = Selection(("tests/router/test_request_checker.py",))
+_BREAKER = Selection(("tests/router/dispatch/test_circuit_breaker.py",))
+_LIMIT = Selection(("tests/router/dispatch/test_concurrency_limit.py",))
+_QUEUE = Selection(("tests/router/dispatch/test_fair_queue.py",))
+_DISPATCH = Selection(("tests/router/dispatch/test_group_dispatch.py",))
+_REQUEST_CHECKER = Selection(("tests/router/sdk/test_request_checker.py",))
 _PROCESSES = Selection(("tests/router/test_process.py",), children=True)
 
 

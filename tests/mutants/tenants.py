@@ -26,9 +26,9 @@ from holdfast_shard.node.meta_group import AuditFile
 from .mutant import Mutant, Promise, Selection, patch
 
 _TENANCY = Selection(("tests/shard/machine/test_tenancy.py",))
-_DIRECTORY = Selection(("tests/router/test_directory.py",))
-_FRONT = Selection(("tests/router/test_front.py",))
-_REQUEST_CHECKER = Selection(("tests/router/test_request_checker.py",))
+_DIRECTORY = Selection(("tests/router/meta/test_directory.py",))
+_FRONT = Selection(("tests/router/sdk/test_handshake.py",))
+_REQUEST_CHECKER = Selection(("tests/router/sdk/test_request_checker.py",))
 _AUDIT_FILE = Selection(("tests/shard/node/test_audit_file.py",))
 _APART = Selection(("tests/shard/machine/test_tenants_apart.py",))
 _BOUNDS = Selection(("tests/shard/machine/test_tenant_bounds.py",))

@@ -16,7 +16,7 @@ from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _TRACES = Selection(("tests/router/test_traces.py",))
 _KEY_USE = Selection(("tests/shard/machine/test_key_use.py",))
-_REPORTS = Selection(("tests/router/test_key_reports.py",))
+_REPORTS = Selection(("tests/router/meta/test_key_reports.py",))
 
 _LATEST, _FIND, _ADD, _ROWS, _SEND = RecentTraces.latest, RecentTraces.find, KeyUse.add, KeyUse.rows, KeyReporter._send
 

@@ -11,7 +11,7 @@ from holdfast_shard.node import watches as node
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_ROUTER = Selection(("tests/router/test_watches.py",))
+_ROUTER = Selection(("tests/router/sdk/test_watches.py",))
 _NODE = Selection(("tests/shard/node/test_watches.py",))
 _SDK = Selection(("tests/sdk/core/test_watching.py", "tests/sdk/test_watch.py"))
 

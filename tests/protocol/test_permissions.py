@@ -1,4 +1,4 @@
-"""What API keys may do. ``tests/router/test_request_checker.py`` has every kind of operation."""
+"""What API keys may do. ``tests/router/sdk/test_request_checker.py`` has every kind of operation."""
 
 from __future__ import annotations
 

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,70 +25,13 @@ from holdfast.protocol.frames import (
     OperationBatch,
     Options,
     Status,
-    decode_answers,
-    decode_events,
     encode,
 )
 from holdfast.protocol.limits import BATCH_BYTES_MAX, OPERATIONS_PER_BATCH_MAX
-from holdfast.protocol.messages import Msg, Refusal, Request, decode_refusal, decode_table
-from holdfast.protocol.names import slot_of
-from holdfast.protocol.tenants import Quotas
+from holdfast.protocol.messages import Msg, Request
+from tests.router.service import OTHER_KEY, Sdk, SentAway, Service
 from tests.shard.machine.driver import Op, section
-from tests.shard.node.processes import Caller, NodeProcess, free_addresses, run
-from tests.support.tenants import key_of, key_text, tenant_of
-
-OTHER_KEY = key_text("other")
-
-
-class Service:
-    """One node, one router, and besides the built-in tenant 1 a tenant 2, with other quotas than usual if given."""
-
-    def __init__(self, root: Path, quotas: Quotas | None = None) -> None:
-        (address,) = free_addresses(1)
-        formed = run("form", "--nodes", address, "--groups", "2", "--replicas", "1", "--out", str(root))
-        self.key = json.loads(formed.stdout)["api_key"]
-        self.operator_key = json.loads(formed.stdout)["operator_key"]
-        for path in (root / "formation.json", root / "node-1" / "formation.json"):
-            self.formation: dict[str, Any] = json.loads(path.read_text())
-            other = tenant_of(2, key_of(OTHER_KEY))
-            other = msgspec.structs.replace(other, quotas=quotas or other.quotas)
-            self.formation["tenants"].append(msgspec.to_builtins(other))
-            path.write_text(json.dumps(self.formation))
-        self.root = root
-        self.node = NodeProcess(root / "node-1")
-        self.router = self.start_router()
-
-    def start_router(self, *extra: str, **environment: str) -> subprocess.Popen[str]:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "holdfast_router", "--formation", str(self.root / "formation.json"),
-             "--listen", "127.0.0.1:0", *extra],
-            stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, env={**os.environ, **environment},
-        )  # fmt: skip
-        assert process.stdout is not None
-        said = json.loads(process.stdout.readline())
-        self.address, self.http, self.grpc = said["address"], said["http"], said["grpc"]
-        return process
-
-    @contextmanager
-    def another_router(self) -> Iterator[str]:
-        first = self.address, self.http, self.grpc
-        process = self.start_router()
-        address = self.address
-        self.address, self.http, self.grpc = first
-        try:
-            yield address
-        finally:
-            process.terminate()
-            assert process.wait(10) == 0
-            assert process.stdout is not None
-            process.stdout.close()
-
-    def stop(self) -> None:
-        self.router.send_signal(signal.SIGTERM)
-        assert self.router.wait(10) == 0
-        assert self.router.stdout is not None
-        self.router.stdout.close()
-        assert self.node.stop() == 0
+from tests.shard.node.processes import Caller, NodeProcess
 
 
 @pytest.fixture(scope="module")
@@ -103,85 +45,6 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
 async def no_connection_is_left() -> AsyncIterator[None]:
     yield
     await Caller.close_all()
-
-
-class SentAway(Exception):
-    """The router ends the connection, because another may serve the caller."""
-
-    def __init__(self, body: bytes) -> None:
-        refusal = decode_refusal(body)
-        assert refusal.code == Code.UNAVAILABLE, refusal
-        super().__init__(refusal.message)
-
-
-class Sdk(Caller):
-    """A caller that speaks as an SDK does, one request at a time; events are kept."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.groups = b""
-        self.refusal = Refusal(0, "")
-        self.events: list[Any] = []
-        self._asked = 0
-
-    async def open(self, service: Service, *, key: str = "", address: str = "") -> None:
-        await self.dial(address or service.address)
-        kind, body = await self.hello({"secret": key or service.key, "cluster": ""}, role="client")
-        if kind == Msg.REFUSED:
-            raise SentAway(body)
-        assert kind == Msg.WELCOME
-        while not self.groups:
-            kind, _, _, body = await self.next()
-            if kind == Msg.TABLE:
-                self.groups = decode_table(body).groups
-
-    def group_of(self, name: str, tenant: int = 1) -> int:
-        slot = slot_of(tenant, name)
-        return int.from_bytes(self.groups[2 * slot : 2 * slot + 2], "little")
-
-    async def request(
-        self, group: int, columns: OperationBatch | bytes, *, kind: int = Msg.OPS, deadline_ms: int = 5000
-    ) -> Answers | int:
-        """The answers, or the code of the refusal, which stands in ``refusal``."""
-        self._asked += 1
-        body = columns if isinstance(columns, bytes) else encode(columns)
-        self.connection.send(kind, group, self._asked, encode(Request(deadline_ms, msgspec.Raw(body))))
-        return await self.reply(self._asked)
-
-    async def reply(self, wanted: int) -> Answers | int:
-        while True:
-            kind, _, request, body = await self.next()
-            if kind == Msg.EVENTS:
-                self.events += decode_events(body)
-            elif kind == Msg.REFUSED and request == 0:
-                raise SentAway(body)
-            elif request == wanted:
-                if kind != Msg.REFUSED:
-                    return decode_answers(body)
-                self.refusal = decode_refusal(body)
-                return self.refusal.code
-
-    async def sent_away(self) -> None:
-        """Returns once it was."""
-        with pytest.raises(SentAway, match="cannot reach any node"):
-            await self.reply(0)
-        await self.closed.wait()
-
-    async def answers(self, group: int, columns: OperationBatch) -> Answers:
-        found = await self.request(group, columns)
-        assert isinstance(found, Answers), found
-        return found
-
-    async def event(self) -> Any:
-        """The first event there was, or will be."""
-        while not self.events:
-            kind, _, _, body = await self.next()
-            if kind == Msg.EVENTS:
-                self.events += decode_events(body)
-        return self.events[0]
-
-    async def register(self, group: int) -> int:
-        return (await self.answers(group, section(0, 0, [Op(Kind.REGISTER)]))).tokens[0]
 
 
 async def test_a_lock_through_router_and_node_and_its_event(service: Service) -> None:

@@ -11,7 +11,7 @@ from holdfast.protocol.tenants import OPERATOR
 from holdfast_router.admission import limiter
 from holdfast_router.admission.limiter import ADMIN_BURST_MIN, ADMIN_PART, AdminLimiter
 from tests.router.admission.clock import Clock
-from tests.router.admission.test_bucket import quotas
+from tests.router.admission.quotas import quotas
 
 MANY = 10_000
 

@@ -9,20 +9,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
-from holdfast.protocol.tenants import PLANS, Quotas
+from holdfast.protocol.tenants import Quotas
 from holdfast_router.admission.decision import Denied
 from holdfast_router.admission.limiter import BOOKED_S_MAX, FORGET_EVERY_S, LocalLimiter, TokenBucket
 from holdfast_router.http.responses import rate_limit
 from tests.router.admission.clock import Clock
+from tests.router.admission.quotas import quotas
 
 Step = tuple[float, int, bool]
 """(pause before it, operations, whether it is never refused)."""
 steps = st.lists(st.tuples(st.floats(0.0, 3.0), st.integers(1, 300), st.booleans()), max_size=60)
-
-
-def quotas(rate: int, burst: int) -> Quotas:
-    free = PLANS["free"].quotas
-    return Quotas(rate, burst, *(getattr(free, name) for name in free.__struct_fields__[2:]))
 
 
 @given(st.integers(1, 500), st.integers(1, 500), steps)

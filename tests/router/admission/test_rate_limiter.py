@@ -14,7 +14,7 @@ from holdfast.protocol.tenants import Quotas
 from holdfast_router.admission.decision import IN_FLIGHT, LATER, RATE, Decided, Denied, Later
 from holdfast_router.admission.limiter import ROWS_PER_OPERATION, TELLINGS_PER_OPERATION, LocalLimiter, RateLimiter
 from tests.router.admission.clock import Clock
-from tests.router.admission.test_bucket import quotas
+from tests.router.admission.quotas import quotas
 
 ACQUIRE, RELEASE, GET = (bytes([kind]) for kind in (Kind.ACQUIRE, Kind.RELEASE, Kind.GET))
 

@@ -8,39 +8,12 @@ import pytest
 
 from holdfast.protocol.tenants import Quotas
 from holdfast_router.admission.decision import LATER, Denied
-from holdfast_router.admission.limiter import TokenBucket
-from holdfast_router.admission.rate_tokens import AHEAD_S, IDLE_S, WAITING_MAX, Granted, RateTokenCache, Row
+from holdfast_router.admission.rate_tokens import AHEAD_S, IDLE_S, WAITING_MAX, RateTokenCache, Row
+from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
-from tests.router.admission.test_bucket import quotas
+from tests.router.admission.quotas import quotas
 
 LIMIT = quotas(1000, 2000)
-
-
-class Server:
-    """What ``bucket.lua`` does, told again in another way; that it does so is shown with a real Redis."""
-
-    def __init__(self, clock: Clock) -> None:
-        self.clock = clock
-        self.buckets: dict[int, TokenBucket] = {}
-
-    def call(self, rows: list[Row]) -> list[Granted]:
-        return [self._one(row) for row in rows]
-
-    def _one(self, row: Row) -> Granted:
-        now = self.clock.now
-        bucket = self.buckets.get(row.tenant)
-        if bucket is None:
-            bucket = self.buckets[row.tenant] = TokenBucket(row.rate, row.burst, now)
-            bucket.set(row.start, now)
-        bucket.refill(now)
-        if row.ceiling >= 0:
-            bucket.set(min(bucket.tokens, row.ceiling), now)
-        bucket.charge(row.exempt, now)
-        bucket.set(bucket.tokens - row.spent, now)
-        granted = max(min(row.want, int(bucket.tokens + 1e-6)), 0)
-        bucket.set(bucket.tokens - granted, now)
-        booked_s = bucket.book_retry_after_s(row.refused, now) + row.refused / row.rate
-        return Granted(granted, bucket.tokens, booked_s)
 
 
 class Router:

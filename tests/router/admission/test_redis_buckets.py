@@ -23,10 +23,10 @@ from holdfast_router.admission.decision import LATER, Denied
 from holdfast_router.admission.limiter import BOOKED_S_MAX, LocalLimiter
 from holdfast_router.admission.rate_tokens import Row
 from holdfast_router.admission.redis_buckets import ANSWER_S_MAX, RedisBuckets
+from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
+from tests.router.admission.quotas import quotas
 from tests.router.admission.redis_server import RedisServer, needs_redis
-from tests.router.admission.test_bucket import quotas
-from tests.router.admission.test_rate_tokens import Server
 
 pytestmark = needs_redis
 LIMIT = quotas(1000, 2000)

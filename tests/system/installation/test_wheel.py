@@ -19,8 +19,9 @@ ALIKE = (
     *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
     "tests/agent/test_telemetry.py",
     *(f"tests/router/admission/test_{name}.py" for name in ("bucket", "rate_limiter")),
-    *(f"tests/router/test_{name}.py" for name in ("breaker", "dispatch", "fair_queue", "concurrency_limit", "front")),
-    *(f"tests/router/test_{name}.py" for name in ("resend_budget", "retry_abuse", "request_checker")),
+    *(f"tests/router/dispatch/test_{name}.py" for name in ("circuit_breaker", "group_dispatch", "fair_queue")),
+    *(f"tests/router/dispatch/test_{name}.py" for name in ("concurrency_limit", "resend_budget")),
+    *(f"tests/router/sdk/test_{name}.py" for name in ("handshake", "retry_abuse", "request_checker")),
     "tests/simulation/test_simulation.py::test_every_promise_is_kept",
 )
 """The model in lock step, random schedules of replicas, and of the other tests those that change neither a limit nor a

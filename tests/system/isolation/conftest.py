@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 import holdfast
-from tests.router.test_process import OTHER_KEY, Service
+from tests.router.service import OTHER_KEY, Service
 from tests.shard.node.processes import Caller
 
 

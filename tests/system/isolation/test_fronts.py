@@ -21,7 +21,7 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast.v1.types_pb2 import GrantRef
 from tests.router.grpc.calling import Api, Refusal, refused
-from tests.router.test_process import OTHER_KEY, Service
+from tests.router.service import OTHER_KEY, Service
 
 HELD, FREE = "held/one", "free/one"
 

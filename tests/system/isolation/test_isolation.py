@@ -20,7 +20,7 @@ from holdfast.protocol.lockid import LockID
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.signing import signing_key
 from holdfast_router.meta.directory import Directory
-from tests.router.test_process import OTHER_KEY, Sdk, Service
+from tests.router.service import OTHER_KEY, Sdk, Service
 from tests.support.tenants import key_of, key_text, meta_of, tenant_of
 
 from .conftest import Two

@@ -21,7 +21,7 @@ from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role
 from holdfast.protocol.stream import pack
-from tests.router.test_process import OTHER_KEY, Sdk, Service
+from tests.router.service import OTHER_KEY, Sdk, Service
 
 from .conftest import Two
 

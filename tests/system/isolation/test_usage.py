@@ -26,7 +26,7 @@ from holdfast.v1 import admin_pb2 as pb
 from holdfast.v1 import locks_pb2, locks_pb2_grpc
 from holdfast_router.sdk.requests import CLAIMED_NAMES_PER_OPERATION
 from tests.router.grpc.calling import Api
-from tests.router.test_process import OTHER_KEY, Sdk, Service
+from tests.router.service import OTHER_KEY, Sdk, Service
 from tests.shard.machine.driver import Op, section
 from tests.system.integration import running
 

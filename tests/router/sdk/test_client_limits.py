@@ -15,9 +15,8 @@ from holdfast.protocol.stream import pack
 from holdfast.servers import connections
 from holdfast.servers.connections import AddressLimit
 from holdfast_router.sdk.connection import EARLY_MAX, OUTSTANDING_MAX, ClientConnection
+from tests.router.sdk.listening import Router, hello, turned_away
 from tests.shard.node.processes import Caller
-
-from .test_front import Router, hello, turned_away
 
 ANSWER_BYTES = 1 << 20
 

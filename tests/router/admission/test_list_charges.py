@@ -18,9 +18,9 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast_router.admission.limiter import ROWS_PER_OPERATION
 from holdfast_shard.machine.inspection import SLOTS_PER_ROW
-from tests.router.admission.test_bucket import quotas
+from tests.router.admission.quotas import quotas
 from tests.router.grpc.calling import Api
-from tests.router.test_process import OTHER_KEY, Sdk, Service
+from tests.router.service import OTHER_KEY, Sdk, Service
 from tests.shard.machine.driver import Op, section
 
 RATE, BURST = 1, 3_000

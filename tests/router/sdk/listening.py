@@ -1,0 +1,90 @@
+"""An SDK listener with stubs behind it, and helpers for its handshake."""
+
+from __future__ import annotations
+
+import asyncio
+
+from holdfast.protocol.frames import encode
+from holdfast.protocol.limits import (
+    META_SILENCE_S,
+    PROTOCOL_VERSION,
+)
+from holdfast.protocol.messages import Beat, Hello, MetaRecord, Msg, Role, decode_refusal
+from holdfast.protocol.stream import Connection, pack
+from holdfast_router.meta.directory import Directory
+from holdfast_router.sdk.connection import ClientConnection
+from holdfast_router.sdk.listener import ClientListener
+from tests.shard.node.processes import Caller
+from tests.support.tenants import TENANT_KEY, meta_of
+
+KEY = TENANT_KEY
+META = meta_of()
+
+
+class Router:
+    """A router's interface without what is behind it; and what it hears of its cluster."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.directory = Directory(lambda: self.now)
+        self.alone = False
+        self.waiting: list[bytes] = []
+        self.changing: list[ClientConnection] = []
+        self.connections: list[Connection] = []
+        self.listener = ClientListener(
+            directory=self.directory,
+            alone=lambda: self.alone,
+            signing_key_of=lambda tenant: b"seal %d" % tenant,
+            roles=list,
+            on_batch=lambda caller, kind, group, request, body: self.waiting.append(body),
+            on_watch=lambda caller, group, request, body: None,
+            on_status=lambda caller, request: None,
+            on_admin=lambda caller, request, body: self._change(caller),
+            on_closed=lambda caller: None,
+        )
+
+    def _change(self, caller: ClientConnection) -> None:
+        caller.changing += 1
+        self.changing.append(caller)
+
+    def hears(self, record: MetaRecord = META) -> None:
+        """The meta group's leader speaks."""
+        self.directory.adopt(record)
+        self.directory.beat(Beat(record.version, 1))
+
+    def hears_nothing(self) -> None:
+        self.now += META_SILENCE_S
+
+    async def start(self) -> None:
+        self.server = await asyncio.get_running_loop().create_server(self._accept, "127.0.0.1", 0)
+        self.address = f"127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
+
+    def _accept(self) -> Connection:
+        self.connections.append(self.listener.protocol())
+        return self.connections[-1]
+
+    async def caller(self, *messages: tuple[int, bytes]) -> Caller:
+        """One that sends these, in one write."""
+        caller = Caller()
+        await caller.dial(self.address)
+        assert caller.connection.transport is not None
+        caller.connection.transport.write(b"".join(pack(kind, 0, 0, body) for kind, body in messages))
+        return caller
+
+
+def hello(size: int = 0, **fields: str) -> bytes:
+    """The body of a good HELLO, of ``size`` bytes."""
+    body = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, fields.get("key", KEY)))
+    if not size:
+        return body
+    # The agent is the last field; a text of 256 to 65,535 bytes has a header of three, the empty one has one.
+    return encode(Hello(PROTOCOL_VERSION, Role.CLIENT, fields.get("key", KEY), agent="a" * (size - len(body) - 2)))
+
+
+async def turned_away(caller: Caller) -> int:
+    kind, _, request, body = await caller.next()
+    assert (kind, request) == (Msg.REFUSED, 0)
+    async with asyncio.timeout(10):
+        await caller.closed.wait()
+    assert caller.messages.empty()
+    return decode_refusal(body).code
