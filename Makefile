@@ -1,30 +1,34 @@
-# Every target installs what it needs into .venv first; the first command ever typed may be any of them.
-# .venv is made with PYTHON, by default the first of these that is Python 3.11 or later and can make environments.
+# Every target first installs what it needs into .venv, so any of them works in a fresh checkout.
+# PYTHON creates .venv. It defaults to the first of these that is Python 3.11 or later and has the venv module.
 PYTHONS := python3 python python3.15 python3.14 python3.13 python3.12 python3.11
 IS_USABLE := -c 'import sys, ensurepip, venv; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1
 PYTHON ?= $(shell for each in $(PYTHONS); do $$each $(IS_USABLE) && echo $$each && exit; done; echo python3)
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
-SOURCES := setup.py clientsdk shard router tests loadtests infra
+SOURCES := setup.py clientsdk shard router tests loadtests infra docs
 .DEFAULT_GOAL := help
 # Tests start hundreds of processes; without bytecode on disk each would compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
 
 # An existing .venv keeps its Python. To change that, run make clean first.
 .venv/bin/pip:
-	@$(PYTHON) $(IS_USABLE) || { echo "Holdfast needs Python 3.11 or later with the module venv (Debian: apt install python3-venv), and '$(PYTHON)' is not that. To name another: make PYTHON=/path/to/python3 $(MAKECMDGOALS)"; exit 1; }
+	@$(PYTHON) $(IS_USABLE) || { echo "Holdfast needs Python 3.11 or later with the module venv (Debian: apt install python3-venv), but '$(PYTHON)' does not qualify. To use another interpreter: make PYTHON=/path/to/python3 $(MAKECMDGOALS)"; exit 1; }
 	@$(PYTHON) -m venv .venv
 
-# What serves, without the tools of development.
+# The servers alone, without the development tools.
 .venv/serves: pyproject.toml constraints.txt | .venv/bin/pip
 	@echo "Installing Holdfast into .venv ..."
 	@$(INSTALL) -e '.[server]'
 	@touch $@
 
 .venv/installed: .venv/serves
-	@echo "Installing the tools of development into .venv ..."
+	@echo "Installing the development tools into .venv ..."
 	@$(INSTALL) -e '.[dev]'
+	@touch $@
+
+.venv/docs-installed: .venv/installed
+	$(INSTALL) -e '.[dev,docs]'
 	@touch $@
 
 .venv/load-installed: .venv/installed
@@ -36,42 +40,42 @@ unexport PYTHONDONTWRITEBYTECODE
 	$(INSTALL) -e '.[dev,fuzz]'
 	@touch $@
 
-# What is measured runs as anybody installs it, compiled: from a wheel of the checkout, unpacked beside the packages of
-# .venv. All else, whatever you start from .venv/bin by hand too, runs the sources as they stand.
+# Benchmarks run a compiled copy, as users install it: a wheel of the checkout, unpacked into .venv/compiled-packages.
+# Everything else, including the programs in .venv/bin, runs the source files.
 COMPILED := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
 .venv/compiled: .venv/serves setup.py $(shell find clientsdk/holdfast shard/holdfast_shard router/holdfast_router -type f ! -path '*/__pycache__/*')
-	@echo "Compiling Holdfast (some three minutes; again when its sources have changed) ..."
+	@echo "Compiling Holdfast (about three minutes, repeated when the source changes) ..."
 	@touch .venv/compiling
 	@$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --upgrade --target .venv/compiled-packages .
-	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Not compiled, so it takes more CPU. Is there a C compiler? $(BIN)/pip wheel -v --no-deps -w dist . tells."
-	@mv .venv/compiling $@  # as old as the sources that were read: what changed meanwhile is newer
+	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Holdfast was not compiled and will use more CPU. Check that a C compiler is installed. For details, run: $(BIN)/pip wheel -v --no-deps -w dist ."
+	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install up test browser optional holders digests soak monitoring stores slow elsewhere check fmt bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
-help:  ## What there is
+.PHONY: help install up test browser optional holders digests soak monitoring stores slow elsewhere check fmt docs bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+help:  ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
-install: .venv/installed  ## Make .venv
+install: .venv/installed  ## Create .venv with Holdfast and the development tools
 
-up: .venv/serves  ## Run the service here: three nodes, two groups, one router
+up: .venv/serves  ## Run a local cluster with three nodes, two shard groups and one router
 	$(BIN)/holdfast up
 
-# Each worker takes tests that lie together: those of a folder share a cluster, which else all would start.
-test: .venv/installed  ## Run all fast tests; those that need an optional program are skipped without it
+# worksteal gives each worker adjacent tests. The tests of a folder share a cluster, so fewer clusters are started.
+test: .venv/installed  ## Run the fast tests, skipping those whose optional program is missing
 	$(PYTEST) -n 5 --dist worksteal -m 'not long'
 
-# Beside Debian's chromium and chromium-driver.
-browser: .venv/installed  ## Install what judges the console's accessibility, for its tests in a browser
+# The browser tests also need Debian's chromium and chromium-driver.
+browser: .venv/installed  ## Install axe-core, which the console's browser tests use to check accessibility
 	npm install --silent --no-save --prefix .venv axe-core@4.14.1
 
-optional: browser .venv/fuzz-installed  ## Run only the fast tests that need optional programs; .ci/run lists their packages
+optional: browser .venv/fuzz-installed  ## Run only the fast tests that need an optional program (.ci/run lists the packages)
 	$(INSTALL) matplotlib
 	$(PYTEST) -n 3 --dist loadfile -m 'needs and not long'
 
-holders: .venv/installed  ## Run every scenario over every way to hold a lock
+holders: .venv/installed  ## Run the contract suite: every fault scenario against every way to hold a lock
 	$(PYTEST) -n 3 --dist worksteal tests/system/holders
 
 # OTHER_PYTHON: the interpreter of another .venv, which writes the logs of the newest level for this one to replay.
-digests: .venv/installed  ## Check that logs have the same digests under this Python as where they were written
+digests: .venv/installed  ## Check that recorded Raft logs produce the same state under this version of Python
 	HOLDFAST_TEST_OTHER_PYTHON='$(OTHER_PYTHON)' $(PYTEST) tests/system/released/test_logs.py tests/system/released/test_python_versions.py tests/protocol/test_characters.py
 
 .venv/validators-installed: .venv/serves
@@ -79,79 +83,83 @@ digests: .venv/installed  ## Check that logs have the same digests under this Py
 	.venv/validators/bin/pip install --quiet --disable-pip-version-check kubernetes-validate==1.37.0
 	@touch $@
 
-# Each file has a cluster of its own, and mostly waits. infra/README.md lists the programs that the tests need.
-monitoring: .venv/installed .venv/validators-installed  ## Prometheus watches a cluster: each alert on its fault, each query; infra/ by its own tools
+# Each test file has its own cluster and mostly waits. infra/README.md lists the programs that the tests need.
+monitoring: .venv/installed .venv/validators-installed  ## Test the alerts and dashboards with a real Prometheus, and validate the files in infra/
 	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/system/monitoring
 
-stores: .venv/installed  ## Stop a lock holder 200 times before real stores (needs minio on PATH); the test kit under xdist
+stores: .venv/installed  ## Run the long tests of the fencing helpers and the test kit (needs minio on PATH)
 	$(PYTEST) -m long tests/sdk/fencing tests/sdk/kit
 
-slow: .venv/installed  ## Run the long tests that no other target runs: restarts, upgrades, older releases, faults, load
+slow: .venv/installed  ## Run the remaining long tests, such as restarts, upgrades and older releases
 	$(PYTEST) -n 3 -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/monitoring system/installation sdk/fencing sdk/kit)
 
-soak: .venv/installed  ## Search for many minutes: the reference model, schedules of Raft and agents, generated requests
+soak: .venv/installed  ## Run the randomized tests that take many minutes
 	$(PYTEST) -n 2 -m soak
 
-elsewhere: .venv/installed  ## Install the wheel and from git in fresh environments, and use them there
+elsewhere: .venv/installed  ## Install the package in fresh environments, from a wheel and from git, and test it there
 	$(PYTEST) -n 2 --dist loadfile tests/system/installation
 
-check: .venv/installed  ## Lint, format, types, layers
+check: .venv/installed  ## Check lint rules, formatting, types and import layers
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy clientsdk/holdfast shard/holdfast_shard router/holdfast_router
 	$(BIN)/lint-imports
 
-fmt: .venv/installed  ## Format, and mend what can be mended
+fmt: .venv/installed  ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff format $(SOURCES)
 	$(BIN)/ruff check --fix $(SOURCES)
 
-bench: .venv/load-installed .venv/compiled  ## Figures of a local cluster, medians of five: BENCH='--concurrency 256 --flame load-reports'
+docs: .venv/docs-installed  ## Build the manual and the API reference into build/docs; any warning is an error
+	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/docs
+	@echo "Open build/docs/index.html"
+
+bench: .venv/load-installed .venv/compiled  ## Benchmark a local cluster (example: BENCH='--concurrency 256')
 	$(COMPILED) $(BIN)/python -m loadtests.bench --json load-reports/bench.json $(BENCH)
 
-load: .venv/load-installed .venv/compiled  ## Load test by Locust: SCENARIO= THROUGH= SHAPE= USERS= SECONDS= WORKERS=; see loadtests/README.md
+load: .venv/load-installed .venv/compiled  ## Run a Locust load test (loadtests/README.md explains the variables, such as SCENARIO and USERS)
 	$(COMPILED) $(BIN)/python -m loadtests.locust.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(THROUGH),--through $(THROUGH)) $(if $(SHAPE),--shape $(SHAPE)) $(if $(USERS),--users $(USERS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(WORKERS),--workers $(WORKERS)) $(LOAD)
 
-compare: .venv/load-installed .venv/compiled  ## Holdfast beside Redis, Redlock, etcd, ZooKeeper and PostgreSQL; shorter: COMPARE='--peers holdfast redis'
+compare: .venv/load-installed .venv/compiled  ## Benchmark Holdfast against Redis, Redlock, etcd, ZooKeeper and PostgreSQL (example: COMPARE='--peers holdfast redis')
 	$(COMPILED) $(BIN)/python -m loadtests.compare --json load-reports/compare.json --chart load-reports/compare.svg $(COMPARE)
 
-failover: .venv/installed .venv/compiled  ## Kill, stop and restart nodes under load; judge every belief, measure the gaps
+failover: .venv/installed .venv/compiled  ## Kill, pause and restart nodes under load, check the guarantees and measure the downtime
 	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 10 --fault kill
 	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault stop
 	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 3 --fault all
 	if [ "$$(id -u)" = 0 ]; then for fault in both unheard deaf; do $(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault $$fault || exit 1; done; fi
 
 MINUTES ?= 10
-chaos: .venv/installed .venv/compiled  ## Processes, links, disks and clocks fail for MINUTES (10) under load; the history is judged
+chaos: .venv/installed .venv/compiled  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
 	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-mutants: .venv/installed  ## Seed every known bug in turn; show which test or seed catches it
+mutants: .venv/installed  ## Inject each seeded bug and report which test catches it
 	$(BIN)/python -m tests.mutants
 
-extent: .venv/load-installed .venv/compiled  ## How far a cluster goes: waiters, sessions, expiry, an agent, locks held, groups
+extent: .venv/load-installed .venv/compiled  ## Measure how the cluster scales with the number of locks, waiters, sessions and groups
 	for what in names waiters sessions expiring agent rows million locks groups "groups --levels 16 --nodes 6"; do $(COMPILED) $(BIN)/python -m loadtests.extent $$what || exit 1; done
 
-recipes: .venv/load-installed .venv/compiled  ## Check and time the recipes on real clusters (25 minutes; needs libfaketime and PostgreSQL)
+recipes: .venv/load-installed .venv/compiled  ## Check and benchmark the recipes on real clusters (takes 25 minutes; needs libfaketime and PostgreSQL)
 	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done
 
 SEEDS ?= 10000
-sim: .venv/installed  ## Simulate the whole system, SEEDS=10000 times, on from where it stopped; replay one: .venv/bin/python -m tests.simulation replay SEED
+sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000)
 	$(BIN)/python -m tests.simulation many --seeds $(SEEDS)
 
-fuzz: .venv/fuzz-installed  ## Any bytes to everything that reads bytes, led by coverage, for SECONDS=60
+fuzz: .venv/fuzz-installed  ## Fuzz all decoders (default: SECONDS=60)
 	$(BIN)/python -m tests.fuzz -max_total_time=$(or $(SECONDS),60)
 
-api: .venv/installed  ## Requests made up from the OpenAPI document, 200 for each operation
+api: .venv/installed  ## Test the HTTP API with requests generated from its OpenAPI document
 	$(PYTEST) -m long tests/system/contract
 
-coverage: .venv/installed  ## Branch coverage of the state machines and the engine by their fast tests; at least 95 %
+coverage: .venv/installed  ## Check that the fast tests cover 95 % of the branches of the state machines and the Raft engine
 	$(BIN)/python -m coverage run -m pytest -m 'not long' --timeout=300 tests/shard/machine tests/shard/raft tests/fuzz
 	$(BIN)/python -m coverage report
 	$(BIN)/python -m tests.support.branches
 
-proto: .venv/installed  ## Generate the committed stubs of clientsdk/holdfast/v1 from its .proto files
+proto: .venv/installed  ## Regenerate the gRPC stubs in clientsdk/holdfast/v1 from the .proto files
 	$(BIN)/python -m grpc_tools.protoc -Iclientsdk --python_out=clientsdk --pyi_out=clientsdk clientsdk/holdfast/v1/*.proto
 	$(BIN)/python -m grpc_tools.protoc -Iclientsdk --grpc_python_out=clientsdk $$(grep -l '^service' clientsdk/holdfast/v1/*.proto)
 
-clean:  ## Remove everything that can be made again
+clean:  ## Remove .venv, build output and caches
 	rm -rf .venv build dist *.egg-info clientsdk/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -290,7 +290,7 @@ def test_tables_of_two_roles_are_reported_and_can_be_merged(connect, owner, old_
     assert old_client("worker", 7)
     with pytest.raises(psycopg.Error, match="must be in one schema, got web, worker"):
         postgresql.create(connect("web"))
-    owner.execute(re.search(r"```pgsql\n(.*?)```", PAGE, re.DOTALL)[1])
+    owner.execute(re.search(r"```postgresql\n(.*?)```", PAGE, re.DOTALL)[1])
     for role in ("worker", "web", "worker"):
         postgresql.create(connect(role))
     for role in ("web", "worker"):

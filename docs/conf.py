@@ -1,0 +1,61 @@
+"""Sphinx configuration for ``make docs``.
+
+The source folder is the root of the repository, because the manual links to pages outside ``docs/``. The navigation is
+generated from ``docs/README.md``, so the pages need no directives and stay plain Markdown.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from sphinx.application import Sphinx
+
+project = html_title = "Holdfast"
+root_doc = "README"
+include_patterns = ["*.md", "docs/**", "infra/README.md", "loadtests/README.md", "clientsdk/languages/*/README.md"]
+exclude_patterns = [".*", "build", "load-reports", "tests"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+
+html_theme = "furo"
+html_show_copyright = False
+html_copy_source = False
+highlight_language = "text"
+myst_heading_anchors = 4
+autodoc_default_options = {"members": True, "inherited-members": "BaseException, Enum, Struct, int, str, tuple"}
+autodoc_member_order = "bysource"
+autodoc_preserve_defaults = True
+napoleon_use_ivar = True
+
+INDEX = Path(__file__).with_name("README.md")
+
+
+def toctree(pages: Iterable[str], caption: str = "") -> str:
+    """Return a directive that adds ``pages`` to the sidebar."""
+    options = [":hidden:", ":glob:", *([f":caption: {caption}"] if caption else [])]
+    return "\n".join(["", "```{toctree}", *options, "", *pages, "```", ""])
+
+
+def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
+    """Add each section of the index to the sidebar. Sphinx then warns about any page that the index lacks."""
+    if page == root_doc:
+        source[0] += toctree(["docs/README"])
+        for section in INDEX.read_text().split("\n## ")[1:]:
+            links = re.findall(r"\]\(([^)#]+)\.(?:md|rst)\)", section)
+            source[0] += toctree((posixpath.normpath(f"docs/{link}") for link in links), section.partition("\n")[0])
+    elif page == "docs/internals/adr/README":
+        source[0] += toctree(["0*"])
+
+
+def add_start_page(app: Sphinx, error: Exception | None) -> None:
+    """Copy the first page to the name that web servers look for."""
+    if error is None:
+        shutil.copy(app.outdir / f"{root_doc}.html", app.outdir / "index.html")
+
+
+def setup(app: Sphinx) -> None:
+    app.connect("source-read", add_navigation)
+    app.connect("build-finished", add_start_page)
