@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from .etcd import Etcd
-from .floor_pipeline import Floor
 from .holdfast_cluster import Holdfast
 from .peer import Peer
 from .postgresql import PostgreSQL
@@ -12,5 +11,5 @@ from .redlock import Redlock
 from .zookeeper import ZooKeeper
 
 PEERS: dict[str, type[Peer]] = {
-    peer.name: peer for peer in (Holdfast, Floor, RedisInMemory, RedisOnDisk, Redlock, Etcd, ZooKeeper, PostgreSQL)
+    peer.name: peer for peer in (Holdfast, RedisInMemory, RedisOnDisk, Redlock, Etcd, ZooKeeper, PostgreSQL)
 }
