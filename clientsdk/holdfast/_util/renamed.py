@@ -108,7 +108,7 @@ RENAMED: Final = {
     "holdfast_router.haste": "holdfast_router.sdk.connection",
     "holdfast_router.http.batches": "holdfast_router.http.endpoints",
     "holdfast_router.http.line": "holdfast_router.http.connection",
-    "holdfast_router.http.paths": "holdfast_router.http.application",
+    "holdfast_router.http.paths": "holdfast_router.http.routing",
     "holdfast_router.http.reading": "holdfast_router.http.request",
     "holdfast_router.http.replays": "holdfast_router.http.idempotency",
     "holdfast_router.inspecting": "holdfast_router.admin.locks",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from hashlib import blake2b
 from heapq import nlargest
@@ -24,9 +24,9 @@ from holdfast.protocol.tenants import OPERATOR, Principal
 
 from ..admission.limiter import RateLimiter
 from ..dispatch.groups import META_GROUP
-from ..http.endpoints import ENDPOINTS
 from ..http.request import Request, read_body, read_query
 from ..http.responses import HEADERS, Answer, json_of
+from ..http.routing import RouteSpec
 from ..meta.directory import Directory
 from ..operations import Caller, Operations
 from ..operations.requests import Asked, Prefix
@@ -37,9 +37,6 @@ from .health import Health
 from .sign_in import PATH, SignIn
 from .traces import TraceList, TraceQuery, select
 
-ADMINISTER: Final = next(endpoint for endpoint in ENDPOINTS if endpoint.id == "administer")
-"""What pages show of locks, sessions, keys and the audit log, and what they change. The rate of the tenant's operations
-does not limit it, so that people can look why those are refused."""
 PAGES_LOOKED_AT: Final = 10
 """Of the list of locks, to find the most awaited ones."""
 AWAITED_SHOWN: Final = 50
@@ -60,8 +57,6 @@ _SECURITY: Final = {
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
 }
-
-Handler = Callable[[Request], Awaitable[ASGIApp]]
 
 
 class _ApiKey(Asked, frozen=True, kw_only=True):
@@ -117,6 +112,8 @@ class TenantsActivity(Struct, frozen=True):
 
 
 class Console:
+    admin_path: Final = f"{PATH}/admin"
+
     def __init__(
         self,
         secret: str,
@@ -138,7 +135,7 @@ class Console:
         """Raises ``Unauthenticated``, ``Forbidden``."""
         return self._operations.caller_of(self._sign_in.principal(request), request.address)
 
-    def handlers(self) -> Iterator[tuple[str, str, Handler]]:
+    def handlers(self) -> Iterator[RouteSpec]:
         """With method and path."""
         yield "GET", "/", _home
         yield "GET", f"{PATH}/", _home

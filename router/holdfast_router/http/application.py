@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
 from functools import cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -21,8 +21,6 @@ from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.tenants import OPERATOR
 from holdfast.servers.telemetry.metrics import Instruments
 
-from ..console.service import ADMINISTER, Console
-from ..console.sign_in import PATH as CONSOLE
 from ..meta.directory import Gone
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
@@ -35,11 +33,12 @@ from ..traces.tracer import Tracer, log_answer
 from . import docs_page, event_stream, openapi, responses
 from .arriving import ArrivingBodies
 from .connection import HEAD_TOO_LARGE, HEADER_BYTES_MAX, TENANT
-from .endpoints import ENDPOINTS, Endpoint
+from .endpoints import ADMINISTER, ENDPOINTS, Endpoint
 from .idempotency import FirstAnswers, request_id, told_again
 from .problem_details import details_of
 from .request import Request, key_of, read_query, read_request
 from .responses import Answer
+from .routing import Routes, RouteSpec
 
 T = TypeVar("T")
 
@@ -63,6 +62,20 @@ def _descriptions() -> tuple[bytes, str]:
     return openapi.encoded(document), docs_page.page(document)
 
 
+class ConsoleRoutes(Protocol):
+    """The routes that the web console adds to the HTTP server."""
+
+    @property
+    def admin_path(self) -> str:
+        """The path that serves the same requests as ``/v1/admin``, but authenticates them with :meth:`caller`."""
+
+    def caller(self, request: Request) -> Caller:
+        """Return the caller that the request's sign-in cookie identifies."""
+
+    def handlers(self) -> Iterable[RouteSpec]:
+        """Return the console's other routes."""
+
+
 class Application:
     def __init__(
         self,
@@ -72,7 +85,7 @@ class Application:
         whole: Callable[[], bool],
         metrics: Instruments,
         tracer: Tracer,
-        console: Console,
+        console: ConsoleRoutes,
         cors_origins: Iterable[str] = (),
     ) -> None:
         self._operations = operations
@@ -92,18 +105,19 @@ class Application:
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
         """Requests that end because their API key is no longer valid, with the reason."""
         self._openapi, self._page = _descriptions()
-        self._paths = Paths()
-        for one in ENDPOINTS:
-            self._paths.add(one.method, one.path, partial(self._serve, one, self._caller))
-        self._paths.add("POST", f"{CONSOLE}/admin", partial(self._serve, ADMINISTER, console.caller))
-        for method, path, handler in console.handlers():
-            self._paths.add(method, path, handler)
-        self._paths.add("GET", event_stream.PATH, self._watch)
-        self._paths.add("GET", "/healthz", self._healthz)
-        self._paths.add("GET", "/readyz", self._readyz)
-        self._paths.add("GET", "/metrics", self._exposition)
-        self._paths.add("GET", "/openapi.json", self._document)
-        self._paths.add("GET", "/docs", self._docs)
+        self._routes = Routes(
+            [
+                *((each.method, each.path, partial(self._serve, each, self._caller)) for each in ENDPOINTS),
+                ("GET", event_stream.PATH, self._watch),
+                ("GET", "/healthz", self._healthz),
+                ("GET", "/readyz", self._readyz),
+                ("GET", "/metrics", self._exposition),
+                ("GET", "/openapi.json", self._document),
+                ("GET", "/docs", self._docs),
+                ("POST", console.admin_path, partial(self._serve, ADMINISTER, console.caller)),
+                *console.handlers(),
+            ]
+        )
         origins = list(cors_origins)
         self.asgi: ASGIApp = self._respond
         if origins:
@@ -124,14 +138,10 @@ class Application:
             )
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            response = await self._response(scope, receive)
-        except Exception:
-            await responses.unforeseen()(scope, receive, send)
-            raise
-        await response(scope, receive, send)
+        await (self._rejection(scope) or self._routes.asgi)(scope, receive, send)
 
-    async def _response(self, scope: Scope, receive: Receive) -> ASGIApp:
+    def _rejection(self, scope: Scope) -> Answer | None:
+        """Return an error response if the request must be rejected before it is routed."""
         # A head that came at once is looked at here: while one comes, the connection does.
         path: bytes = scope["raw_path"]
         size = len(path) + len(scope["query_string"])
@@ -141,18 +151,13 @@ class Application:
             hosts += name == b"host"
         if size > HEADER_BYTES_MAX:
             return responses.problem(HEAD_TOO_LARGE)
-        try:
-            if hosts != 1 and scope["http_version"] != "1.0":
-                raise BadMessage("a request names its host once: Host: router.example:8421")
-            if self.stopping:
-                raise Unavailable("this router is stopping: try another one, or try again in a moment")
-            handler, params = self._paths.find(scope["method"], path.decode("ascii", "replace"))
-            return await handler(Request(scope, receive, params))
-        except HoldfastError as error:
-            # The body is unread, so a request with a key may be the copy of a steal.
-            return responses.refused(error, definite=all(name != b"idempotency-key" for name, _ in scope["headers"]))
-        except HTTPException as error:
-            return responses.of_http(error)
+        if hosts != 1 and scope["http_version"] != "1.0":
+            error: HoldfastError = BadMessage("a request names its host once: Host: router.example:8421")
+        elif self.stopping:
+            error = Unavailable("this router is stopping: try another one, or try again in a moment")
+        else:
+            return None
+        return responses.refused_unread(error, scope)
 
     def key_gone(self, gone: Gone) -> None:
         """These API keys are no longer valid. Requests in flight with them end, and their callers are told why."""
@@ -390,91 +395,3 @@ class _Events(StreamingResponse):
                 await super().__call__(scope, receive, send)
         finally:
             self._end()
-
-
-Handler = Callable[[Request], Awaitable[ASGIApp]]
-_Methods = dict[str, Handler]
-
-_AT: Final = 3
-"""Position of the caller's segment in a path."""
-
-
-class Paths:
-    """Finds the handler of a path, which may have one segment with a name: ``/v1/locks/{name}/acquire``.
-
-    Paths are looked up percent-encoded, so that any name is one segment.
-    """
-
-    def __init__(self) -> None:
-        self._fixed: dict[str, _Methods] = {}
-        self._open: dict[str, tuple[str, _Methods]] = {}
-        """Name of the caller's segment, by the path with that segment left empty."""
-        self._served: list[tuple[str, str]] = []
-        """All methods and paths, in order."""
-
-    def add(self, method: str, path: str, handler: Handler) -> None:
-        self._served.append((method, path))
-        segments = path.split("/")
-        if len(segments) > _AT and segments[_AT].startswith("{"):
-            param, segments[_AT] = segments[_AT].strip("{}"), ""
-            _, methods = self._open.setdefault("/".join(segments), (param, {}))
-        else:
-            methods = self._fixed.setdefault(path, {})
-        assert not any("{" in each for each in segments), f"{path}: the caller's segment is the third"
-        methods[method] = handler
-        if method == "GET":
-            methods["HEAD"] = handler
-
-    def find(self, method: str, path: str) -> tuple[Handler, dict[str, str]]:
-        """The handler, and the caller's segment by its name. Raises :class:`HTTPException`."""
-        methods, params = self._at(path)
-        if not methods:
-            raise HTTPException(404, self._instead_of(method, path))
-        handler = methods.get(method)
-        if handler is None:
-            allowed = sorted(methods)
-            detail = f"this path takes {' or '.join(allowed)}, not {method}{self._below(method, path)}"
-            raise HTTPException(405, detail, {"allow": ", ".join(allowed)})
-        return handler, params
-
-    def _at(self, path: str) -> tuple[_Methods, dict[str, str]]:
-        """Without methods if there is no such path."""
-        methods = self._fixed.get(path)
-        if methods is not None:
-            return methods, {}
-        segments = path.split("/")
-        given = segments[_AT] if len(segments) > _AT else ""
-        if given:
-            segments[_AT] = ""
-        found = self._open.get("/".join(segments))
-        if found is None or not given:
-            return {}, {}
-        return found[1], {found[0]: given}
-
-    def _instead_of(self, method: str, path: str) -> str:
-        """What to use instead of a path that does not exist."""
-        if path in self._open:
-            return f"the {self._open[path][0]} in this path is empty"
-        for meant in ("/" + path.strip("/"), "/v1" + path):
-            if self._at(meant)[0]:
-                return f"there is no such path: did you mean {meant}?"
-        segments = path.split("/")
-        above, given = "/".join(segments[:_AT]), segments[_AT:]
-        # The last segment may say what to do, or belong to the name.
-        meant = "/".join([above, "%2F".join(given[:-1]), *given[-1:]])
-        if not self._at(meant)[0]:
-            meant = f"{above}/{'%2F'.join(given)}"
-            if method not in self._at(meant)[0]:
-                return f"there is no such path{self._below(method, above) or ': see /docs'}"
-        return f"a name is one segment of the path, with / written as %2F: did you mean {meant}?"
-
-    def _below(self, method: str, path: str) -> str:
-        """Endpoints below a path, those with this method if there are any."""
-        segments = path.split("/")
-        below = [
-            (each, served)
-            for each, served in self._served
-            if served.startswith("/".join(segments[:_AT]) + "/") and served.count("/") >= len(segments)
-        ]
-        shown = [one for one in below if one[0] == method] or below
-        return f"; there is {', '.join(map(' '.join, shown))}" if shown else ""

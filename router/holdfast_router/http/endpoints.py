@@ -264,3 +264,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         },
     ),
 )  # fmt: skip
+
+ADMINISTER: Final = next(endpoint for endpoint in ENDPOINTS if endpoint.id == "administer")
+"""The administration endpoint. The console uses it to show and change locks, sessions, keys and the audit log. It is
+exempt from the tenant's operation rate, so that an administrator can find out why operations are rejected."""

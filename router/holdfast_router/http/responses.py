@@ -121,6 +121,14 @@ def refused(error: HoldfastError, *, definite: bool = True, replayed: bool = Fal
     return problem(details, {"idempotent-replayed": "true"} if replayed else None)
 
 
+def refused_unread(error: HoldfastError, scope: Scope) -> Answer:
+    """Return the error response for a request whose body has not been read.
+
+    A request with an Idempotency-Key may be the retry of a steal that took effect, so its error is not definite.
+    """
+    return refused(error, definite=all(name != b"idempotency-key" for name, _ in scope["headers"]))
+
+
 def problem(details: ProblemDetails, headers: Mapping[str, str] | None = None) -> Answer:
     given = encoded({**details.headers, **(headers or {})})
     return Answer(details.status, msgspec.json.encode(details), _PROBLEM, given)

@@ -14,10 +14,9 @@ from holdfast.servers.connections import Acceptor, AddressLimit
 from holdfast.servers.logs import LogThrottle
 from holdfast.servers.telemetry.metrics import Instruments
 
-from ..console.service import Console
 from ..operations import Operations
 from ..traces.tracer import Tracer
-from .application import Application
+from .application import Application, ConsoleRoutes
 from .connection import HttpConnection
 
 FAREWELL_S: Final = 1.0
@@ -39,7 +38,7 @@ class HttpServer:
         whole: Callable[[], bool],
         metrics: Instruments,
         tracer: Tracer,
-        console: Console,
+        console: ConsoleRoutes,
         tls: Certificates | None = None,
         cors_origins: Iterable[str] = (),
     ) -> None:

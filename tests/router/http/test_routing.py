@@ -1,53 +1,73 @@
-"""Which handler a path has, and which segment of it is its caller's."""
+"""Routing: the handler and parameters for each path, and the hints in 404 and 405 responses."""
 
 from __future__ import annotations
 
+import json
+from functools import partial
+
 import pytest
-from starlette.exceptions import HTTPException
-from starlette.responses import Response
-from starlette.types import ASGIApp
 
-from holdfast_router.http.application import Paths
-from holdfast_router.http.request import Request
-
-
-async def one(request: Request) -> ASGIApp:
-    return Response()
+from holdfast.errors import Unavailable
+from holdfast_router.http.connection import EXCHANGE
+from holdfast_router.http.responses import json_of
+from holdfast_router.http.routing import Routes
 
 
-async def other(request: Request) -> ASGIApp:
-    return Response()
+async def echo(label, request):
+    return json_of([label, request.params])
 
 
-@pytest.fixture
-def paths() -> Paths:
-    paths = Paths()
-    paths.add("GET", "/v1/locks", one)
-    paths.add("GET", "/v1/locks/{name}", one)
-    paths.add("POST", "/v1/locks/{name}/acquire", other)
-    paths.add("DELETE", "/v1/sessions/{session}", other)
-    paths.add("GET", "/docs", one)
-    return paths
+async def fail(request):
+    raise Unavailable("the cluster is down")
+
+
+one, other = partial(echo, "one"), partial(echo, "other")
+ROUTES = Routes(
+    [
+        ("GET", "/v1/locks", one),
+        ("GET", "/v1/locks/{name}", one),
+        ("POST", "/v1/locks/{name}/acquire", other),
+        ("DELETE", "/v1/sessions/{session}", other),
+        ("GET", "/v1/sessions", one),
+        ("POST", "/v1/sessions", other),
+        ("POST", "/v1/fail", fail),
+        ("GET", "/docs", one),
+    ]
+)
+
+
+async def respond(method, path, headers=()):
+    """Route a request, and return the status, headers and decoded body of the response."""
+    sent = []
+
+    async def send(message):
+        sent.append(message)
+
+    scope = {"type": "http", "method": method, "path": path, "headers": headers, "state": {EXCHANGE: None}}
+    await ROUTES.asgi(scope, None, send)
+    start, body = sent
+    return start["status"], dict(start["headers"]), json.loads(body["body"])
 
 
 @pytest.mark.parametrize(
     ("method", "path", "found"),
     [
-        ("GET", "/v1/locks", (one, {})),
-        ("HEAD", "/v1/locks", (one, {})),
-        ("GET", "/docs", (one, {})),
-        ("GET", "/v1/locks/a", (one, {"name": "a"})),
-        ("GET", "/v1/locks/acquire", (one, {"name": "acquire"})),
-        ("GET", "/v1/locks/%7B%7D", (one, {"name": "%7B%7D"})),
-        ("GET", "/v1/locks/{}", (one, {"name": "{}"})),
-        ("POST", "/v1/locks/orders%2F7/acquire", (other, {"name": "orders%2F7"})),
-        ("DELETE", "/v1/sessions/a", (other, {"session": "a"})),
+        ("GET", "/v1/locks", ("one", {})),
+        ("HEAD", "/v1/locks", ("one", {})),
+        ("GET", "/docs", ("one", {})),
+        ("GET", "/v1/locks/a", ("one", {"name": "a"})),
+        ("GET", "/v1/locks/acquire", ("one", {"name": "acquire"})),
+        ("GET", "/v1/locks/%7B%7D", ("one", {"name": "%7B%7D"})),
+        ("GET", "/v1/locks/{}", ("one", {"name": "{}"})),
+        ("POST", "/v1/locks/orders%2F7/acquire", ("other", {"name": "orders%2F7"})),
+        ("DELETE", "/v1/sessions/a", ("other", {"session": "a"})),
+        ("GET", "/v1/sessions", ("one", {})),
+        ("POST", "/v1/sessions", ("other", {})),
     ],
 )
-def test_a_path_has_its_handler_and_its_segment(
-    paths: Paths, method: str, path: str, found: tuple[object, dict[str, str]]
-) -> None:
-    assert paths.find(method, path) == found
+async def test_request_reaches_its_handler_with_encoded_parameters(method, path, found) -> None:
+    status, _, body = await respond(method, path)
+    assert (status, tuple(body)) == (200, found)
 
 
 @pytest.mark.parametrize(
@@ -57,20 +77,21 @@ def test_a_path_has_its_handler_and_its_segment(
         *("/a", "/v2/locks/a", "v1/locks", "//v1/locks", "/docs/", "/v1/locks/a/acquire/b", "/v1//locks", "///"),
     ],
 )
-def test_all_else_is_nowhere(paths: Paths, path: str) -> None:
-    with pytest.raises(HTTPException) as raised:
-        paths.find("GET", path)
-    assert raised.value.status_code == 404
-
-
-def test_another_method_is_told_which_there_are(paths: Paths) -> None:
-    with pytest.raises(HTTPException) as raised:
-        paths.find("POST", "/v1/locks/a")
-    assert (raised.value.status_code, raised.value.headers) == (405, {"allow": "GET, HEAD"})
+async def test_unknown_path_gets_404_and_no_redirect(path) -> None:
+    status, _, _ = await respond("GET", path)
+    assert status == 404
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "said"),
+    ("method", "path", "allow"), [("POST", "/v1/locks/a", b"GET, HEAD"), ("PUT", "/v1/sessions", b"GET, HEAD, POST")]
+)
+async def test_unsupported_method_gets_405_with_all_allowed_methods(method, path, allow) -> None:
+    status, headers, _ = await respond(method, path)
+    assert (status, headers[b"allow"]) == (405, allow)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "hint"),
     [
         ("POST", "/v1/locks/orders/7/acquire", "written as %2F: did you mean /v1/locks/orders%2F7/acquire?"),
         ("GET", "/v1/locks/orders/7/8", "written as %2F: did you mean /v1/locks/orders%2F7%2F8?"),
@@ -89,7 +110,12 @@ def test_another_method_is_told_which_there_are(paths: Paths) -> None:
         ("POST", "/v1/locks", "takes GET or HEAD, not POST; there is POST /v1/locks/{name}/acquire"),
     ],
 )
-def test_what_is_not_served_is_told_what_is(paths: Paths, method: str, path: str, said: str) -> None:
-    with pytest.raises(HTTPException) as raised:
-        paths.find(method, path)
-    assert raised.value.detail.endswith(said)
+async def test_404_and_405_suggest_the_right_endpoint(method, path, hint) -> None:
+    _, _, problem = await respond(method, path)
+    assert problem["detail"].endswith(hint)
+
+
+@pytest.mark.parametrize(("headers", "definite"), [((), True), (((b"idempotency-key", b"a"),), False)])
+async def test_error_before_the_body_is_read_is_definite_unless_the_request_may_be_a_retry(headers, definite) -> None:
+    status, _, problem = await respond("POST", "/v1/fail", headers)
+    assert (status, problem["definite"]) == (503, definite)
