@@ -16,8 +16,8 @@ from collections.abc import AsyncIterator, Callable, Generator
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
-from ._client import confinement
-from ._client.forgotten import warn_of_forgotten_client
+from ._transport import confinement
+from ._transport.forgotten import warn_of_forgotten_client
 from ._transport.url import Address, key_of, parse_url, warn_of_unknown_variables
 from .protocol import administration as asked
 from .protocol.administration import (

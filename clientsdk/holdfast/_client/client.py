@@ -18,18 +18,18 @@ from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_on
 from holdfast._client.info import LockInfo, SessionInfo, lock_info, session_info
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.negative_cache import NegativeCache
-from holdfast._client.origins import Origin, Way
 from holdfast._client.recipes import claims
 from holdfast._client.recipes.claims import Claim
 from holdfast._client.recipes.election import Election, Terms, step_down
 from holdfast._client.recipes.gate import GATE_KEPT, pass_gate
 from holdfast._client.recipes.lock_set import Contended, LockSet
 from holdfast._client.recipes.once import Once
-from holdfast._client.reporting import add_reporter, check_telemetry
 from holdfast._client.session import Session
 from holdfast._client.watch import Watching
 from holdfast._transport.aio import Link
 from holdfast._transport.base import Connector
+from holdfast._transport.origins import Origin, Way
+from holdfast._transport.reporting import add_reporter, check_telemetry
 from holdfast._transport.url import service_of, warn_of_unknown_variables
 from holdfast._util.arguments import (
     Seconds,

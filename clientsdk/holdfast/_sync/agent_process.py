@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast._client.base_lock import BaseLock
 from holdfast._client.info import LockInfo, lock_info
+from holdfast._sync.agent_threads import AgentLink, Answered
 from holdfast._sync.process import LOOK_MS, ProcessClient, ThreadLink
-from holdfast._transport.agent_threads import AgentLink, Answered
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_pool import ConnectionLost

@@ -14,12 +14,12 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from holdfast._client.base_lock import BaseLock, LockLink
 from holdfast._client.client import Client
-from holdfast._client.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._client.info import LockInfo
 from holdfast._transport import threads
 from holdfast._transport.base import Connector
 from holdfast._transport.blocking import BlockingCall
 from holdfast._transport.exit_handlers import at_end
+from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._util.clock import boottime_ms
 from holdfast._util.fork import after_fork_in_child
 from holdfast.core.backend import Backend, BackendHold

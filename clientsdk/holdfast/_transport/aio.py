@@ -14,10 +14,10 @@ from functools import partial
 from random import Random
 from typing import Any, Final, TypeVar
 
-from holdfast._client.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S, RETRY_S, Connector
 from holdfast._transport.dns import addresses_of
 from holdfast._transport.exit_handlers import at_end
+from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.fork import after_fork_in_child

@@ -11,7 +11,7 @@ from math import inf
 from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from holdfast._client import confinement
+from holdfast._transport import confinement
 from holdfast._transport.exit_handlers import notice_end
 from holdfast._transport.url import Address
 from holdfast.core.call import Answer, Call
@@ -34,7 +34,7 @@ from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.tls import CA_VARIABLE, client_context
 
 if TYPE_CHECKING:
-    from holdfast._client.origins import Origin
+    from holdfast._transport.origins import Origin
     from holdfast.otel import Reporter
 
 DIAL_S: Final = 2.0

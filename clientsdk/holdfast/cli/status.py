@@ -13,7 +13,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from holdfast._client import confinement
+from holdfast._transport import confinement
 from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus, fetch_status
 from holdfast.cluster.status import Percentiles, RouterStatus
 from holdfast.servers.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from holdfast._client import confinement
+from holdfast._transport import confinement
 from holdfast._transport.url import Address
 from holdfast.protocol.addresses import join_address, split_address
 from holdfast.protocol.errors import HoldfastError

@@ -19,10 +19,10 @@ from typing import Final
 
 import msgspec
 
-from holdfast._client import confinement
-from holdfast._client.confinement import NO_KEY, NOWHERE, Confinement
-from holdfast._client.origins import Origin, Way, all_origins, confined, way_within
+from holdfast._transport import confinement
+from holdfast._transport.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._transport.discovery import clusters_here
+from holdfast._transport.origins import Origin, Way, all_origins, confined, way_within
 from holdfast._transport.url import KEY, parse_url
 from holdfast.errors import InvalidArgument
 
@@ -60,7 +60,7 @@ _CLOSED: Final = Scope(Confinement())
 
 
 class Isolation:
-    """The process's one :class:`holdfast._client.origins.Kit`."""
+    """The process's one :class:`holdfast._transport.origins.Kit`."""
 
     def __init__(self) -> None:
         self._mutex = threading.RLock()

@@ -10,15 +10,15 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from holdfast._client import confinement
 from holdfast._client.client import Client
-from holdfast._client.confinement import NO_KEY, NOWHERE
-from holdfast._client.origins import Origin, Way
 from holdfast._client.recipes.claims import History
-from holdfast._client.reporting import add_reporter
 from holdfast._sync.process import ProcessClient, ThreadLink
+from holdfast._transport import confinement
 from holdfast._transport.aio import Link
 from holdfast._transport.blocking import BlockingLink
+from holdfast._transport.confinement import NO_KEY, NOWHERE
+from holdfast._transport.origins import Origin, Way
+from holdfast._transport.reporting import add_reporter
 from holdfast.errors import HoldfastError
 
 from .links import running_loop

@@ -14,8 +14,8 @@ from importlib.util import find_spec
 from typing import Final, TypeVar
 
 import holdfast.admin
-from holdfast._client import confinement
-from holdfast._client.confinement import Confinement
+from holdfast._transport import confinement
+from holdfast._transport.confinement import Confinement
 from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape
 

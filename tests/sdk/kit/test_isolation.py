@@ -22,7 +22,7 @@ import pytest
 import holdfast
 import holdfast.admin
 import holdfast.sync
-from holdfast._transport.agent_threads import AgentLink
+from holdfast._sync.agent_threads import AgentLink
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.testing import Simulation, SyncSimulation, fresh_tenant, local_cluster
 

@@ -18,13 +18,15 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from weakref import WeakSet
 
-from holdfast._client.reporting import reporter_of
+from holdfast._transport.agent_socket import AgentConnection
 from holdfast._transport.base import log
 from holdfast._transport.blocking import call_program
 from holdfast._transport.exit_handlers import notice_end
+from holdfast._transport.reporting import reporter_of
 from holdfast._transport.threads import Teller, start_thread
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
+from holdfast._util.process_id import PROCESS, this_process
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.agent_pool import Connection, Step
@@ -35,9 +37,6 @@ from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Role
 from holdfast.protocol.stream import open_socket
-
-from .agent_socket import AgentConnection
-from .origin import PROCESS, this_process
 
 if TYPE_CHECKING:
     from holdfast._sync.process import ProcessClient
