@@ -1,5 +1,6 @@
-"""Extensions of the modules that every operation passes, made by mypyc from the very sources beside them
-(docs/internals/adr/0007-compiled-machine.md). Without a C compiler, a wheel has the sources alone.
+"""Compile the hot modules with mypyc (docs/internals/adr/0007-compiled-machine.md).
+
+The wheel always contains the source files. Without a C compiler, it contains nothing else.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
 
 COMPILED = {
-    # Not core/call, from which classes of the router and of the agent inherit.
+    # core/call is not compiled, because interpreted classes of the router and the agent inherit from it.
     "clientsdk/holdfast": """
         core/channel core/client core/clocks core/delegated core/lease core/lock core/refusals core/runtime core/session
         core/claim core/watch _util/sampling
@@ -32,18 +33,18 @@ COMPILED = {
         sdk/connection sdk/requests
     """,
 }
-"""By package: where profiles of busy processes point (docs/reference/benchmarks.md)."""
+"""The modules to compile, by package. They were chosen by profiling (docs/reference/benchmarks.md)."""
 
-# Never in the checkout, where a later wheel would find what was made of older sources.
+# Build outside the checkout, so that a later wheel cannot pick up output from older source files.
 SCRATCH = tempfile.mkdtemp(prefix="holdfast-build-")
 atexit.register(shutil.rmtree, SCRATCH, ignore_errors=True)
 
 
 def extensions() -> list[Extension]:
-    from mypyc.build import mypycify  # noqa: PLC0415 - pip brings it for CPython alone
+    from mypyc.build import mypycify  # noqa: PLC0415 - installed only for CPython
 
     os.environ["MYPYPATH"] = os.pathsep.join(str(Path(package).parent) for package in COMPILED)
-    # Types are checked elsewhere; here they only say what to make.
+    # `make check` checks the types. Here they only guide the code generator.
     options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={os.devnull}"]
     return [
         extension
@@ -59,17 +60,17 @@ def extensions() -> list[Extension]:
 
 
 def give_up(error: BaseException) -> None:
-    print(f"holdfast: not compiled, the sources will run: {error}", file=sys.stderr)
+    print(f"holdfast: not compiled, the pure Python modules will be used: {error}", file=sys.stderr)
 
 
 class AllOrNone(build_ext):
-    """A package's extensions are one library and a door to it for each module: some alone would not do."""
+    """Build all extensions or none: a package's compiled modules share one library and cannot work without it."""
 
     def run(self) -> None:
         self.parallel = os.cpu_count()
         try:
             super().run()
-        except Exception as error:  # noqa: BLE001 - compilers and linkers fail in many ways; all mean the same
+        except Exception as error:  # noqa: BLE001 - compilers and linkers raise many kinds of errors
             give_up(error)
             for extension in self.extensions:
                 Path(self.get_ext_fullpath(extension.name)).unlink(missing_ok=True)
@@ -79,16 +80,16 @@ class AllOrNone(build_ext):
 class Wheel(bdist_wheel):
     def run(self) -> None:
         self.run_command("build")
-        self.root_is_pure = not self.distribution.ext_modules  # for any Python, if nothing was compiled
+        self.root_is_pure = not self.distribution.ext_modules  # an uncompiled wheel works with any Python
         super().run()
 
 
 made: list[Extension] = []
-# Not for metadata, nor for an editable install, whose sources change.
+# Compile only for a wheel. Metadata does not need it, and an editable install must run the current source files.
 if "bdist_wheel" in sys.argv and not os.environ.get("HOLDFAST_PURE_PYTHON"):
     try:
         made = extensions()
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - as above
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - any failure of mypyc means an uncompiled wheel
         give_up(error)
 setup(
     ext_modules=made,

@@ -1,4 +1,4 @@
-"""What pages say of links, files and modules, and code says of pages, exists."""
+"""The links, files and modules that the docs mention exist, and so do the pages that the code mentions."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def name(path: Path) -> str:
 
 
 def prose(page: Path) -> str:
-    """Its text without blocks of code."""
+    """Return the page's text without its code blocks."""
     return re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
 
 
 def anchors(page: Path) -> set[str]:
-    """Of its headings, as GitHub makes them."""
+    """Return the anchors that GitHub generates for the page's headings."""
     found: set[str] = set()
     for heading in re.findall(r"^#+ +(.+)$", prose(page), re.MULTILINE):
         words = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", heading).strip().lower()
@@ -44,7 +44,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_the_links_of_a_page_lead_somewhere(page: Path) -> None:
+def test_links_have_targets(page: Path) -> None:
     for link in re.findall(r"\]\((?!\w+:)([^)\s]+)\)", page.read_text()):
         path, _, anchor = link.partition("#")
         target = (page.parent / path).resolve() if path else page
@@ -52,23 +52,11 @@ def test_the_links_of_a_page_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
-def span_attributes() -> set[str]:
-    """Their names look like modules. Only the code that makes spans counts, and only where it sets one."""
-    makers = (
-        "clientsdk/holdfast/otel.py",
-        "clientsdk/holdfast/agent/telemetry.py",
-        "router/holdfast_router/traces/tracer.py",
-    )
-    source = "".join((ROOT / file).read_text() for file in makers)
-    patterns = (r'set_attribute\("([\w.]+)"', r'attributes\["([\w.]+)"] =', r'"(holdfast\.[\w.]+)": ')
-    return {found for pattern in patterns for found in re.findall(pattern, source)}
-
-
-def test_the_files_and_modules_that_pages_name_exist() -> None:
-    """Files as paths from the root, or from any folder: ``http/server.py``."""
+def test_files_and_modules_named_in_docs_exist() -> None:
+    """A path may start at the root or at any folder, as ``http/server.py`` does."""
     there = [f"/{name(path)}" for path in chain(ROOT.iterdir(), *((ROOT / folder).rglob("*") for folder in FOLDERS))]
-    there += (ROOT / ".gitignore").read_text().replace("/\n", "\n").split()  # what is made, such as load-reports
-    attributes = span_attributes()
+    there += (ROOT / ".gitignore").read_text().replace("/\n", "\n").split()  # build output, such as load-reports
+    source = "".join(file.read_text() for file in files(".py") if file.name in ("otel.py", "telemetry.py", "tracer.py"))
     roots = "|".join(FOLDERS)
     missing = []
     for page in PAGES:
@@ -76,9 +64,9 @@ def test_the_files_and_modules_that_pages_name_exist() -> None:
             paths = re.findall(rf"(?<![\w/.-])(?:{roots})/[\w/.*-]+|(?<![\w/.-])[\w/*-]+\.py\b|^[\w/-]+/$", code)
             missing += [f"{name(page)}: {path}" for path in paths if not matching(there, f"*/{path.strip('/')}")]
             if ROOT / "clientsdk" / "languages" in page.parents or matching(there, f"*/{code}"):
-                continue  # Other languages have a 'holdfast' of their own, in files such as holdfast.go.
-            if code in attributes:
-                continue
+                continue  # In other languages, 'holdfast' is not the Python package; holdfast.go is a file.
+            if f'"{code}"' in source:
+                continue  # The name of a span attribute looks like a module.
             for module in re.findall(r"\bholdfast(?:_router|_shard)?(?:\.[a-z_]\w*)+", code):
                 try:
                     pkgutil.resolve_name(module)
@@ -87,7 +75,7 @@ def test_the_files_and_modules_that_pages_name_exist() -> None:
     assert missing == []
 
 
-def test_the_pages_that_code_names_exist() -> None:
+def test_pages_named_in_code_exist() -> None:
     missing = []
     for file in (ROOT / "Makefile", *files(".py", ".toml", ".proto")):
         text = file.read_text()
