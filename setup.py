@@ -24,8 +24,9 @@ COMPILED = {
     """,
     "shard/holdfast_shard": """
         raft/host raft/links raft/log raft/member raft/replica raft/replication raft/segments
-        machine/account machine/backlog machine/claims machine/deadlines machine/expiry machine/lock_table
-        machine/name_index machine/operations machine/rows machine/tree machine/work
+        machine/account machine/acquire machine/backlog machine/claims machine/client_table machine/dispatch
+        machine/expiry machine/lease_table machine/leases machine/lock_table machine/name_index machine/release
+        machine/responses machine/row_table machine/rows machine/timers machine/tree machine/work
     """,
     "router/holdfast_router": """
         admission/limiter

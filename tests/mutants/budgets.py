@@ -50,7 +50,7 @@ MUTANTS = (
     ),
     Mutant(
         "an operation meets deadlines that are not marked", Promise.GATE,
-        patch(Expiry, "mark_what_is_met", lambda self, *given: None), (_BACKLOG,),
+        patch(Expiry, "expire_operands", lambda self, *given: None), (_BACKLOG,),
     ),
     Mutant(
         "an expired hold counts until it is marked", Promise.FREE,

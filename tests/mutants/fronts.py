@@ -21,7 +21,7 @@ from holdfast_router.operations import Caller, locks, sessions
 from holdfast_router.operations.requests import Done
 from holdfast_router.sdk.connection import RetryAbuse
 from holdfast_shard.machine import Lock
-from holdfast_shard.machine.operations import Acquire
+from holdfast_shard.machine.acquire import Acquire
 from holdfast_shard.machine.rows import TOLD, Answer
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -76,7 +76,7 @@ def _tells_and_forgets(self: Acquire, lock: Lock, request: bytes) -> Answer | No
     return answer
 
 
-_AGAIN = Acquire._again
+_AGAIN = Acquire._handle_repeated_request
 _ONCE = FirstAnswers.once
 _ALIKE = Done()
 
@@ -139,7 +139,7 @@ MUTANTS = (
     ),
     Mutant(
         "the first copy of a request takes back what the second was told of", Promise.KEPT,
-        patch(Acquire, "_again", _tells_and_forgets), (_COPIES,),
+        patch(Acquire, "_handle_repeated_request", _tells_and_forgets), (_COPIES,),
     ),
     Mutant(
         "an answer is taken for told when its caller had hung up", Promise.NOTHING_LEFT,

@@ -1,4 +1,4 @@
-"""Bugs of the state machine's clock and entries. Those of its rows are beside its model, in ``tests/shard/machine``."""
+"""Bugs of the state machine's clock and entries. Those of its rows are in ``lock_machine``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 from holdfast.protocol.frames import Answers, Stamped
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.base import BaseMachine
-from holdfast_shard.machine.operations import QUEUED, Operations
+from holdfast_shard.machine.dispatch import Dispatcher
+from holdfast_shard.machine.responses import QUEUED
 from holdfast_shard.machine.rows import Client
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
@@ -59,7 +60,7 @@ def _clock_moves_back(self: BaseMachine, elapsed_ms: int) -> int:
     return self.base_ms + elapsed_ms
 
 
-def _repeats_what_waits(self: Operations, client: Client, stamped: Stamped) -> Answers:
+def _repeats_what_waits(self: Dispatcher, client: Client, stamped: Stamped) -> Answers:
     """The answer of an acquire that waits is not kept: a second copy is carried out again."""
     answers = _OPERATE(self, client, stamped)
     for seq in [seq for seq, answer in client.answers.items() if answer[0] == QUEUED]:
@@ -78,7 +79,7 @@ _APPLY, _OUTER_APPLY, _RESTORE, _OPERATE = (
     BaseMachine._apply,
     BaseMachine.apply,
     LockMachine.restore,
-    Operations.apply,
+    Dispatcher.apply,
 )
 
 MUTANTS = (
@@ -108,7 +109,7 @@ MUTANTS = (
         patch(BaseMachine, "reading_ms", _clock_moves_back), (_MACHINE, Simulation()),
     ),
     Mutant(
-        "pending acquire answered by a retry", Promise.ONCE, patch(Operations, "apply", _repeats_what_waits),
+        "pending acquire answered by a retry", Promise.ONCE, patch(Dispatcher, "apply", _repeats_what_waits),
         (_MACHINE, Simulation()),
     ),
     Mutant(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from math import inf
+from types import SimpleNamespace
 from typing import Any
 
 import holdfast
@@ -32,7 +33,7 @@ from holdfast_shard.machine.work import UNLIMITED, Work
 from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 
 _END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, Claim._done, Hold._fail
-_FINISH, _SESSION, _BEGIN_ENTRY = Marks._finish, LockTable.session, Work.begin_entry
+_FINISH, _SESSION, _BEGIN_ENTRY = Marks.finish, LockTable.session, Work.begin_entry
 
 
 def _nothing(*_: object) -> None:
@@ -65,10 +66,10 @@ async def _releases_if_not_awaited(self: Claim, *, wait: bool = True) -> None:
     await (_DONE(self) if wait else self.release())
 
 
-def _finishes_without_release(self: Marks, *arguments: Any) -> Any:
-    release, self._release = self._release, lambda *_: (0, 0, 0, None)
+def _finishes_without_release(self: Marks, *args: Any, **kwargs: Any) -> Any:
+    release, self._release = self._release, SimpleNamespace(release=lambda *_, **__: (0, 0, 0, None))
     try:
-        return _FINISH(self, *arguments)
+        return _FINISH(self, *args, **kwargs)
     finally:
         self._release = release
 
@@ -143,6 +144,6 @@ MUTANTS = (
         "done(wait=False) only releases", Promise.WORK, patch(Claim, "_done", _releases_if_not_awaited), _DONE_AT_ONCE
     ),
     _mutant(
-        "FINISH keeps the lock", Promise.NOTHING_LEFT, patch(Marks, "_finish", _finishes_without_release), _DONE_AT_ONCE
+        "FINISH keeps the lock", Promise.NOTHING_LEFT, patch(Marks, "finish", _finishes_without_release), _DONE_AT_ONCE
     ),
 )  # fmt: skip

@@ -59,7 +59,7 @@ LISTED = (
     "holdfast.core.session.HOLDS_PAGE_MAX",
     "holdfast.core.session.LOST_REMEMBERED_MAX",
     "holdfast_shard.machine.inspection.HOLDS_PAGE_MAX",
-    "holdfast_shard.machine.lock_table.REMEMBERED_MAX",
+    "holdfast_shard.machine.lease_table.REMEMBERED_MAX",
 )
 """How much of a session one answer lists, as those who ask and those who answer know it."""
 ANSWERED_S = 25.0

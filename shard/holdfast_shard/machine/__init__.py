@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from .base import Control, EntryResult, NewerRelease, ReadBudget, build_entry
-from .lock_table import Observer
-from .locks import Genesis, LockMachine
+from .lock_machine import Genesis, LockMachine
 from .meta import META_GROUP, MetaMachine
+from .row_table import Observer
 from .rows import Lock
 
 Machine = LockMachine | MetaMachine

@@ -11,6 +11,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from holdfast.protocol.changes import AuditFilter, AuditPage, AuditRecord
+from holdfast.protocol.levels import REVOKING
 from holdfast.protocol.limits import AUDIT_ALL_MAX, AUDIT_LOOKED_MAX, AUDIT_PAGE_MAX, AUDIT_TAIL_MAX
 from holdfast.protocol.tenants import OPERATOR, ApiKey, Tenant
 
@@ -103,7 +104,7 @@ class Audit:
         """Under the next seq."""
         number = self.seq = self.seq + 1
         tenant = record.tenant
-        if self._level >= 2:
+        if self._level >= REVOKING:
             number = self.counted.get(tenant, 0) + 1
             if tenant in self.counted:
                 self.counted[tenant] = number
@@ -122,7 +123,7 @@ class Audit:
 
     def _actor_of(self, record: AuditRecord) -> int:
         """Whose memory it takes: the actor's tenant, or whom it is about when the actor's key is gone."""
-        if self._level < 2:
+        if self._level < REVOKING:
             return 0
         return record.actor_tenant if record.actor_tenant >= 0 else record.tenant
 

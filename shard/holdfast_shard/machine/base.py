@@ -29,7 +29,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import READ_BYTES_PER_GROUP_REQUEST_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX
 
-from .deadlines import Timers
+from .timers import Timers
 
 PLAIN_VERSION = 1
 CONTROL_VERSION = 2
@@ -230,15 +230,19 @@ class BaseMachine(ABC):
         self.clock_ms = self.reading_ms(elapsed_ms)
         self._advance(self.clock_ms)
         if control is not None:
-            self._obey(control)
+            self._apply_control(control)
         answers = list(map(self._group_request, group_requests))
         return EntryResult(answers, self._finish())
 
-    def _obey(self, control: Control) -> None:
+    def _apply_control(self, control: Control) -> None:
         while self.level < control.level:
             self.level += 1
             self._raised()
-        if self.level >= 2 and levels.STAMP_MIN <= control.stamp <= levels.STAMP_MAX and control.stamp > self.stamp:
+        if (
+            self.level >= levels.REVOKING
+            and levels.STAMP_MIN <= control.stamp <= levels.STAMP_MAX
+            and control.stamp > self.stamp
+        ):
             self.stamp = control.stamp
             self._lifted()
 

@@ -13,17 +13,20 @@ from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of
 
 from . import work
+from .acquire import Acquire
 from .backlog import Backlog
 from .expiry import Expiry
-from .lock_table import NAMES_PER_STEP, REFUSED, TIMED_OUT, LockTable
+from .lease_table import REFUSED, TIMED_OUT
+from .lock_table import LockTable
 from .name_index import NONE
-from .operations import ASK_AGAIN, BUSY, OK, QUEUED, Acquire, invalid, refused, wrong_name
+from .responses import ASK_AGAIN, BUSY, OK, QUEUED, invalid, refused, wrong_name
+from .row_table import NAMES_PER_STEP
 from .rows import CACHE, EXCLUSIVE, OF_HELD, OFFER, Answer, Client, Hold, Lock, Tenant, Waiter
 from .work import SERVE
 
 
 class Claims:
-    def __init__(self, lock_table: LockTable, owned: bytearray) -> None:
+    def __init__(self, lock_table: LockTable, owned: bytes) -> None:
         self._lock_table = lock_table
         self._owned = owned
         self._acquire = Acquire(lock_table)
@@ -33,12 +36,12 @@ class Claims:
         """How many names the claims of this batch may still look at."""
 
     def claim(
-        self, client: Client, seq: int, slot: int, prefix: str, number: int, token: int, ttl: int, wait: int,
-        options: Options,
+        self, client: Client, seq: int, prefix: str, lease_number: int, ttl: int, wait: int, options: Options,
+        sdk_held: bool,
     ) -> Answer:  # fmt: skip
         """``options.cursor`` has the names, one a line. Without any, the claim is for what is offered."""
         lock_table, tenant = self._lock_table, client.tenant
-        if number or options.mode or options.session or options.request or options.steal or options.reentrant:
+        if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
             return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
         if options.cursor and self.names_left <= 0:
             return ASK_AGAIN
@@ -51,7 +54,7 @@ class Claims:
         if not all(self._owned[slot] for slot in slots):
             return invalid("the names of a claim belong to the group that it is sent to")
         for slot, name in zip(slots, names, strict=True):
-            self._expiry.mark_name(tenant, slot, name)
+            self._expiry.expire_name(tenant, slot, name)
         # Claims that wait come first.
         self.backlog.serve()
         taken: dict[int, Lock] = {}
@@ -60,11 +63,11 @@ class Claims:
             if lock is not None and not lock_table.is_free(lock):
                 taken[at] = lock
             elif not lock_table.work.is_deferred(tenant.number, (SERVE, slot, name)):
-                return self._grant(client, seq, slot, name, token, ttl, options)
+                return self._grant(client, seq, slot, name, ttl, options, sdk_held)
         while not names and (order := tenant.offered.earliest_under(prefix)) != NONE:
             offer = tenant.offers[order]
             if not 0 < offer.until <= lock_table.clock:
-                return self._grant(client, seq, offer.lock.slot, offer.lock.name, token, ttl, options)
+                return self._grant(client, seq, offer.lock.slot, offer.lock.name, ttl, options, sdk_held)
             lock_table.remove_mark(offer)
             lock_table.work.steps_left -= 1
             if lock_table.work.steps_left < 0:
@@ -73,7 +76,7 @@ class Claims:
             return (BUSY, 0, 0, [0, 0, 0, [at for at, lock in taken.items() if self._may_be_unused(lock)]])
         key = "\n".join(["", *sorted(set(names))]) if names else prefix
         unasked = {lock: None for lock in taken.values() if lock.queue is None and not lock_table.is_claimable(lock)}
-        answer = self._queue(client, seq, key, token, ttl, wait, options)
+        answer = self._queue(client, seq, key, ttl, wait, options, sdk_held)
         for lock in unasked if answer[0] == QUEUED else {}:
             lock_table.recall_unused(lock)
         return answer
@@ -84,7 +87,9 @@ class Claims:
             return False
         return lock.holders[0].mode == CACHE or self._lock_table.unsettled(lock) is not None
 
-    def _grant(self, client: Client, seq: int, slot: int, name: str, token: int, ttl: int, options: Options) -> Answer:
+    def _grant(
+        self, client: Client, seq: int, slot: int, name: str, ttl: int, options: Options, sdk_held: bool
+    ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
         if not _has_room(tenant, lock_table.find(tenant, slot, name)):
             lock_table.note_refusal(tenant, OF_HELD)
@@ -92,7 +97,7 @@ class Claims:
         lease = lock_table.open_lease(client, seq, ttl)
         hold = lock_table.grant(lock_table.row(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
         hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
-        hold.flags = SDK_HELD if token > 0 else 0
+        hold.flags = SDK_HELD if sdk_held else 0
         self._take_offer(hold)
         return (OK, hold.token, ttl, name)
 
@@ -102,12 +107,14 @@ class Claims:
             hold.counted = False
             hold.lock.tenant.held -= 1
 
-    def _queue(self, client: Client, seq: int, key: str, token: int, ttl: int, wait: int, options: Options) -> Answer:
+    def _queue(
+        self, client: Client, seq: int, key: str, ttl: int, wait: int, options: Options, sdk_held: bool
+    ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
         if key not in tenant.pools and len(tenant.pools) >= POOLS_MAX:
             return refused(Status.TOO_MANY_WAITERS, POOLS_MAX)
         pool = lock_table.pool(tenant, key)
-        answer = self._acquire.queue(pool, client, None, seq, ttl, wait, options, token > 0)
+        answer = self._acquire.queue(pool, client, None, seq, ttl, wait, options, sdk_held)
         if answer[0] == QUEUED:
             assert pool.queue is not None
             pool.queue[client.number, seq].order = tenant.next_order()
@@ -117,7 +124,7 @@ class Claims:
     def _serve_name(self, tenant: Tenant, slot: int, name: str) -> None:
         """Give a name, if it is free, to the oldest claim that can have it. Older claims end."""
         lock_table, budget = self._lock_table, self._lock_table.work
-        self._expiry.mark_name(tenant, slot, name)
+        self._expiry.expire_name(tenant, slot, name)
         lock = lock_table.find(tenant, slot, name)
         if lock is not None and not lock_table.is_free(lock):
             return

@@ -6,11 +6,13 @@ from bisect import bisect_right
 from collections import deque
 from typing import Final
 
+from holdfast.protocol.levels import REVOKING
 from holdfast.protocol.limits import SESSION_ID_BYTES
 
-from .deadlines import NEVER, Timed
-from .lock_table import EXPIRED, TIMED_OUT, LockTable
+from .lease_table import EXPIRED, TIMED_OUT
+from .lock_table import LockTable
 from .rows import Client, Hold, Lease, Lock, LockDelay, Mark, Session, Tenant, Waiter
+from .timers import NEVER, Timed
 
 FREED_PER_TURN: Final = 50
 """Holds and waiters of one tenant that are freed before it is the next one's turn."""
@@ -22,7 +24,7 @@ class Expiry:
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
 
-    def mark(self, due: list[Timed]) -> None:
+    def expire(self, due: list[Timed]) -> None:
         """Handle deadlines that have passed. Nothing passes on before all of them are marked."""
         lock_table = self._lock_table
         opened: list[Lock] = []
@@ -33,9 +35,9 @@ class Expiry:
             if isinstance(item, Lease):
                 leases.append(item)
             elif isinstance(item, Hold):
-                self._mark_hold(item)
+                self._expire_hold(item)
             elif isinstance(item, Waiter):
-                self._mark_waiter(item)
+                self._expire_waiter(item)
             elif isinstance(item, Lock):
                 opened.append(item)
             elif isinstance(item, Mark):
@@ -59,16 +61,16 @@ class Expiry:
             else:
                 self._remove_tenant(tenant)
 
-    def mark_what_is_met(self, client: Client, slot: int, name: str, number: int, session: bytes) -> None:
+    def expire_operands(self, client: Client, slot: int, name: str, number: int, session: bytes) -> None:
         """Handle the passed deadlines of what an operation names, ahead of the tenant's other deadlines."""
         lock_table = self._lock_table
         # Whatever its incarnation: a SEAL names one that the session does not have yet.
         for lease in (client.leases.get(number), lock_table.session(client.tenant, session[:SESSION_ID_BYTES])):
             if lease is not None:
                 lock_table.end_if_due(lease)
-        self.mark_name(client.tenant, slot, name)
+        self.expire_name(client.tenant, slot, name)
 
-    def mark_name(self, tenant: Tenant, slot: int, name: str) -> None:
+    def expire_name(self, tenant: Tenant, slot: int, name: str) -> None:
         """End the name's lock delay and remove its marks, as far as their time is over. The row may go with them."""
         lock_table = self._lock_table
         lock = lock_table.find(tenant, slot, name) if tenant.is_strained else None
@@ -105,7 +107,7 @@ class Expiry:
         else:
             lock_table.watch_gone(tenant, tenant.seen)
 
-    def _mark_hold(self, hold: Hold) -> None:
+    def _expire_hold(self, hold: Hold) -> None:
         lease, tenant = hold.lease, hold.lock.tenant
         tenant.work += 1
         if hold.counted and not lease.dead:
@@ -114,7 +116,7 @@ class Expiry:
                 lease.uncounted_holds += 1
         self._lock_table.over(hold)
 
-    def _mark_waiter(self, waiter: Waiter) -> None:
+    def _expire_waiter(self, waiter: Waiter) -> None:
         lease, tenant = waiter.lease, waiter.lock.tenant
         tenant.work += 1
         if not lease.dead and not lease.revoked:
@@ -143,7 +145,9 @@ class Expiry:
             for number in numbers[first:] + numbers[:first]:
                 before = lock_table.budget
                 # At level 1 there is one queue, and its turn lasts as long as the budget.
-                self._free(lock_table.unfreed[number], max(before - FREED_PER_TURN, 0) if lock_table.level >= 2 else 0)
+                self._free(
+                    lock_table.unfreed[number], max(before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING else 0
+                )
                 if not lock_table.unfreed[number]:
                     del lock_table.unfreed[number]
                 if lock_table.budget < before:
@@ -159,7 +163,7 @@ class Expiry:
                 if not self._drain(item, left):
                     return
             elif isinstance(item, Hold):
-                if self._lock_table.hold_of(item.lock, item.token) is item:
+                if item.lock.hold_of(item.token) is item:
                     self._free_hold(item)
             elif item.lock.queue is not None and item.lock.queue.get((item.lease.client.number, item.seq)) is item:
                 self._end_ticket(item, TIMED_OUT)

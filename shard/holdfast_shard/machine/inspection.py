@@ -26,7 +26,7 @@ from holdfast.protocol.frames import (
     TicketRow,
     WaiterView,
 )
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED, REVOKING
 from holdfast.protocol.limits import (
     CONTENDED_SHOWN_MAX,
     CONTENTION_MS,
@@ -43,7 +43,7 @@ from holdfast.protocol.limits import (
 from .account import TRIED
 from .base import ReadBudget
 from .lock_table import LockTable
-from .operations import ASK_AGAIN
+from .responses import ASK_AGAIN
 from .rows import CACHE, PERMITS, POOLS, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session, Tenant, Waiter
 
 WHY = ("free", "queued", "stolen")
@@ -223,7 +223,7 @@ class Inspection:
 
     def _check(self, tenant: Tenant, slot: int, name: str, token: int) -> Answer:
         lock = self._lock_table.find(tenant, slot, name)
-        hold = None if lock is None else self._lock_table.hold_of(lock, token)
+        hold = None if lock is None else lock.hold_of(token)
         if lock is None or hold is None or self._lock_table.is_over(hold):
             return (int(Status.NOT_HELD), 0, 0, None)
         if isinstance(hold, DelegatedHold):
@@ -282,7 +282,7 @@ class Inspection:
         lost = [
             (name, token, reason)
             for since, name, token, reason in (lease.lost if isinstance(lease, Session) else ())
-            if self._lock_table.level >= 2 or since >= clock - ENDED_REASON_MS
+            if self._lock_table.level >= REVOKING or since >= clock - ENDED_REASON_MS
         ]
         waiting = [waiter.seq for waiter in lease.waiters()[:HOLDS_PAGE_MAX]]
         budget.rows_left -= lease.size() + len(lost)

@@ -7,18 +7,19 @@ A client's row outlives what it held by ten minutes, a tenant's stays until it i
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from itertools import islice
-from typing import Final, Protocol
+from typing import Final
 
-from holdfast.protocol.frames import SDK_HELD, Event, EventKind, QuotaShare, Reason
-from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, TOKENS_PER_SECOND_BITS
-from holdfast.protocol.limits import ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, SESSION_ID_BYTES, SETTLE_MS_MAX, SLOTS
+from holdfast.protocol.frames import SDK_HELD, EventKind, QuotaShare
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, REVOKING, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX
 
 from . import work
 from .account import Account
-from .deadlines import NEVER, GroupTimers
-from .request_ids import RequestIds
+from .client_table import CLIENT_BUCKETS, ClientTable, SnapshotObserver, bucket_of
+from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, REMEMBERED_MAX, TIMED_OUT, LeaseTable
+from .row_table import Observer, Table
 from .rows import (
     CACHE,
     EXCLUSIVE,
@@ -34,7 +35,6 @@ from .rows import (
     Lease,
     Lock,
     LockDelay,
-    Mark,
     Revocation,
     Session,
     Tenant,
@@ -42,194 +42,25 @@ from .rows import (
 )
 from .work import PASS_ON, RECALL, Span, Work, widened
 
-CANCELLED: Final = int(Reason.CANCELLED)
-EXPIRED: Final = int(Reason.EXPIRED)
-RELEASED: Final = int(Reason.RELEASED)
-TIMED_OUT: Final = int(Reason.TIMED_OUT)
-REFUSED: Final = int(Reason.REFUSED)
+__all__ = [
+    "CANCELLED", "CLIENT_BUCKETS", "EXPIRED", "REFUSED", "RELEASED", "REMEMBERED_MAX", "TIMED_OUT",
+    "TOKENS_AHEAD_PER_MS", "ClientTable", "Keeper", "LockTable", "Observer", "Table", "bucket_of",
+]  # fmt: skip
 
-Table = dict[int, dict[str, Lock]]
-"""Tenant number -> name -> row."""
-
-_SLOT_NUMBERS: Final = tuple(range(POOLS + 1))
-"""One object for each, however many rows have it."""
-
+Keeper = SnapshotObserver
+"""The name of ``SnapshotObserver`` in earlier releases."""
 
 TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
 """So fast, at most, do ranges of delegated holds use up a tenant's tokens: half of what a second has room for."""
 
-NAMES_PER_STEP: Final = 16
-"""So many names of a pool are forgotten for the price of freeing one waiter."""
 
-CLIENT_BUCKETS: Final = 256
-REMEMBERED_MAX = 1000  # no Final: as FREED_PER_ENTRY_MAX
-"""Reasons of lost holds or ended leases kept for one lease or client, whatever their age."""
-
-
-def bucket_of(tenant: int, client: int) -> int:
-    """Of the tenant's client. Most tenants have few clients, whose numbers are low: they are not to share a bucket."""
-    return (tenant + client) % CLIENT_BUCKETS
-
-
-class Keeper(Protocol):
-    """A snapshot under way: told of each row just before it is changed, added or removed."""
-
-    def lock(self, tenant: int, slot: int, name: str) -> None: ...
-    def client(self, client: Client) -> None: ...
-    def session(self, session: Session) -> None: ...
-
-
-class ClientTable:
-    def __init__(self, clock: int, level: int, stamp: int) -> None:
-        self.clock = clock
-        self.level = level
-        """As of the machine."""
-        self.stamp = stamp
-        self.lifted_ms = 0
-        """The clock when the stamp came, or later; at level 2 not known."""
-        self.timers = GroupTimers()
-        self.tenants: dict[int, Tenant] = {}
-        self.clients: list[dict[tuple[int, int], Client]] = [{} for _ in range(CLIENT_BUCKETS)]
-        """By tenant and number."""
-        self.sessions: dict[int, dict[bytes, Session]] = {}
-        """Tenant number -> session id -> its part here. Invariant: living leases only."""
-        self.keeper: Keeper | None = None
-        self.noteworthy: set[int] = set()
-        """The machine's."""
-
-    # Tenants.
-
-    def tenant(self, number: int) -> Tenant:
-        found = self.tenants.get(number)
-        if found is None:
-            found = self.tenants[number] = Tenant(number, self.stamp, self.timers)
-        return found
-
-    def lift(self, stamp: int) -> None:
-        """Tokens and client numbers go on above ``stamp``, those of later tenants too."""
-        self.stamp = stamp
-        if self.level >= DELEGATING:
-            self.lifted_ms = self.clock
-        for tenant in self.tenants.values():
-            tenant.lift(stamp)
-
-    def allot(self, quota_share: QuotaShare) -> None:
-        tenant = self.tenant(quota_share.tenant)
-        tenant.allot(quota_share)
-        self.noteworthy.add(tenant.number)
-        if tenant.is_gone and tenant.bucket is None:
-            # Kept for as long as a late word of it may come, so that none finds counters that begin anew.
-            self.watch_gone(tenant, self.clock)
-
-    def watch_gone(self, tenant: Tenant, seen: int) -> None:
-        tenant.seen = seen
-        tenant.timers.add(tenant, tenant.due_key()[0])
-
-    def forget_tenant(self, tenant: Tenant) -> None:
-        """It is gone, and nothing of it is left."""
-        del self.tenants[tenant.number]
-        self.sessions.pop(tenant.number, None)
-        self.noteworthy.discard(tenant.number)
-
-    def note_refusal(self, tenant: Tenant, resource: int) -> None:
-        """The tenant's share of ``resource`` is used up here: more of it may lie unused in another group."""
-        tenant.refused[resource] += 1
-        tenant.account.refusals[resource] += 1
-        self.noteworthy.add(tenant.number)
-
-    # Clients.
-
-    def client(self, tenant: int, number: int) -> Client | None:
-        return self.clients[bucket_of(tenant, number)].get((tenant, number))
-
-    def session(self, tenant: Tenant, session: bytes) -> Session | None:
-        """Find the living part of a session, whichever client opened it.
-
-        ``session`` is its id, followed by its incarnation if the operation is meant for no other session of that id."""
-        part = self.sessions.get(tenant.number, {}).get(session[:SESSION_ID_BYTES])
-        if part is None or session[SESSION_ID_BYTES:] not in (b"", part.incarnation):
-            return None
-        return part
-
-    def register(self, tenant: Tenant) -> Client:
-        tenant.last_client += 1
-        client = Client(tenant.last_client, tenant, self.clock)
-        self.touch_client(client)
-        self.put_client(client)
-        return client
-
-    def put_client(self, client: Client) -> None:
-        tenant = client.tenant.number
-        self.clients[bucket_of(tenant, client.number)][(tenant, client.number)] = client
-        client.tenant.clients += 1
-        client.tenant.timers.add(client, client.due_key()[0])
-
-    def forget_client(self, client: Client) -> None:
-        """It has no lease, and has not been heard of for long."""
-        self.touch_client(client)
-        tenant = client.tenant.number
-        del self.clients[bucket_of(tenant, client.number)][(tenant, client.number)]
-        client.tenant.clients -= 1
-        if not client.tenant.clients:
-            # All records have expired: a client is remembered for at least as long as its requests.
-            client.tenant.request_ids = RequestIds()
-
-    def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
-        """Why the lease or ticket ``number`` ended otherwise than its owner said."""
-        self.touch_client(client)
-        ended = client.ended
-        ended.pop(number, None)
-        ended[number] = (self.clock, reason, text)
-        while len(ended) > REMEMBERED_MAX or next(iter(ended.values()))[0] < self.clock - ENDED_REASON_MS:
-            del ended[next(iter(ended))]
-
-    # Before a change, for a snapshot under way.
-
-    def touch_client(self, client: Client) -> None:
-        if self.keeper is not None:
-            self.keeper.client(client)
-
-    def touch_lease(self, lease: Lease) -> None:
-        """Plain leases are written with their lock, and sessions in rows of their own. A lease that changes may be
-        about to leave its client, so that is due too."""
-        if self.keeper is not None:
-            self.keeper.client(lease.client)
-            if isinstance(lease, Session):
-                self.keeper.session(lease)
-            elif lease.only is not None:
-                self.touch(lease.only.lock)
-
-    def touch(self, lock: Lock) -> None:
-        if self.keeper is not None:
-            self.keeper.lock(lock.tenant.number, lock.slot, lock.name)
-
-
-class Observer(Protocol):
-    """Somebody outside who is told of locks that look different now. No part of the state, and none of its business."""
-
-    def touched(self, lock: Lock) -> None: ...
-
-
-class LockTable(ClientTable):
+class LockTable(LeaseTable):
     def __init__(self, clock: int = 0, level: int = NEWEST, stamp: int = 0) -> None:
         super().__init__(clock, level, stamp)
-        self.tables: list[Table] = [{} for _ in _SLOT_NUMBERS]
-        self.unfreed: dict[int, deque[Lease | Hold | Waiter]] = {}
-        """Over, and still to be freed, by tenant (at level 1 all under 0): dead leases, holds and waiters whose
-        deadline has passed, and sessions that are being ended, for their waiters. What was freed meanwhile may still
-        stand here, which decides nothing."""
         self.handed_over: dict[tuple[int, int, int], Hold] = {}
         """What sessions hold that others acquired for them, by (tenant, client, seq) of that acquire; as their
         ``origins`` say."""
-        self.served = 0
-        """The tenant of which something was freed last: the next one is next."""
-        self.budget = 0
-        """Holds and waiters whose time is over that this entry may still free; the rest waits for the next."""
         self.work = Work()
-        self.unshown: deque[list[Hold]] = deque()
-        """Holds of revoked sessions of which the observer has not been told yet. No part of the state."""
-        self.events: list[Event] = []
-        self.observer: Observer | None = None
         self.caller = ""
         """Of the operation that is being applied."""
         # All three are empty between entries. To serve them at once would remove rows that an operation still uses.
@@ -249,19 +80,6 @@ class LockTable(ClientTable):
         self.woken.pop(place, None)
         self.woken[place] = None
 
-    def show(self, lock: Lock) -> None:
-        """The lock looks different now, or is about to. What runs by itself (ages, remaining times) is not told."""
-        if self.observer is not None and lock.slot != POOLS:
-            self.observer.touched(lock)
-
-    def show_unshown(self, count: int) -> None:
-        while self.unshown and count > 0:
-            holds = self.unshown[0]
-            count -= 1
-            self.show(holds.pop().lock)
-            if not holds:
-                self.unshown.popleft()
-
     def rise(self) -> None:
         """The state is one level higher now."""
         self.level += 1
@@ -275,7 +93,7 @@ class LockTable(ClientTable):
                 for lease in sessions.values():
                     self.touch_lease(lease)
                     lease.forgotten = lease.lost[0][0] - 1 if lease.lost else lease.change
-        if self.level != 2:
+        if self.level != REVOKING:
             return
         over, self.unfreed = self.unfreed, {}
         for queue in over.values():
@@ -287,16 +105,6 @@ class LockTable(ClientTable):
                     self.touch_lease(lease)
                     # Of each it is not known any more which change it was.
                     lease.lost = [(lease.change, name, token, reason) for _, name, token, reason in lease.lost]
-
-    def over(self, item: Lease | Hold | Waiter) -> None:
-        """To be freed when it is its tenant's turn."""
-        number = 0
-        if self.level >= 2:
-            number = item.client.tenant.number if isinstance(item, Lease) else item.lock.tenant.number
-        queue = self.unfreed.get(number)
-        if queue is None:
-            queue = self.unfreed[number] = deque()
-        queue.append(item)
 
     # Quotas: delegated holds that nobody uses make room.
 
@@ -325,217 +133,7 @@ class LockTable(ClientTable):
         super().forget_tenant(tenant)
         self.work.deferred.pop(tenant.number, None)
 
-    # Leases.
-
-    def open_lease(self, client: Client, seq: int, ttl: int) -> Lease:
-        """A plain lease; its client's piece has been touched by the batch."""
-        lease = Lease(client, seq, self.clock + ttl)
-        client.leases[seq] = lease
-        client.tenant.timers.add(lease, lease.deadline)
-        return lease
-
-    def open_session(self, client: Client, number: int, session: bytes, ttl: int, metadata: bytes) -> None:
-        lease = Session(client, number, session, ttl, self.clock + ttl)
-        lease.metadata = metadata
-        client.leases[number] = lease
-        client.tenant.sessions += 1
-        self.sessions.setdefault(client.tenant.number, {})[session] = lease
-        client.tenant.timers.add(lease, lease.deadline)
-
-    def note_keeper(self, hold: Hold, client: Client) -> None:
-        """``client`` is about to extend the lease of the hold, by its token."""
-        if hold.lease.client is client:
-            hold.kept = None
-        elif hold.flags & SDK_HELD:
-            kept = hold.kept
-            until = kept[1] if kept is not None and kept[0] == client.number else hold.lease.deadline
-            hold.kept = (client.number, until)
-
-    def extend(self, lease: Lease, ttl: int) -> None:
-        self.touch_lease(lease)
-        if isinstance(lease, Session):
-            lease.ttl = ttl
-        self._postpone(lease, self.clock + ttl)
-
-    def _postpone(self, lease: Lease, deadline: int) -> None:
-        if deadline > lease.deadline:
-            lease.deadline = deadline
-            lease.client.tenant.timers.postpone(lease, deadline)
-
-    def revoke_session(self, lease: Session, reason: int, text: str) -> None:
-        """Another ends the session: it is told, and ends at the last deadline it was told. It awaits nothing more."""
-        self.touch_lease(lease)
-        self._count_out_waiters(lease)
-        lease.revoked, lease.text = reason, text
-        if self.observer is not None and lease.held:
-            self.unshown.append(list(lease.held.values()))
-        lease.change += 1
-        self._tell(lease, EventKind.LOST, 0, "", 0, 0, reason, text)
-        if lease.waiting:
-            self.over(lease)
-
-    def end_lease(self, lease: Lease, reason: int, text: str = "") -> None:
-        """Mark: from here on the lease holds nothing. What it held is freed by ``Expiry.settle``."""
-        assert not lease.dead, "a lease ends once"
-        self.touch_lease(lease)
-        tenant = lease.client.tenant
-        tenant.work += 1
-        if isinstance(lease, Session):
-            tenant.held -= len(lease.held) - lease.uncounted_holds
-        elif isinstance(lease.only, Hold) and lease.only.uses_quota:
-            tenant.held -= 1
-        if not lease.revoked:
-            self._count_out_waiters(lease)
-        lease.dead = reason
-        tenant.timers.discard(lease)
-        if isinstance(lease, Session):
-            self._remove_session(lease, reason, text)
-        elif isinstance(lease.only, Hold) and lease.only.revocation is not None:
-            lease.dead = lease.only.revocation.reason
-        self.over(lease)
-
-    def end_if_due(self, lease: Lease) -> None:
-        """Mark a lease whose deadline has passed, if the budget of deadlines has not reached it yet."""
-        if lease.deadline <= self.clock and not lease.dead:
-            self.end_lease(lease, lease.revoked or EXPIRED)
-
-    def _count_out_waiters(self, lease: Lease) -> None:
-        if isinstance(lease, Session):
-            lease.client.tenant.waiters -= len(lease.waiting) - lease.uncounted_waiters
-        elif isinstance(lease.only, Waiter) and lease.only.uses_quota:
-            lease.client.tenant.waiters -= 1
-
-    def _remove_session(self, lease: Session, reason: int, text: str) -> None:
-        lease.client.tenant.sessions -= 1
-        del self.sessions[lease.client.tenant.number][lease.session]
-        if reason == RELEASED:
-            return
-        told, lease.text = lease.revoked, text or lease.text
-        self.remember(lease.client, lease.number, reason, lease.text)
-        if not told:
-            lease.change += 1
-            self._tell(lease, EventKind.LOST, 0, "", 0, 0, reason, lease.text)
-
-    def remove_lease(self, lease: Lease) -> None:
-        """The lease has nothing left: its row goes."""
-        client = lease.client
-        self.touch_lease(lease)
-        client.tenant.timers.discard(lease)
-        del client.leases[lease.number]
-        client.seen = self.clock
-
-    # Rows.
-
-    def find(self, tenant: Tenant, slot: int, name: str) -> Lock | None:
-        if slot >= SLOTS:
-            return None
-        names = self.tables[slot].get(tenant.number)
-        return None if names is None else names.get(name)
-
-    def row(self, tenant: Tenant, slot: int, name: str) -> Lock:
-        """The name's row, made when there is none. The caller may change it."""
-        if self.keeper is not None:
-            self.keeper.lock(tenant.number, slot, name)
-        table = self.tables[slot]
-        names = table.get(tenant.number)
-        if names is None:
-            names = table[tenant.number] = {}
-        lock = names.get(name)
-        if lock is None:
-            lock = names[name] = Lock(tenant, _SLOT_NUMBERS[slot], name)
-        return lock
-
-    def pool(self, tenant: Tenant, key: str) -> Lock:
-        """The row at which claims wait, made when there is none."""
-        pool = self.row(tenant, POOLS, key)
-        if key not in tenant.pools:
-            tenant.add_pool(pool)
-        return pool
-
-    def is_free(self, lock: Lock) -> bool:
-        return lock.held is None and lock.queue is None and not lock.is_closed
-
-    def is_claimable(self, lock: Lock) -> bool:
-        """Whether the name is offered, or a claim waits for it."""
-        return lock.name in lock.tenant.wanted or (lock.marks is not None and OFFER in lock.marks)
-
-    def drop_if_free(self, lock: Lock) -> None:
-        """A free lock without marks leaves no row."""
-        if not self.is_free(lock):
-            return
-        if lock.slot == POOLS:
-            lock.tenant.remove_pool(lock)
-            if self.level >= HARDENED:
-                self.budget -= lock.name.count("\n") // NAMES_PER_STEP
-        if lock.marks is not None:
-            return
-        table = self.tables[lock.slot]
-        names = table[lock.tenant.number]
-        del names[lock.name]
-        if not names:
-            del table[lock.tenant.number]
-
-    # Marks.
-
-    def add_mark(self, mark: Mark) -> None:
-        lock = mark.lock
-        if lock.marks is None:
-            lock.marks = {}
-        lock.marks[mark.kind] = mark
-        lock.tenant.held += 1
-        lock.tenant.timers.add(mark, mark.until or NEVER)
-        self.show(lock)
-
-    def raise_mark(self, mark: Mark, value: int, until: int) -> None:
-        """Its life never gets shorter: an earlier caller relies on it."""
-        self.touch(mark.lock)
-        if value != mark.value:
-            self.show(mark.lock)
-        mark.value = value
-        if mark.until and (until > mark.until or not until):
-            mark.until = until
-            mark.lock.tenant.timers.postpone(mark, until or NEVER)
-
-    def remove_mark(self, mark: Mark) -> None:
-        lock = mark.lock
-        assert lock.marks is not None
-        self.touch(lock)
-        lock.tenant.timers.discard(mark)
-        self._unlist(mark)
-        del lock.marks[mark.kind]
-        lock.marks = lock.marks or None
-        lock.tenant.work += 1
-        lock.tenant.held -= 1
-        # Only a claim's hold relies on its offer, and that is exclusive.
-        for hold in lock.holders[:1] if mark.kind == OFFER else []:
-            if not hold.counted and hold.mode != CACHE:
-                hold.counted = True
-                if hold.uses_quota:
-                    lock.tenant.held += 1
-                    if isinstance(hold.lease, Session):
-                        hold.lease.uncounted_holds -= 1
-        self.show(lock)
-        self.drop_if_free(lock)
-
-    def enlist(self, offer: Mark, order: int) -> None:
-        """Claims get the name after those that were free before."""
-        self.touch(offer.lock)
-        offer.order = order
-        offer.lock.tenant.offers[order] = offer
-        offer.lock.tenant.offered.add((offer.lock.name, order))
-
-    def _unlist(self, offer: Mark | None) -> None:
-        if offer is None or not offer.order:
-            return
-        self.touch(offer.lock)
-        del offer.lock.tenant.offers[offer.order]
-        offer.lock.tenant.offered.remove((offer.lock.name, offer.order))
-        offer.order = 0
-
     # Holds.
-
-    def hold_of(self, lock: Lock, token: int) -> Hold | None:
-        return lock.hold_of(token)
 
     def grant(self, lock: Lock, lease: Lease, seq: int, mode: int, permits: int) -> Hold:
         tenant = lock.tenant
@@ -585,7 +183,7 @@ class LockTable(ClientTable):
         hold.answer_until = self.clock + SETTLE_MS_MAX
         del lock.tenant.delegated[hold]
         lock.tenant.work += 1
-        self._tell(lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
+        self._emit(lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
 
     def unsettled(self, lock: Lock) -> DelegatedHold | None:
         """What has the lock, if its client is still to say who uses it: until then nobody is told anything of it."""
@@ -613,6 +211,15 @@ class LockTable(ClientTable):
                 self.end_ticket(waiter, TIMED_OUT)
         return settled
 
+    def note_renewer(self, hold: Hold, client: Client) -> None:
+        """``client`` is about to extend the lease of the hold, by its token."""
+        if hold.lease.client is client:
+            hold.kept = None
+        elif hold.flags & SDK_HELD:
+            kept = hold.kept
+            until = kept[1] if kept is not None and kept[0] == client.number else hold.lease.deadline
+            hold.kept = (client.number, until)
+
     def hand_over(self, hold: Hold, session: Session) -> None:
         """The hold of a plain lease becomes the session's, and is no ticket any more. It ends no sooner than before:
         somebody may count on it."""
@@ -621,7 +228,7 @@ class LockTable(ClientTable):
         self.touch_lease(session)
         lease.detach(hold)
         self.remove_lease(lease)
-        if self.level >= 2:
+        if self.level >= REVOKING:
             self.note_origin(session, hold, (lease.client.number, hold.seq))
         hold.lease, hold.seq, hold.kept = session, 0, None
         self._postpone(session, lease.deadline)
@@ -639,11 +246,13 @@ class LockTable(ClientTable):
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         """End a hold; the lock is not yet passed on."""
         lock, lease = hold.lock, hold.lease
-        self.touch(lock)
-        self.touch_lease(lease)
-        lock.forget_request(hold)
-        if hold.request and reason != CANCELLED:  # no caller has heard of a cancelled hold, so it may try again
-            self._remember_request(hold)
+        if self.snapshot_observer is not None:
+            self.touch(lock)
+            self.touch_lease(lease)
+        if hold.request:
+            lock.forget_request(hold)
+            if reason != CANCELLED:  # No caller has learned of a cancelled hold, so the request may be retried.
+                self._remember_request(hold)
         lock.remove(hold)
         if isinstance(hold, DelegatedHold):
             lock.tenant.delegated.pop(hold, None)
@@ -709,33 +318,6 @@ class LockTable(ClientTable):
         """End a lock delay before its time."""
         lock.delay = None
         lock.tenant.timers.discard(lock)
-
-    def lose(self, hold: Hold, reason: int, text: str = "") -> None:
-        """Tell a holder that its hold is gone or going. A cacher is not told: what it has ends within a second."""
-        if hold.mode == CACHE:
-            return
-        lease = hold.lease
-        self.touch_lease(lease)
-        lease.change += 1
-        if isinstance(lease, Session):
-            lost = lease.lost
-            lost.append((lease.change if self.level >= 2 else self.clock, hold.lock.name, hold.token, reason))
-            if len(lost) > REMEMBERED_MAX or (self.level < 2 and lost[0][0] < self.clock - ENDED_REASON_MS):
-                self._forget_losses(lease, 1)
-        else:
-            self.remember(lease.client, lease.number, reason, text)
-        self._tell(lease, EventKind.LOST, hold.seq, hold.lock.name, hold.token, 0, reason, text)
-
-    def acknowledge(self, lease: Session, change: int) -> None:
-        """Its owner knows of all that it lost up to ``change``; its row has been touched."""
-        lost = lease.lost
-        if lost and lost[0][0] <= change:
-            self._forget_losses(lease, sum(row[0] <= change for row in lost))
-
-    def _forget_losses(self, lease: Session, count: int) -> None:
-        if self.level >= HARDENED:
-            lease.forgotten = max(lease.forgotten, lease.lost[count - 1][0])
-        del lease.lost[:count]
 
     def revoke(self, hold: Hold, reason: int, text: str, until: int = 0) -> None:
         """The hold is not extended any more and ends at the last deadline its holder was told, ``until`` if that was
@@ -813,7 +395,7 @@ class LockTable(ClientTable):
                 if isinstance(hold, DelegatedHold):
                     self.recall(hold)
                 return
-            self._tell(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
+            self._emit(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
         self.work.charge_crowd(lock.tenant, len(lock.holders), 1)
 
     def is_void(self, waiter: Waiter) -> bool:
@@ -857,7 +439,7 @@ class LockTable(ClientTable):
             lease.change += 1
             self.remember(lease.client, waiter.seq, reason)
             name = waiter.lock.name if waiter.lock.slot != POOLS else ""
-            self._tell(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason)
+            self._emit(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason)
         if not lease.session:
             self.remove_lease(lease)
 
@@ -939,19 +521,9 @@ class LockTable(ClientTable):
         lock.tenant.account.note_wait(self.clock - waiter.asked)
         hold.metadata, hold.lock_delay = waiter.metadata, waiter.lock_delay
         hold.why, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
-        hold.flags = SDK_HELD if waiter.believed else 0
+        hold.flags = SDK_HELD if waiter.sdk_held else 0
         lock.note_request(hold)
         lease.change += 1
         deadline = lease.deadline - waiter.asked
-        self._tell(lease, EventKind.GRANTED, waiter.seq, lock.name, hold.token, deadline, 0)
+        self._emit(lease, EventKind.GRANTED, waiter.seq, lock.name, hold.token, deadline, 0)
         return hold
-
-    def _tell(
-        self, lease: Lease, kind: int, seq: int, name: str, token: int, deadline: int, reason: int, text: str = ""
-    ) -> None:
-        client = lease.client
-        event = Event(
-            client.tenant.number, client.number, int(kind), seq, lease.number, name, token, deadline, lease.change,
-            int(reason), text,
-        )  # fmt: skip
-        self.events.append(event)

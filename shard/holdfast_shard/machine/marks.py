@@ -4,46 +4,36 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.protocol.frames import Kind, MarkKind, Options, Status
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.frames import MarkKind, Status
 from holdfast.protocol.limits import DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
 from holdfast.protocol.names import prefixes_of
 
 from .lock_table import LockTable
-from .operations import ASK_AGAIN, BUSY, CHANGED, DONE, NOT_HELD, OK, Handler, invalid, refused, wrong_name
+from .release import Release
+from .responses import ASK_AGAIN, BUSY, CHANGED, DONE, NOT_HELD, OK, invalid, refused, wrong_name
 from .rows import CACHE, OF_HELD, OFFER, Answer, Client, DelegatedHold, Hold, Lock, Mark
 
 WINDOW: Final = int(MarkKind.WINDOW)
 
 
 class Marks:
-    def __init__(self, lock_table: LockTable, release: Handler) -> None:
+    def __init__(self, lock_table: LockTable, release: Release) -> None:
         self._lock_table = lock_table
         self._release = release
-        self.handlers: dict[int, Handler] = {
-            int(Kind.MARK): self._mark,
-            int(Kind.WITHDRAW): self._withdraw,
-            int(Kind.UNMARK): self._unmark,
-        }
-        if lock_table.level >= HARDENED:
-            self.handlers[int(Kind.FINISH)] = self._finish
 
-    def _mark(
-        self, client: Client, seq: int, slot: int, name: str, kind: int, value: int, ttl: int, wait: int,
-        options: Options,
-    ) -> Answer:  # fmt: skip
+    def mark(self, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
-        wrong = wrong_name(name) or _wrong_mark(name, kind, value, ttl)
+        wrong = wrong_name(name) or _wrong_mark(name, mark_kind, value, ttl)
         if wrong is not None:
             return wrong
-        if kind == OFFER:
+        if mark_kind == OFFER:
             # Whoever holds the name by now may have missed what it is offered for.
             value = tenant.last_token
         until = lock_table.clock + ttl if ttl else 0
         lock = lock_table.find(tenant, slot, name)
-        mark = None if lock is None else lock.mark(kind)
+        mark = None if lock is None else lock.mark(mark_kind)
         if mark is not None:
-            if value < mark.value or (value == mark.value and kind == WINDOW):
+            if value < mark.value or (value == mark.value and mark_kind == WINDOW):
                 return (BUSY, mark.value, 0, None)
             lock_table.raise_mark(mark, value, until)
             return DONE
@@ -51,16 +41,13 @@ class Marks:
             lock_table.note_refusal(tenant, OF_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
         lock = lock_table.row(tenant, slot, name)
-        lock_table.add_mark(Mark(lock, kind, value, until))
-        if kind == OFFER:
+        lock_table.add_mark(Mark(lock, mark_kind, value, until))
+        if mark_kind == OFFER:
             lock_table.recall_unused(lock)
             lock_table.wake(lock)
         return (OK, 1, 0, None)
 
-    def _withdraw(
-        self, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
-        options: Options,
-    ) -> Answer:  # fmt: skip
+    def withdraw(self, client: Client, slot: int, name: str, token: int) -> Answer:
         """With a token, the holder says that the work is done. An offer that came after the grant stays."""
         lock_table = self._lock_table
         lock = lock_table.find(client.tenant, slot, name)
@@ -76,15 +63,12 @@ class Marks:
         lock_table.remove_mark(offer)
         return DONE
 
-    def _finish(
-        self, client: Client, seq: int, slot: int, name: str, kind: int, token: int, ttl: int, window: int,
-        options: Options,
-    ) -> Answer:  # fmt: skip
+    def finish(self, client: Client, slot: int, name: str, token: int, mark_kind: int, window: int, ttl: int) -> Answer:
         """Record the window or withdraw the offer, and release the hold. Do neither if the token holds nothing."""
         lock_table = self._lock_table
-        if kind not in (WINDOW, OFFER):
-            return invalid(f"the kind of mark to finish must be {WINDOW} or {OFFER}, got {kind}")
-        wrong = wrong_name(name) or (_wrong_mark(name, kind, window, ttl) if kind == WINDOW else None)
+        if mark_kind not in (WINDOW, OFFER):
+            return invalid(f"the kind of mark to finish must be {WINDOW} or {OFFER}, got {mark_kind}")
+        wrong = wrong_name(name) or (_wrong_mark(name, mark_kind, window, ttl) if mark_kind == WINDOW else None)
         if wrong is not None:
             return wrong
         lock = lock_table.find(client.tenant, slot, name)
@@ -94,11 +78,11 @@ class Marks:
         if isinstance(hold, DelegatedHold) and hold.revocation is None:
             lock_table.recall(hold)
             return ASK_AGAIN
-        if kind == OFFER:
-            self._withdraw(client, seq, slot, name, 0, token, 0, 0, options)
+        if mark_kind == OFFER:
+            self.withdraw(client, slot, name, token)
         else:
             self._record_window(hold.lock, window, lock_table.clock + ttl if ttl else 0)
-        return self._release(client, seq, slot, name, 0, token, 0, 0, options)
+        return self._release.release(client, slot, name, token, on_behalf=0)
 
     def _record_window(self, lock: Lock, window: int, until: int) -> None:
         """Set or raise the mark whatever the quota: it takes the place of the hold that is being released."""
@@ -113,10 +97,7 @@ class Marks:
         hold = lock.hold_of(token)
         return None if hold is None or hold.mode == CACHE or self._lock_table.is_over(hold) else hold
 
-    def _unmark(
-        self, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
-        options: Options,
-    ) -> Answer:  # fmt: skip
+    def unmark(self, client: Client, slot: int, name: str) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
         if lock is None or lock.marks is None:
             return wrong_name(name) or NOT_HELD

@@ -24,7 +24,7 @@ from holdfast.protocol.frames import (
     decoder,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
+from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
 from holdfast.protocol.messages import MetaRecord, NodeRecord, decode_meta
 from holdfast.protocol.tenants import OPERATOR, Quotas
@@ -101,7 +101,7 @@ class MetaMachine(BaseMachine):
 
     def _raised(self) -> None:
         self.tenancy.rules = TextRules(self.level, self._python)
-        if self.level == 2:
+        if self.level == REVOKING:
             self.tenancy.rise()
 
     def _lifted(self) -> None:
@@ -217,7 +217,7 @@ class MetaMachine(BaseMachine):
     def export(self) -> Iterator[bytes]:
         known = (self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index)
         head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *known)
-        if self.level >= 2:
+        if self.level >= REVOKING:
             head = (SNAPSHOT_VERSION, *known, self.level, self.stamp)
         key_use = self._key_use_rows()
         if key_use:

@@ -12,9 +12,9 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_
 from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, SLOTS, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
 
 from .account import Account
-from .deadlines import NEVER, Key, Timed, Timers
 from .name_index import NameIndex
 from .request_ids import RequestIds
+from .timers import NEVER, Key, Timed, Timers
 from .tree import Tree
 
 Answer = tuple[int, int, int, Any]
@@ -485,8 +485,22 @@ class Mark(Timed):
 
 class Waiter(Timed):
     __slots__ = (
-        "asked", "believed", "caller", "capacity", "lease", "lock", "lock_delay", "metadata", "mode", "order",
-        "patient", "permits", "request", "seq", "steals", "until",
+        "asked",
+        "caller",
+        "capacity",
+        "lease",
+        "lock",
+        "lock_delay",
+        "metadata",
+        "mode",
+        "order",
+        "patient",
+        "permits",
+        "request",
+        "sdk_held",
+        "seq",
+        "steals",
+        "until",
     )  # fmt: skip
 
     def __init__(self, lock: Lock, lease: Lease, seq: int, asked: int, until: int) -> None:
@@ -503,7 +517,7 @@ class Waiter(Timed):
         self.lock_delay = 0
         self.steals = False
         self.request = b""
-        self.believed = False
+        self.sdk_held = False
         """As of the hold that it may become."""
         self.patient = True
         """False for a try: it waits for cachers alone."""

@@ -18,11 +18,12 @@ from typing import Any, Final
 import msgspec
 
 from holdfast.protocol.frames import SDK_HELD, UNREADABLE, QuotaShare, Totals, decoder, encode
-from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
+from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
 
 from .account import EndedHold
 from .base import NewerRelease
-from .lock_table import LockTable, bucket_of
+from .client_table import bucket_of
+from .lock_table import LockTable
 from .request_ids import PastRequest
 from .rows import (
     CACHE,
@@ -158,7 +159,7 @@ class HoldRow(Row):
     revocation: tuple[int, int, str] | None
     request: bytes
     # From level 2 on:
-    believed: bool = False
+    sdk_held: bool = False
     told: bool = False
     origin: tuple[int, int] | None = None
     # Of a delegated hold:
@@ -186,7 +187,7 @@ class WaiterRow(Row):
     patient: bool
     request: bytes
     # From level 2 on:
-    believed: bool = False
+    sdk_held: bool = False
     # From level 4 on:
     caller: str = ""
     order: int = 0
@@ -287,7 +288,7 @@ class Export:
         self._chunks.ready.append(encode((GLOBALS, 0, row)))
         self._history = _history_rows(lock_table)
         self._request_ids = _request_id_rows(lock_table)
-        lock_table.keeper = self
+        lock_table.snapshot_observer = self
 
     # The keeper: each writes a row unless it is written already.
 
@@ -345,8 +346,8 @@ class Export:
             for tenant, records in self._request_ids:
                 yield encode((REQUEST_IDS, tenant, records))
         finally:
-            if self._lock_table.keeper is self:
-                self._lock_table.keeper = None
+            if self._lock_table.snapshot_observer is self:
+                self._lock_table.snapshot_observer = None
 
     # Each of these yields after every row: entries may be applied there.
 
@@ -421,7 +422,7 @@ def _is_there(lock_table: LockTable, item: Lease | Hold | Waiter) -> bool:
     if isinstance(item, Lease):
         return item.client.leases.get(item.number) is item
     if isinstance(item, Hold):
-        return lock_table.hold_of(item.lock, item.token) is item
+        return item.lock.hold_of(item.token) is item
     return item.lock.queue is not None and item.lock.queue.get((item.lease.client.number, item.seq)) is item
 
 
@@ -487,7 +488,7 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
         hold.metadata, hold.lock_delay, hold.why,
         (revocation.reason, revocation.until, revocation.text) if revocation else None, hold.request,
     )  # fmt: skip
-    if level < 2:
+    if level < REVOKING:
         return row
     origin = hold.lease.origins.get(hold.token) if isinstance(hold.lease, Session) else None
     row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & TOLD), origin)
@@ -505,8 +506,8 @@ def _waiter_row(waiter: Waiter, level: int) -> _Fields:
         waiter.metadata, waiter.lock_delay, waiter.steals, waiter.patient, waiter.request,
     )  # fmt: skip
     if level >= COORDINATING:
-        return (*row, waiter.believed, waiter.caller, waiter.order)
-    return (*row, waiter.believed) if level >= 2 else row
+        return (*row, waiter.sdk_held, waiter.caller, waiter.order)
+    return (*row, waiter.sdk_held) if level >= REVOKING else row
 
 
 def canonical(lock_table: LockTable) -> Iterator[bytes]:
@@ -732,7 +733,7 @@ class _Import:
         if hold.mode != CACHE:
             hold.counted = row.counted
             lock.tenant.account.holding += 1
-        hold.flags = (SDK_HELD if row.believed else 0) | (TOLD if row.told else 0)
+        hold.flags = (SDK_HELD if row.sdk_held else 0) | (TOLD if row.told else 0)
         if row.origin is not None and isinstance(lease, Session):
             self._lock_table.note_origin(lease, hold, row.origin)
         lock.add(hold)
@@ -753,7 +754,7 @@ class _Import:
         waiter.mode, waiter.permits, waiter.capacity = row.mode, row.permits, row.capacity
         waiter.metadata, waiter.lock_delay = row.metadata, row.lock_delay
         waiter.steals, waiter.patient, waiter.request = row.steals, row.patient, row.request
-        waiter.believed, waiter.caller, waiter.order = row.believed, row.caller, row.order
+        waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, row.caller, row.order
         if waiter.order and lock.slot != POOLS:
             self._ordered.append(waiter)
         if not self._lock_table.is_void(waiter):
@@ -778,7 +779,7 @@ class _Import:
         lock = self._lock_table.tables[row.slot][client.tenant.number][row.name]
         found: Hold | Waiter | None = None
         if row.token:
-            found = self._lock_table.hold_of(lock, row.token)
+            found = lock.hold_of(row.token)
         elif lock.queue is not None:
             found = lock.queue.get((row.client, row.seq))
         if found is None:

@@ -33,7 +33,7 @@ from holdfast.protocol.changes import (
 from holdfast.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED, REVOKING
 from holdfast.protocol.limits import (
     CHANGES_REMEMBERED_ALL_MAX,
     CHANGES_REMEMBERED_MAX,
@@ -237,7 +237,7 @@ class Tenancy:
 
     def _reached(self, number: int, version: int) -> int:
         """The version of the record that a router has to know to show what this change came to."""
-        if self._level >= 2:
+        if self._level >= REVOKING:
             return version if self._touched_any else version - 1
         tenant = self.tenants.get(number)
         gone = version if self._touched_any else 0
@@ -245,7 +245,7 @@ class Tenancy:
 
     def _actor_of(self, change: Change) -> int:
         """The tenant in whose memory it is kept; at level 1 all have one."""
-        if self._level < 2:
+        if self._level < REVOKING:
             return 0
         home = self._by_key.get(change.key)
         if home is None and isinstance(change.action, Note):
@@ -328,7 +328,7 @@ class Tenancy:
         number, now = self.next_number, making.change.when_ms
         new = Tenant(
             number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas, keys,
-            now, now, making.version if self._level < 2 else 1,
+            now, now, making.version if self._level < REVOKING else 1,
         )  # fmt: skip
         self.next_number += 1
         self.audit.counted[number] = 0
@@ -434,7 +434,7 @@ class Tenancy:
         )
 
     def _touched(self, tenant: Tenant, making: _Making) -> Tenant:
-        version = making.version if self._level < 2 else tenant.version + 1
+        version = making.version if self._level < REVOKING else tenant.version + 1
         return replace(tenant, version=version, changed_ms=making.change.when_ms)
 
     def _put(self, tenant: Tenant) -> None:
@@ -483,7 +483,7 @@ class Tenancy:
         """Everything, as of now, in rows that are made one by one: the fields of each behind its tag."""
         head = (0, self.next_number, self.audit.seq)
         tenants, tail, answers = list(self.tenants.values()), list(self.audit.tail), self._answers.copy()
-        if self._level < 2:
+        if self._level < REVOKING:
             return chain(
                 [head],
                 ((1, tenant) for tenant in tenants),

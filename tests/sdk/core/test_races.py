@@ -149,7 +149,7 @@ def test_a_grant_that_is_answered_after_its_loss_was_heard_of(world: World, peer
 def test_what_is_not_shown_beside_a_full_list_of_losses_is_not_believed(
     world: World, peer: Peer, other: Peer, monkeypatch: pytest.MonkeyPatch, losses_listed: int
 ) -> None:
-    monkeypatch.setattr("holdfast_shard.machine.lock_table.REMEMBERED_MAX", losses_listed)
+    monkeypatch.setattr("holdfast_shard.machine.lease_table.REMEMBERED_MAX", losses_listed)
     monkeypatch.setattr("holdfast.core.session.LOST_REMEMBERED_MAX", losses_listed)
     session = peer.session(300_000)
     mine = [held(peer.lock(f"{{{A}}}{at}", session=session)) for at in range(8)]

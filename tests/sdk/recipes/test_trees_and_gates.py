@@ -61,6 +61,6 @@ async def test_tree_lock_refused_by_an_old_level_raises_version_mismatch_after_a
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client has been told of the current level by the time that the response of the old one arrives."""
-    monkeypatch.setattr("holdfast_shard.machine.operations.TREE_SHARED", int(Mode.CACHE))
+    monkeypatch.setattr("holdfast_shard.machine.acquire.TREE_SHARED", int(Mode.CACHE))
     with pytest.raises(holdfast.VersionMismatch):
         await client.try_lock("{t}/a", tree=True)

@@ -6,9 +6,9 @@ from itertools import combinations, compress
 
 from holdfast.protocol.frames import SDK_HELD, Mode
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.deadlines import NEVER
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.rows import OFFER, POOLS, DelegatedHold, Hold, Lease, Lock, Mark, Session, Tenant, Waiter
+from holdfast_shard.machine.timers import NEVER
 from holdfast_shard.machine.work import SERVE
 from tests.shard.machine.reference_book import are_nested
 

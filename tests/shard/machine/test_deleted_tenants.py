@@ -13,7 +13,7 @@ from holdfast_shard.machine import LockMachine, build_entry
 from holdfast_shard.machine.quota_shares import Report
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
-from tests.shard.machine.test_tenancy import Meta, create
+from tests.shard.machine.meta_driver import Meta, create
 from tests.support.tenants import meta_of
 
 GROUP = GENESIS.group

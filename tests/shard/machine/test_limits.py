@@ -150,7 +150,8 @@ def test_locks_of_a_session(one: Client, two: Client) -> None:
 @pytest.mark.parametrize("limit", [3])
 def test_leases_of_a_client(one: Client, monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
     """The real limit is a million, whose rows would take most of this test's machine."""
-    monkeypatch.setattr("holdfast_shard.machine.operations.LEASES_PER_CLIENT_MAX", limit)
+    monkeypatch.setattr("holdfast_shard.machine.acquire.LEASES_PER_CLIENT_MAX", limit)
+    monkeypatch.setattr("holdfast_shard.machine.leases.LEASES_PER_CLIENT_MAX", limit)
     for n in range(limit):
         assert one.acquire(f"n{n}").status == Status.OK
     beyond = one.acquire("n")
@@ -159,7 +160,7 @@ def test_leases_of_a_client(one: Client, monkeypatch: pytest.MonkeyPatch, limit:
 
 
 def test_how_often_a_session_holds_one_name(one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_shard.machine.operations.REENTRANCY_MAX", 3)
+    monkeypatch.setattr("holdfast_shard.machine.acquire.REENTRANCY_MAX", 3)
     lease = one.open(A)
     statuses = [one.acquire("a", lease=lease, reentrant=True).status for _ in range(4)]
     assert statuses == [Status.OK] * 3 + [Status.ALREADY_HELD]

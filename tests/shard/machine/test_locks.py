@@ -290,7 +290,7 @@ def test_a_plain_hold_being_stolen_is_not_extended(cluster: Cluster, one: Client
 def test_a_steal_now_that_finds_no_room_takes_nothing(
     cluster: Cluster, one: Client, two: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast_shard.machine.operations.LOCKS_PER_SESSION_MAX", 1)
+    monkeypatch.setattr("holdfast_shard.machine.acquire.LOCKS_PER_SESSION_MAX", 1)
     held = one.acquire("a", ttl=60_000)
     lease = two.open(A)
     two.acquire("b", lease=lease)

@@ -7,10 +7,9 @@ from random import Random
 import pytest
 
 from holdfast.protocol import limits
-from tests.shard.machine import mutants_of_coordination
+from tests.mutants.lock_machine import PATCHES, coordination
+from tests.shard.machine.comparison import TRACES, agree, drawn
 from tests.shard.machine.lockstep import World
-from tests.shard.machine.mutants import MUTANTS
-from tests.shard.machine.test_model import TRACES, agree, drawn
 from tests.shard.machine.traces import coordinating_trace, trace
 
 LIKELY = {
@@ -45,9 +44,9 @@ LIKELY_TO_CONTRADICT = {"ended_session_frees_at_once": 8, "steal_leaves_the_chan
 
 
 def is_found(name: str) -> bool:
-    make = coordinating_trace if name in mutants_of_coordination.MUTANTS else trace
+    make = coordinating_trace if name in coordination.MUTANTS else trace
     with pytest.MonkeyPatch.context() as patch:
-        MUTANTS[name](patch)
+        PATCHES[name](patch)
         for seed in (LIKELY.get(name, 0), *range(TRACES)):
             try:
                 agree(*drawn(Random(seed), make), short=False)
@@ -58,7 +57,7 @@ def is_found(name: str) -> bool:
     return False
 
 
-@pytest.mark.parametrize("name", list(MUTANTS))
+@pytest.mark.parametrize("name", list(PATCHES))
 def test_every_mutant_is_found_within_the_traces_of_one_run(name: str) -> None:
     assert is_found(name)
 
@@ -75,7 +74,7 @@ def test_every_mutant_is_found_within_the_traces_of_one_run(name: str) -> None:
 def test_what_takes_from_a_client_what_it_counts_on_is_found_by_its_beliefs_alone(name: str) -> None:
     """Machine and reference might be wrong in the same way; what clients were told is no opinion of either."""
     with pytest.MonkeyPatch.context() as patch:
-        MUTANTS[name](patch)
+        PATCHES[name](patch)
         assert any(map(contradicts_a_belief, (LIKELY_TO_CONTRADICT.get(name, 0), *range(TRACES))))
 
 
@@ -92,7 +91,7 @@ def contradicts_a_belief(seed: int) -> bool:
 
 def test_what_is_found_is_shown_by_a_short_trace() -> None:
     with pytest.MonkeyPatch.context() as patch:
-        MUTANTS["lost_steal_event"](patch)
+        PATCHES["lost_steal_event"](patch)
         found = next(error for error in map(disagreement, range(TRACES)) if error is not None)
     steps = str(found).splitlines()[1:]
     assert "steal=True" in str(found)

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import random
-from typing import Any
 
 import msgspec
 import pytest
 
 from holdfast.protocol.changes import (
     Action,
-    AuditFilter,
     AuditRecord,
     Change,
     Changed,
     CreateKey,
-    CreateTenant,
     DeleteTenant,
     Note,
     ResumeTenant,
@@ -27,7 +24,6 @@ from holdfast.protocol.changes import (
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import GONE, Kind, Options, Status, decode_answer_list, encode
 from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, digest_of, is_secret_of
-from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import (
     AUDIT_LOOKED_MAX,
     AUDIT_TAIL_MAX,
@@ -35,70 +31,13 @@ from holdfast.protocol.limits import (
     CHANGES_REMEMBERED_MAX,
     KEYS_PER_TENANT_MAX,
 )
-from holdfast.protocol.messages import GroupRecord, MetaRecord
-from holdfast.protocol.tenants import PLANS, ApiKey, KeyRole, Quotas, Tenant
-from holdfast_shard.machine import MetaMachine, build_entry
+from holdfast.protocol.messages import GroupRecord
+from holdfast.protocol.tenants import PLANS, KeyRole
+from holdfast_shard.machine import build_entry
 from holdfast_shard.machine.quota_shares import Report, Usage
 from tests.shard.machine.driver import Op, frame, section
-from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, key_of, key_text, meta_of, tenant_of
-
-RULER, OWNER = OPERATOR_KEY.split("_")[1], TENANT_KEY.split("_")[1]
-QUOTAS = PLANS["standard"].quotas
-
-
-class Meta:
-    def __init__(self, record: MetaRecord | None = None, level: int = NEWEST) -> None:
-        self.machine = MetaMachine(record or meta_of(), level)
-        self.machine.apply(1, 1, None)
-        self.made = 0
-
-    def send(self, change: Change) -> Changed:
-        op = Op(Kind.CHANGE, options=Options(change=encode(change)))
-        payload = build_entry(1, 10, [frame(0, section(0, 0, [op]))])
-        result = self.machine.apply(self.machine.applied_index + 1, 1, payload)
-        (answers,) = decode_answer_list(result.answers[0])
-        changed = msgspec.convert(answers.details[0], Changed)
-        assert (answers.statuses[0] == Status.OK) == (changed.code == 0)
-        return changed
-
-    def make(self, action: Action, key: str = RULER, expected: int = 0) -> Changed:
-        self.made += 1
-        number = self.made.to_bytes(16, "big")
-        return self.send(Change(number, key, "10.0.0.1:5", 1_000 + self.made, action, expected))
-
-    def code(self, action: Action, key: str = RULER, expected: int = 0) -> int:
-        """Of the refusal, which changes nothing and leaves no record."""
-        before = self.state()
-        changed = self.make(action, key, expected)
-        if changed.code:
-            assert self.state() == before
-        return changed.code
-
-    def state(self) -> tuple[MetaRecord, list[AuditRecord]]:
-        return self.machine.record, [kept.record for kept in self.machine.tenancy.audit.tail]
-
-    def tenant(self, number: int) -> Tenant:
-        return self.machine.tenancy.tenants[number]
-
-    @property
-    def last(self) -> AuditRecord:
-        return self.machine.tenancy.audit.tail[-1].record
-
-    def page(self, asker: int, /, below: int = 0, limit: int = 0, **wanted: Any) -> dict[str, Any]:
-        asked = encode(AuditFilter(**wanted)) if wanted else b""
-        op = Op(Kind.AUDIT, lease=asker, token=below, options=Options(limit=limit, change=asked))
-        (answers,) = decode_answer_list(self.machine.read(frame(0, section(0, 0, [op]))))
-        assert list(answers.statuses) == [Status.OK]
-        records, cursor = answers.details[0]
-        return {"seqs": [record[0] for record in records], "cursor": cursor, "records": records}
-
-
-def create(name: str = "acme", key: ApiKey | None = None, quotas: Quotas = QUOTAS) -> CreateTenant:
-    return CreateTenant(name, name.title(), "standard", 10, quotas, key)
-
-
-def new(name: str, role: KeyRole = KeyRole.LOCKS, prefix: str = "") -> ApiKey:
-    return key_of(key_text(name), role, prefix, name)
+from tests.shard.machine.meta_driver import OWNER, QUOTAS, RULER, Meta, create, new
+from tests.support.tenants import meta_of, tenant_of
 
 
 @pytest.fixture

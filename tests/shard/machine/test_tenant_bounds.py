@@ -25,7 +25,7 @@ from holdfast.protocol.messages import GroupRecord, MetaDelta, NodeRecord
 from holdfast.protocol.tenants import ApiKey, KeyRole, Quotas, Tenant, TenantState
 from holdfast_shard.formation import GROUPS_MAX
 from holdfast_shard.machine.meta import ADDRESS_BYTES_MAX
-from tests.shard.machine.test_tenancy import QUOTAS, Meta, create, new
+from tests.shard.machine.meta_driver import QUOTAS, Meta, create, new
 from tests.support.tenants import TENANTS, meta_of
 
 WIDE = "\U0001f512"

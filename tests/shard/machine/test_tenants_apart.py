@@ -17,7 +17,7 @@ from holdfast.protocol.tenants import KeyRole
 from holdfast_shard.machine import build_entry
 from holdfast_shard.machine.audit import Audit, Retention
 from holdfast_shard.machine.base import Control, NewerRelease
-from tests.shard.machine.test_tenancy import OWNER, RULER, Meta, create, new
+from tests.shard.machine.meta_driver import OWNER, RULER, Meta, create, new
 
 ACME = new("acme", KeyRole.ADMIN)
 

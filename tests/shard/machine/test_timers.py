@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast_shard.machine.deadlines import BUCKET_MAX, NEVER, Key, Timed, Timers
+from holdfast_shard.machine.timers import BUCKET_MAX, NEVER, Key, Timed, Timers
 
 
 class Item(Timed):

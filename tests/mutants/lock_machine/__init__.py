@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from tests.shard.machine.mutants import MUTANTS as SEEDED
+from tests.mutants.mutant import Mutant, Promise, Selection, Simulation
 
-from .mutant import Mutant, Promise, Selection, Simulation
+from . import coordination, delegated, entries, locks
+
+PATCHES = {**entries.MUTANTS, **locks.MUTANTS, **delegated.MUTANTS, **coordination.MUTANTS}
+"""The patch of each mutant, by name. Apply a patch before creating the machine."""
 
 _MODEL = Selection(("tests/shard/machine/test_model.py",))
 _CASES = Selection(
@@ -107,5 +110,5 @@ _BREAKS = {
 
 MUTANTS = tuple(
     Mutant(f"lock machine: {name.replace('_', ' ')}", _BREAKS[name], apply, (_MODEL, _CASES, Simulation()))
-    for name, apply in SEEDED.items()
+    for name, apply in PATCHES.items()
 )

@@ -11,12 +11,14 @@ from holdfast_shard.machine import marks, snapshot, tree
 from holdfast_shard.machine.account import Account
 from holdfast_shard.machine.backlog import Backlog
 from holdfast_shard.machine.claims import Claims
+from holdfast_shard.machine.dispatch import Dispatcher
+from holdfast_shard.machine.leases import Leases
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.marks import Marks
-from holdfast_shard.machine.operations import Operations
 from holdfast_shard.machine.rows import OFFER, Answer, Client, Hold, Lock, Mark, Waiter
 from holdfast_shard.machine.tree import Tree
-from tests.shard.machine.seeding import Mutants
+
+from .seeding import Mutants
 
 MUTANTS = Mutants()
 
@@ -25,10 +27,10 @@ def during(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, *patched: 
     """Patch something only while ``method`` runs."""
     real = getattr(owner, method)
 
-    def run(*given: Any) -> Any:
+    def run(*args: Any, **kwargs: Any) -> Any:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(*patched)
-            return real(*given)
+            return real(*args, **kwargs)
 
     monkeypatch.setattr(owner, method, run)
 
@@ -44,16 +46,16 @@ def window_passes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def gate_falls(monkeypatch: pytest.MonkeyPatch) -> None:
     """The late token is refused, but remembered."""
-    real = Marks._mark
+    real = Marks.mark
 
-    def mark(self: Marks, client: Client, seq: int, slot: int, name: str, kind: int, value: int, *more: Any) -> Answer:
-        answer = real(self, client, seq, slot, name, kind, value, *more)
+    def mark(self: Marks, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
+        answer = real(self, client, slot, name, mark_kind, value, ttl)
         lock = self._lock_table.find(client.tenant, slot, name)
-        if kind == MarkKind.GATE and lock and (gate := lock.mark(kind)):
+        if mark_kind == MarkKind.GATE and lock and (gate := lock.mark(mark_kind)):
             gate.value = value
         return answer
 
-    monkeypatch.setattr(Marks, "_mark", mark)
+    monkeypatch.setattr(Marks, "mark", mark)
 
 
 @MUTANTS.add
@@ -183,7 +185,7 @@ def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def stale_proclaim(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, Operations, "_proclaim", Lock, "hold_of", lambda self, token: next(iter(self.holders), None))
+    during(monkeypatch, Leases, "proclaim", Lock, "hold_of", lambda self, token: next(iter(self.holders), None))
 
 
 @MUTANTS.add
@@ -199,13 +201,13 @@ def hold_attributed_to_who_released(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def repeated_write_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Operations.apply
+    real = Dispatcher.apply
 
-    def operate(self: Operations, client: Client, stamped: Stamped) -> Answers:
+    def operate(self: Dispatcher, client: Client, stamped: Stamped) -> Answers:
         client.tenant.account.writes += sum(seq in client.answers for seq in stamped.batch.seqs)
         return real(self, client, stamped)
 
-    monkeypatch.setattr(Operations, "apply", operate)
+    monkeypatch.setattr(Dispatcher, "apply", operate)
 
 
 @MUTANTS.add

@@ -6,11 +6,14 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.frames import Options
+from holdfast_shard.machine.acquire import Acquire
+from holdfast_shard.machine.leases import Leases
 from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.operations import DONE, Acquire, Operations
+from holdfast_shard.machine.release import Release
+from holdfast_shard.machine.responses import DONE
 from holdfast_shard.machine.rows import CACHE, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session
-from tests.shard.machine.seeding import Mutants
+
+from .seeding import Mutants
 
 MUTANTS = Mutants()
 
@@ -36,53 +39,52 @@ def range_used_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def any_token_of_the_range_releases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one that its user let go of long ago, whoever says it."""
-    real = Operations._release
+    real = Release.release
 
-    def release(self: Operations, client: Client, seq: int, slot: int, name: str, *more: Any) -> Answer:
+    def release(self: Release, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
-        hold = None if lock is None else lock.hold_of(more[1])
+        hold = None if lock is None else lock.hold_of(token)
         if lock is None or not isinstance(hold, DelegatedHold) or self._lock_table.is_over(hold):
-            return real(self, client, seq, slot, name, *more)
+            return real(self, client, slot, name, token, on_behalf)
         self._lock_table.free(hold, 1)
         self._lock_table.pass_on(lock)
         return DONE
 
-    monkeypatch.setattr(Operations, "_release", release)
+    monkeypatch.setattr(Release, "release", release)
 
 
 @MUTANTS.add
 def awaited_hold_extended(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its client never heard that others wait, and has no reason to look."""
-    real = Operations._keepalive
+    real = Leases.keepalive
 
-    def keepalive(self: Operations, client: Client, seq: int, slot: int, name: str, number: int, *more: Any) -> Answer:
-        lease = client.leases.get(number)
+    def keepalive(
+        self: Leases, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int
+    ) -> Answer:
+        lease = client.leases.get(lease_number)
         hold = None if lease is None else lease.only
         if not isinstance(hold, DelegatedHold):
-            return real(self, client, seq, slot, name, number, *more)
+            return real(self, client, lease_number, session_id, known_change, ttl)
         until, hold.answer_until = hold.answer_until, 0
-        answer = real(self, client, seq, slot, name, number, *more)
+        answer = real(self, client, lease_number, session_id, known_change, ttl)
         hold.answer_until = until
         return answer
 
-    monkeypatch.setattr(Operations, "_keepalive", keepalive)
+    monkeypatch.setattr(Leases, "keepalive", keepalive)
 
 
 @MUTANTS.add
 def second_token_settled(monkeypatch: pytest.MonkeyPatch) -> None:
     """What one process has, another may claim, too."""
-    real = Operations._settle
+    real = Release.settle
 
-    def settle(
-        self: Operations, client: Client, seq: int, slot: int, name: str, number: int, token: int, ttl: int, wait: int,
-        options: Options,
-    ) -> Answer:  # fmt: skip
+    def settle(self: Release, client: Client, slot: int, name: str, token: int, **more: Any) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
         hold = lock.held if lock is not None else None
         known = isinstance(hold, Hold) and not isinstance(hold, DelegatedHold)
-        return real(self, client, seq, slot, name, number, hold.token if known else token, ttl, wait, options)
+        return real(self, client, slot, name, hold.token if known else token, **more)
 
-    monkeypatch.setattr(Operations, "_settle", settle)
+    monkeypatch.setattr(Release, "settle", settle)
 
 
 @MUTANTS.add

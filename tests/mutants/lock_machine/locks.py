@@ -6,8 +6,11 @@ import pytest
 
 from holdfast.protocol.frames import Answers, EventKind, OperationBatch, Options, QuotaShare, Reason, Status
 from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.acquire import Acquire
+from holdfast_shard.machine.leases import Leases
 from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.operations import OK, Acquire, Operations, refused
+from holdfast_shard.machine.release import Release
+from holdfast_shard.machine.responses import OK, refused
 from holdfast_shard.machine.rows import (
     CACHE,
     EXCLUSIVE,
@@ -22,7 +25,8 @@ from holdfast_shard.machine.rows import (
     Tenant,
     Waiter,
 )
-from tests.shard.machine.seeding import Mutants
+
+from .seeding import Mutants
 
 MUTANTS = Mutants()
 
@@ -106,17 +110,16 @@ def keepalive_shortens_a_lease(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def one_release_undoes_every_reentry(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Operations._release
+    real = Release.release
 
-    def release(self: Operations, client: Client, seq: int, slot: int, name: str, number: int, token: int,
-                ttl: int, wait: int, options: Options) -> Answer:  # fmt: skip
+    def release(self: Release, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
-        hold = lock and self._lock_table.hold_of(lock, token)
+        hold = lock and lock.hold_of(token)
         if hold:
             hold.count = 1
-        return real(self, client, seq, slot, name, number, token, ttl, wait, options)
+        return real(self, client, slot, name, token, on_behalf)
 
-    monkeypatch.setattr(Operations, "_release", release)
+    monkeypatch.setattr(Release, "release", release)
 
 
 # Queues.
@@ -139,10 +142,10 @@ def writer_starved(monkeypatch: pytest.MonkeyPatch) -> None:
     real = Acquire._contend
 
     def contend(self: Acquire, lock: Lock, client: Client, session: Session | None, seq: int, ttl: int, wait: int,
-                options: Options, believed: bool) -> Answer:  # fmt: skip
+                options: Options, sdk_held: bool) -> Answer:  # fmt: skip
         if options.mode == SHARED and session is None and lock.holders and lock.holders[0].mode == SHARED:
-            return self._grant_free(lock, client, session, seq, ttl, options, 0, believed)
-        return real(self, lock, client, session, seq, ttl, wait, options, believed)
+            return self._grant_free(lock, client, session, seq, ttl, options, 0, sdk_held)
+        return real(self, lock, client, session, seq, ttl, wait, options, sdk_held)
 
     monkeypatch.setattr(Acquire, "_contend", contend)
 
@@ -182,14 +185,14 @@ def missed_grant_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def without_event(monkeypatch: pytest.MonkeyPatch, kind: EventKind, reason: int | None) -> None:
-    real = LockTable._tell
+    real = LockTable._emit
 
     def tell(self: LockTable, lease: Lease, told: int, seq: int, name: str, token: int, deadline: int, why: int,
              text: str = "") -> None:  # fmt: skip
         if told != kind or reason not in (None, why):
             real(self, lease, told, seq, name, token, deadline, why, text)
 
-    monkeypatch.setattr(LockTable, "_tell", tell)
+    monkeypatch.setattr(LockTable, "_emit", tell)
 
 
 @MUTANTS.add
@@ -271,17 +274,18 @@ def acquired_beside_a_cacher(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def cache_extended(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Operations._keepalive
+    real = Leases.keepalive
 
-    def keepalive(self: Operations, client: Client, seq: int, slot: int, name: str, number: int, token: int,
-                  ttl: int, wait: int, options: Options) -> Answer:  # fmt: skip
-        lease = client.leases.get(number)
+    def keepalive(
+        self: Leases, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int
+    ) -> Answer:
+        lease = client.leases.get(lease_number)
         if lease is not None and isinstance(lease.only, Hold) and lease.only.mode == CACHE and not lease.dead:
             self._lock_table.extend(lease, ttl)
             return (OK, 0, lease.deadline - self._lock_table.clock, None)
-        return real(self, client, seq, slot, name, number, token, ttl, wait, options)
+        return real(self, client, lease_number, session_id, known_change, ttl)
 
-    monkeypatch.setattr(Operations, "_keepalive", keepalive)
+    monkeypatch.setattr(Leases, "keepalive", keepalive)
 
 
 # Counts.
@@ -325,14 +329,14 @@ def deleted_tenant_leaves_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def deleted_tenant_registers(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockMachine._newcomer
+    real = LockMachine._register
 
     def newcomer(self: LockMachine, tenant: int, section: OperationBatch) -> Answers:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Tenant, "is_gone", False)
             return real(self, tenant, section)
 
-    monkeypatch.setattr(LockMachine, "_newcomer", newcomer)
+    monkeypatch.setattr(LockMachine, "_register", newcomer)
 
 
 @MUTANTS.add
@@ -362,12 +366,13 @@ def limits_lost_by_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def lowered_ttl_ends_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """A keepalive beyond a limit that was lowered meanwhile is refused, and its lock lost."""
-    real = Operations._keepalive
+    real = Leases.keepalive
 
-    def keepalive(self: Operations, client: Client, seq: int, slot: int, name: str, number: int, token: int,
-                  ttl: int, wait: int, options: Options) -> Answer:  # fmt: skip
+    def keepalive(
+        self: Leases, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int
+    ) -> Answer:
         if ttl > client.tenant.ttl_max:
             return refused(Status.QUOTA_TTL, client.tenant.ttl_max)
-        return real(self, client, seq, slot, name, number, token, ttl, wait, options)
+        return real(self, client, lease_number, session_id, known_change, ttl)
 
-    monkeypatch.setattr(Operations, "_keepalive", keepalive)
+    monkeypatch.setattr(Leases, "keepalive", keepalive)

@@ -6,13 +6,11 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.frames import Options
-from holdfast_shard.machine import base, operations, snapshot
+from holdfast_shard.machine import base, dispatch, snapshot
 from holdfast_shard.machine.base import BaseMachine, Entry, parse_entry
-from holdfast_shard.machine.deadlines import GroupTimers, Timed
 from holdfast_shard.machine.expiry import Expiry
 from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.operations import Operations
+from holdfast_shard.machine.release import Release
 from holdfast_shard.machine.rows import (
     Answer,
     Client,
@@ -21,7 +19,9 @@ from holdfast_shard.machine.rows import (
     Waiter,
 )
 from holdfast_shard.machine.snapshot import Export
-from tests.shard.machine.seeding import Mutants
+from holdfast_shard.machine.timers import GroupTimers, Timed
+
+from .seeding import Mutants
 
 MUTANTS = Mutants()
 
@@ -64,14 +64,14 @@ def base_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def passed_on_before_all_is_marked(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Expiry.mark
+    real = Expiry.expire
 
-    def mark(self: Expiry, due: list[Timed]) -> None:
+    def expire(self: Expiry, due: list[Timed]) -> None:
         for item in due:
             real(self, [item])
             self.settle()
 
-    monkeypatch.setattr(Expiry, "mark", mark)
+    monkeypatch.setattr(Expiry, "expire", expire)
 
 
 @MUTANTS.add
@@ -132,49 +132,51 @@ def answers_not_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def late_acquire_after_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = operations._raise_watermark
+    real = dispatch._raise_watermark
 
     def raise_watermark(client: Client, watermark: int) -> None:
         real(client, watermark)
         client.watermark = 1
 
-    monkeypatch.setattr(operations, "_raise_watermark", raise_watermark)
+    monkeypatch.setattr(dispatch, "_raise_watermark", raise_watermark)
 
 
 @MUTANTS.add
 def late_release_takes_a_later_hold(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockTable.hold_of
+    real = Release.release
 
-    def hold_of(self: LockTable, lock: Lock, token: int) -> Hold | None:
-        return real(self, lock, token) or next(iter(lock.holders), None)
+    def release(self: Release, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
+        lock = self._lock_table.find(client.tenant, slot, name)
+        if lock is not None and lock.holders and lock.hold_of(token) is None:
+            token = lock.holders[0].token
+        return real(self, client, slot, name, token, on_behalf)
 
-    monkeypatch.setattr(LockTable, "hold_of", hold_of)
+    monkeypatch.setattr(Release, "release", release)
 
 
 @MUTANTS.add
 def cancel_before_acquire_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Operations._cancel
+    real = Release.cancel
 
-    def cancel(self: Operations, client: Client, seq: int, slot: int, name: str, number: int, token: int,
-               ttl: int, wait: int, options: Options) -> Answer:  # fmt: skip
-        came_first = token not in client.answers
-        answer = real(self, client, seq, slot, name, number, token, ttl, wait, options)
+    def cancel(self: Release, client: Client, *args: Any, acquire_seq: int) -> Answer:
+        came_first = acquire_seq not in client.answers
+        answer = real(self, client, *args, acquire_seq=acquire_seq)
         if came_first:
-            client.answers.pop(token, None)
+            client.answers.pop(acquire_seq, None)
         return answer
 
-    monkeypatch.setattr(Operations, "_cancel", cancel)
+    monkeypatch.setattr(Release, "cancel", cancel)
 
 
 @MUTANTS.add
 def cancelled_ticket_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Operations._find
+    real = Release._find
 
-    def find(self: Operations, *given: Any) -> Hold | Waiter | None:
+    def find(self: Release, *given: Any) -> Hold | Waiter | None:
         found = real(self, *given)
         return None if isinstance(found, Waiter) else found
 
-    monkeypatch.setattr(Operations, "_find", find)
+    monkeypatch.setattr(Release, "_find", find)
 
 
 # Snapshots.

@@ -21,7 +21,7 @@ from holdfast.protocol.frames import (
     Totals,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import (
     CLAIM_NAMES_PER_BATCH_MAX,
     OPERATIONS_PER_BATCH_MAX,
@@ -32,13 +32,13 @@ from holdfast.protocol.usage import GroupUsage
 from . import snapshot
 from .account import Account
 from .base import BaseMachine, ReadBudget, all_answered, whole
-from .claims import Claims
+from .dispatch import Dispatcher
 from .expiry import Expiry
 from .inspection import Inspection, Place
-from .lock_table import LockTable, Observer
-from .marks import Marks
-from .operations import PLAIN_OPTIONS, Operations, refused
+from .lock_table import LockTable
 from .quota_shares import Amounts, Usage
+from .responses import PLAIN_OPTIONS, refused
+from .row_table import Observer
 from .rows import Answer, Client, Tenant
 from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
 from .work import UNLIMITED
@@ -82,15 +82,7 @@ class LockMachine(BaseMachine):
         self.timers = lock_table.timers
         self._expiry = Expiry(lock_table)
         self._inspection = Inspection(lock_table)
-        self._claims = Claims(lock_table, self._owned)
-        self._take_handlers()
-
-    def _take_handlers(self) -> None:
-        """Those of the present level."""
-        self._operations = Operations(self._lock_table, bytes(self._owned))
-        if self.level >= COORDINATING:
-            marks = Marks(self._lock_table, self._operations.handlers[int(Kind.RELEASE)])
-            self._operations.handlers |= {**marks.handlers, int(Kind.CLAIM): self._claims.claim}
+        self._dispatcher = Dispatcher(lock_table, bytes(self._owned))
 
     # BaseMachine.
 
@@ -103,7 +95,7 @@ class LockMachine(BaseMachine):
         if lock_table.timers.quiet_until <= clock_ms:
             due = lock_table.timers.take_of_all(clock_ms, work.steps_max)
             work.steps_left -= len(due)
-            self._expiry.mark(due)
+            self._expiry.expire(due)
             for number in lock_table.timers.tenants_with_due(clock_ms):
                 work.strain(lock_table.tenants[number])
         if lock_table.unfreed:
@@ -111,7 +103,6 @@ class LockMachine(BaseMachine):
 
     def _raised(self) -> None:
         self._lock_table.rise()
-        self._take_handlers()
 
     def _lifted(self) -> None:
         self._lock_table.lift(self.stamp)
@@ -121,9 +112,9 @@ class LockMachine(BaseMachine):
         if lock_table.unfreed:
             self._expiry.settle()
         if lock_table.woken or lock_table.unblocked or lock_table.sweeps:
-            self._claims.backlog.serve()
+            self._dispatcher.claims.backlog.serve()
         if lock_table.work.deferred:
-            self._claims.backlog.resume()
+            self._dispatcher.claims.backlog.resume()
         if lock_table.unshown:
             lock_table.show_unshown(SHOWN_PER_ENTRY_MAX)
         events, lock_table.events = lock_table.events, []
@@ -153,14 +144,14 @@ class LockMachine(BaseMachine):
         if stamped.tenant == 0:
             return self._system(batch, memoryview(stamped.slots).cast("H"))
         if batch.client == 0:
-            return self._newcomer(stamped.tenant, batch)
+            return self._register(stamped.tenant, batch)
         client = self._lock_table.client(stamped.tenant, batch.client)
         if client is None:
             return all_answered(count, Status.UNREGISTERED)
-        self._claims.names_left = CLAIM_NAMES_PER_BATCH_MAX
-        return self._operations.apply(client, stamped)
+        self._dispatcher.claims.names_left = CLAIM_NAMES_PER_BATCH_MAX
+        return self._dispatcher.apply(client, stamped)
 
-    def _newcomer(self, tenant: int, batch: OperationBatch) -> Answers:
+    def _register(self, tenant: int, batch: OperationBatch) -> Answers:
         """Batches without a client number register, nothing else; a repeated one is an idle row that runs out."""
         if batch.kinds == bytes([Kind.REGISTER]):
             row = self._lock_table.tenant(tenant)
@@ -259,7 +250,7 @@ class LockMachine(BaseMachine):
         tenant = self._lock_table.tenants.get(stamped.tenant) or Tenant(stamped.tenant)
         client = self._lock_table.client(stamped.tenant, batch.client)
         slots = memoryview(stamped.slots).cast("H")
-        answers = [self._look(tenant, client, batch, slots[at], at, budget) for at in range(count)]
+        answers = [self._read_one(tenant, client, batch, slots[at], at, budget) for at in range(count)]
         return Answers(
             bytes([answer[0] for answer in answers]),
             [answer[1] for answer in answers],
@@ -267,7 +258,7 @@ class LockMachine(BaseMachine):
             {at: answer[3] for at, answer in enumerate(answers) if answer[3] is not None},
         )
 
-    def _look(
+    def _read_one(
         self, tenant: Tenant, client: Client | None, batch: OperationBatch, slot: int, at: int, budget: ReadBudget
     ) -> Answer:
         if budget.spent:
@@ -289,7 +280,7 @@ class LockMachine(BaseMachine):
             self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index,
             bytes(self._owned),
         )  # fmt: skip
-        if self.level < 2:
+        if self.level < REVOKING:
             return iter(Export(self._lock_table, (VERSION_OF_LEVEL_1, *known)))
         head: tuple[Any, ...] = (VERSION, *known, self.level, self.stamp, self._lock_table.served)
         if self.level >= DELEGATING:

@@ -1,0 +1,35 @@
+"""Generate random traces, and compare the lock machine with the reference model on them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from holdfast.protocol import limits
+from tests.shard.machine.lockstep import failure, shortened
+from tests.shard.machine.steps import Step
+from tests.shard.machine.traces import trace
+
+TRACES = 250
+STEPS = 60
+
+
+def drawn(rng: Random, make: Callable[[Random, int], list[Step]] = trace) -> tuple[list[Step], int]:
+    """A trace, and how much an entry may free of what is over: at times little, for then every order of freeing is
+    met."""
+    return make(rng, STEPS), rng.choice([limits.FREED_PER_ENTRY_MAX] * 3 + [1, 2])
+
+
+def agree(steps: list[Step], freed_max: int, *, short: bool = True) -> None:
+    """Raises ``AssertionError`` when machine and reference come apart; with a ``short`` trace that shows it."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(limits, "FREED_PER_ENTRY_MAX", freed_max)
+        error = failure(steps, freed_max)
+        if error is None:
+            return
+        if short:
+            steps, error = shortened(steps, freed_max)
+        lines = "\n".join(f"    {step!r}," for step in steps)
+        raise AssertionError(f"{error!r} with freed_max={freed_max}, after\n{lines}") from error
