@@ -324,7 +324,7 @@ def test_the_url_of_programs_names_the_socket(service: LocalCluster, tmp_path: P
     path = tmp_path / "agent.sock"
     settings = {**os.environ, **service.environment, "HOLDFAST_URL": f"holdfast+unix://{path}"}
     done = command("agent", environment=settings)
-    assert (done.returncode, "names no router" in done.stderr) == (78, True)
+    assert (done.returncode, "needs a router address" in done.stderr) == (78, True)
     settings["HOLDFAST_URL"] += f",{service.url}"
     with subprocess.Popen([HOLDFAST, "agent"], env=settings, stderr=subprocess.DEVNULL) as process:
         wait_until(lambda: answers(path), "the agent")

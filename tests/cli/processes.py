@@ -1,4 +1,4 @@
-"""Waiting for processes."""
+"""Helpers that wait for processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = 20.0
 
 
 def gone(pid: int) -> bool:
-    """Ended, whether or not its parent has taken notice."""
+    """Return whether the process has exited, even if its parent has not reaped it yet."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -1,4 +1,4 @@
-"""A script of bash on a terminal of its own."""
+"""Runs a bash script on its own pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Terminal:
 
     def _read(self, deadline: float) -> bool:
         ready = select.select([self._master], [], [], max(0.0, deadline - time.monotonic()))[0]
-        assert ready, f"nothing more came; the terminal showed {self.shown!r}"
+        assert ready, f"timed out waiting for output; the terminal showed {self.shown!r}"
         data = b""
         with contextlib.suppress(OSError):
             data = os.read(self._master, 4096)

@@ -32,20 +32,20 @@ def _refusal() -> str:
     return str(caught.value)
 
 
-def test_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_overrides_local_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     announce(LOCAL, "127.0.0.1:8420")
     monkeypatch.setenv("HOLDFAST_URL", "holdfast://far:1")
     monkeypatch.setenv("HOLDFAST_API_KEY", "hf_far")
     assert credentials.find() == Credentials("holdfast://far:1", "hf_far")
 
 
-def test_without_settings_the_local_cluster_is_found_and_its_key_is_private() -> None:
+def test_local_cluster_is_found_by_default_and_its_key_file_is_private() -> None:
     path = announce(LOCAL, "127.0.0.1:8420")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert credentials.find() == LOCAL
 
 
-def test_one_of_several_local_clusters_has_to_be_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_is_required_when_several_local_clusters_run(monkeypatch: pytest.MonkeyPatch) -> None:
     announce(LOCAL, "127.0.0.1:8420")
     announce(OTHER, "127.0.0.1:8421")
     assert LOCAL.url in _refusal()
@@ -53,7 +53,7 @@ def test_one_of_several_local_clusters_has_to_be_named(monkeypatch: pytest.Monke
     assert credentials.find() == OTHER
 
 
-def test_a_cluster_whose_process_was_killed_is_forgotten() -> None:
+def test_announcement_of_dead_cluster_is_removed() -> None:
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
     path = announce(Credentials(LOCAL.url, LOCAL.api_key, ended.pid), "127.0.0.1:8420")
@@ -61,7 +61,7 @@ def test_a_cluster_whose_process_was_killed_is_forgotten() -> None:
     assert not path.exists()
 
 
-def test_a_damaged_file_is_passed_over() -> None:
+def test_corrupt_announcement_is_ignored() -> None:
     announce(LOCAL, "127.0.0.1:8420").write_bytes(b"{")
     assert "no cluster" in _refusal()
 
@@ -70,13 +70,15 @@ def test_a_damaged_file_is_passed_over() -> None:
     ("variable", "value", "missing"),
     [("HOLDFAST_URL", "holdfast://far:1", "HOLDFAST_API_KEY"), ("HOLDFAST_API_KEY", "hf_far", "HOLDFAST_URL")],
 )
-def test_half_a_setting_is_refused(monkeypatch: pytest.MonkeyPatch, variable: str, value: str, missing: str) -> None:
+def test_url_without_key_or_key_without_url_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, variable: str, value: str, missing: str
+) -> None:
     announce(LOCAL, "127.0.0.1:8420")
     monkeypatch.setenv(variable, value)
     assert missing in _refusal()
 
 
-def test_the_operators_key_of_the_environment_comes_before_that_of_the_local_cluster(
+def test_operator_key_from_environment_overrides_local_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     announce(msgspec.structs.replace(LOCAL, operator_key="hf_ruler"), "127.0.0.1:8420")
@@ -86,7 +88,7 @@ def test_the_operators_key_of_the_environment_comes_before_that_of_the_local_clu
     assert credentials.find(rules=True).operator_key == "hf_mine"
 
 
-def test_an_operator_needs_no_key_of_a_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operator_key_is_enough_for_admin_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_URL", "holdfast://far:1")
     monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", "hf_mine")
     found = credentials.find(rules=True)

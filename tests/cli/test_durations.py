@@ -14,7 +14,7 @@ from holdfast.cli.durations import moment_ms, seconds
         ("1h30m", 5400), ("1h 30min", 5400), ("1m500ms", 60.5),
     ],
 )  # fmt: skip
-def test_reads_a_duration(text: str, value: float) -> None:
+def test_valid_duration_is_parsed(text: str, value: float) -> None:
     assert seconds(text) == pytest.approx(value)
 
 
@@ -39,7 +39,7 @@ def test_reads_a_duration(text: str, value: float) -> None:
         "1.2.3s",
     ],
 )
-def test_refuses_what_is_no_duration(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="is not a duration"):
         seconds(text)
 
@@ -51,11 +51,11 @@ def test_refuses_what_is_no_duration(text: str) -> None:
         ("1970-01-01t01:00:01.5+01:00", 1_500),
     ],
 )  # fmt: skip
-def test_reads_a_moment(text: str, value_ms: int) -> None:
+def test_timestamp_or_age_is_parsed(text: str, value_ms: int) -> None:
     assert moment_ms(text, 1_800_000_000) == value_ms
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "2026-08-01", "2026-08-01T00:00:00", "1969-01-01T00:00:00Z", "501h"])
-def test_refuses_what_is_no_moment(text: str) -> None:
+def test_invalid_timestamp_is_rejected(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="is not a time"):
         moment_ms(text, 1_800_000_000)

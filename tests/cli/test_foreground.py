@@ -1,4 +1,4 @@
-"""A command run in the foreground: its exit code, its signals, its terminal, and all that it started."""
+"""Tests the exit code, signals, terminal and descendants of a command that runs in the foreground."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ def guardian() -> Iterator[Guardian]:
 
 
 @pytest.mark.parametrize(("script", "code"), [("exit 0", 0), ("exit 7", 7), ("kill -TERM $$", 143)])
-async def test_the_exit_code_is_the_commands(guardian: Guardian, script: str, code: int) -> None:
+async def test_exit_code_of_command_is_returned(guardian: Guardian, script: str, code: int) -> None:
     assert await Foreground(["sh", "-c", script], {}, guardian).run() == code
 
 
-async def test_the_environment_is_added(guardian: Guardian, tmp_path: Path) -> None:
+async def test_variables_are_added_to_inherited_environment(guardian: Guardian, tmp_path: Path) -> None:
     out = tmp_path / "out"
     script = f'echo "$ADDED $HOME" > {out}'
     await Foreground(["sh", "-c", script], {"ADDED": "yes"}, guardian).run()
     assert out.read_text() == f"yes {os.environ['HOME']}\n"
 
 
-async def test_a_command_that_cannot_be_run(guardian: Guardian, tmp_path: Path) -> None:
+async def test_missing_or_unexecutable_command_gives_shell_exit_code(guardian: Guardian, tmp_path: Path) -> None:
     with pytest.raises(Stop) as missing:
         await Foreground(["no-such-command"], {}, guardian).run()
     assert missing.value.code == Exit.NOT_FOUND
@@ -60,7 +60,7 @@ async def test_signals_are_forwarded(guardian: Guardian, tmp_path: Path, name: s
     assert await running == 9
 
 
-async def test_a_signal_after_the_end_does_not_cut_short_what_comes_then(guardian: Guardian) -> None:
+async def test_signal_after_command_exits_does_not_interrupt_cleanup(guardian: Guardian) -> None:
     assert await Foreground(["true"], {}, guardian).run() == 0
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
         assert signal.getsignal(number) not in (signal.SIG_DFL, signal.default_int_handler)
@@ -68,7 +68,7 @@ async def test_a_signal_after_the_end_does_not_cut_short_what_comes_then(guardia
     await asyncio.sleep(0.01)
 
 
-async def test_a_command_that_ignores_term_is_killed_after_the_grace(guardian: Guardian, tmp_path: Path) -> None:
+async def test_command_that_ignores_sigterm_is_killed_after_grace_period(guardian: Guardian, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     script = f"trap '' TERM; touch {ready}; while :; do sleep 0.02; done"
     running = asyncio.create_task(Foreground(["sh", "-c", script], {}, guardian, grace_s=0.1).run())
@@ -77,7 +77,7 @@ async def test_a_command_that_ignores_term_is_killed_after_the_grace(guardian: G
     assert await running == 128 + signal.SIGKILL
 
 
-async def test_a_signal_reaches_all_that_the_command_started(guardian: Guardian, tmp_path: Path) -> None:
+async def test_sigkill_reaches_descendants_of_command(guardian: Guardian, tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     command = Foreground(
         ["sh", "-c", f"sleep 60 & echo $! > {pid_file}.part; mv {pid_file}.part {pid_file}; wait"], {}, guardian
@@ -90,7 +90,7 @@ async def test_a_signal_reaches_all_that_the_command_started(guardian: Guardian,
     wait_until(lambda: gone(child), "the grandchild to be killed")
 
 
-async def test_cancelling_kills_the_command(guardian: Guardian) -> None:
+async def test_cancellation_kills_command(guardian: Guardian) -> None:
     running = asyncio.create_task(Foreground(["sleep", "60"], {}, guardian).run())
     await asyncio.sleep(0)
     running.cancel()
@@ -115,14 +115,14 @@ def runner(script: str, may_resume: str = "yes") -> str:
     return shlex.join([sys.executable, "-c", ON_A_TERMINAL, may_resume, script])
 
 
-def test_the_command_reads_the_terminal() -> None:
+def test_command_can_read_from_terminal() -> None:
     with Terminal(runner('read line; echo "got $line"')) as terminal:
         terminal.press(b"hello\n")
         terminal.expect("got hello")
         terminal.expect("code 0")
 
 
-def test_ctrl_c_is_the_commands() -> None:
+def test_ctrl_c_interrupts_command() -> None:
     with Terminal(runner("echo up; exec sleep 60")) as terminal:
         terminal.expect("up")
         terminal.press(b"\x03")
@@ -130,7 +130,7 @@ def test_ctrl_c_is_the_commands() -> None:
 
 
 @pytest.mark.parametrize(("may_resume", "keys", "code"), [("yes", b"\n", 3), ("no", b"", 137)])
-def test_command_goes_on_after_ctrl_z_and_fg_only_if_it_may(may_resume: str, keys: bytes, code: int) -> None:
+def test_command_resumes_after_ctrl_z_only_if_may_resume_allows(may_resume: str, keys: bytes, code: int) -> None:
     command = runner("echo up; read line; exit 3", may_resume)
     with Terminal(f"set -m; {command}; echo stopped $?; fg > /dev/null") as terminal:
         terminal.expect("up")
@@ -140,7 +140,7 @@ def test_command_goes_on_after_ctrl_z_and_fg_only_if_it_may(may_resume: str, key
         terminal.expect(f"code {code}")
 
 
-def test_a_killed_runner_takes_the_command_along(tmp_path: Path) -> None:
+def test_command_is_killed_when_its_runner_is_killed(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     script = f"echo $$ > {pid_file}.part; mv {pid_file}.part {pid_file}; sleep 60"
     runner = subprocess.Popen([sys.executable, "-c", ON_A_TERMINAL, "yes", script])
@@ -151,13 +151,13 @@ def test_a_killed_runner_takes_the_command_along(tmp_path: Path) -> None:
     wait_until(lambda: gone(command), "the command to be killed")
 
 
-async def test_a_signal_that_comes_before_the_command_runs_is_the_commands(guardian: Guardian) -> None:
+async def test_signal_received_before_start_is_forwarded_to_command(guardian: Guardian) -> None:
     foreground = Foreground(["sleep", "60"], {}, guardian)
     os.kill(os.getpid(), signal.SIGTERM)
     assert await foreground.run() == 128 + signal.SIGTERM
 
 
-async def test_a_command_that_is_stopped_and_continued_at_once_is_waited_for(guardian: Guardian) -> None:
+async def test_rapidly_suspended_and_resumed_command_exits_normally(guardian: Guardian) -> None:
     foreground = Foreground(["sleep", "0.3"], {}, guardian)
     running = asyncio.ensure_future(foreground.run())
     await asyncio.sleep(0.05)

@@ -1,4 +1,4 @@
-"""Processes given to the guardian end with their parent, however it ends, and at a deadline that is not moved on."""
+"""Tests that the guardian kills registered processes when their parent dies or misses a deadline."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _sleeper(guardian: Guardian) -> subprocess.Popen[bytes]:
     return subprocess.Popen(["sleep", "60"], start_new_session=True, preexec_fn=guardian.enlist)  # noqa: PLW1509
 
 
-def test_a_killed_parent_takes_its_processes_along() -> None:
+def test_children_are_killed_when_parent_is_killed() -> None:
     with subprocess.Popen([sys.executable, "-c", PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
         child = int(parent.stdout.readline())
@@ -40,7 +40,7 @@ def test_a_killed_parent_takes_its_processes_along() -> None:
     wait_until(lambda: gone(child), "the child to be killed")
 
 
-def test_closing_kills_what_was_not_dropped() -> None:
+def test_close_kills_only_registered_groups() -> None:
     guardian = Guardian()
     with _sleeper(guardian) as doomed, _sleeper(guardian) as spared:
         guardian.drop(spared.pid)
@@ -72,7 +72,7 @@ def test_descendants_are_found_with_ps_where_there_is_no_proc(monkeypatch: pytes
     assert [process.pid for process in found] == [shell.pid, child]
 
 
-def test_the_deadline_kills_unless_it_is_moved_on() -> None:
+def test_groups_are_killed_at_latest_deadline() -> None:
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     guardian = Guardian()
     with _sleeper(guardian) as doomed:

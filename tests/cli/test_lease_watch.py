@@ -1,4 +1,4 @@
-"""A command is stopped before its lease can end, and only then."""
+"""Tests that a command is stopped before its lease can expire, and not otherwise."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .processes import gone, wait_until
 
 TTL_S = 0.8
 LONG_S = 5.0
-"""For what is over long before."""
+"""A TTL that cannot expire during a test."""
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def guardian() -> Iterator[Guardian]:
 
 
 class Lease:
-    """Ends ``ttl_s`` after it began, or was last renewed."""
+    """A fake lease that expires ``ttl_s`` after it was created or last renewed."""
 
     def __init__(self, ttl_s: float = TTL_S) -> None:
         self._ttl_s = ttl_s
@@ -44,17 +44,17 @@ class Lease:
 
 
 @pytest.mark.parametrize(("ttl_s", "margin"), [(10, 2), (60, 12), (4, 1), (1, 0.5), (0.1, 0.05)])
-def test_the_margin(ttl_s: float, margin: float) -> None:
+def test_margin_scales_with_ttl(ttl_s: float, margin: float) -> None:
     assert margin_s(ttl_s) == pytest.approx(margin)
 
 
-async def test_a_command_that_ends_in_time_is_left_alone(guardian: Guardian) -> None:
+async def test_command_that_exits_within_lease_is_not_stopped(guardian: Guardian) -> None:
     lease = Lease(LONG_S)
     watch = LeaseWatch(LONG_S, lease.remaining, lease.lost, guardian)
     assert await watch.run(Foreground(["sh", "-c", "exit 5"], {}, guardian)) == (5, False)
 
 
-async def test_nothing_begins_under_a_lease_that_is_over(guardian: Guardian, tmp_path: Path) -> None:
+async def test_command_does_not_start_under_lost_lease(guardian: Guardian, tmp_path: Path) -> None:
     lease = Lease()
     lease.lost.set_result(None)
     watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
@@ -64,7 +64,7 @@ async def test_nothing_begins_under_a_lease_that_is_over(guardian: Guardian, tmp
     assert not began.exists()
 
 
-async def test_an_unrenewed_lease_ends_the_command_first(guardian: Guardian) -> None:
+async def test_command_is_stopped_before_unrenewed_lease_expires(guardian: Guardian) -> None:
     lease = Lease()
     watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
     code, stopped = await watch.run(Foreground(["sleep", "60"], {}, guardian))
@@ -72,7 +72,7 @@ async def test_an_unrenewed_lease_ends_the_command_first(guardian: Guardian) -> 
     assert boottime_ms() / 1000 < lease.until
 
 
-async def test_a_command_that_ignores_term_is_dead_before_the_lease_ends(guardian: Guardian, tmp_path: Path) -> None:
+async def test_command_that_ignores_sigterm_is_killed_before_lease_expires(guardian: Guardian, tmp_path: Path) -> None:
     lease = Lease()
     watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
     pids = tmp_path / "pids"
@@ -83,7 +83,7 @@ async def test_a_command_that_ignores_term_is_dead_before_the_lease_ends(guardia
     wait_until(lambda: gone(int(pids.read_text())), "what the command started to end")
 
 
-async def test_what_the_command_left_behind_ends_with_it(guardian: Guardian, tmp_path: Path) -> None:
+async def test_descendants_are_killed_when_lease_stops_command(guardian: Guardian, tmp_path: Path) -> None:
     lease = Lease()
     watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
     pids = tmp_path / "pids"
@@ -93,7 +93,7 @@ async def test_what_the_command_left_behind_ends_with_it(guardian: Guardian, tmp
     wait_until(lambda: gone(int(pids.read_text())), "what the command started to end")
 
 
-async def test_a_renewed_lease_lets_the_command_run(guardian: Guardian) -> None:
+async def test_command_keeps_running_while_lease_is_renewed(guardian: Guardian) -> None:
     lease = Lease()
     watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
     running = asyncio.ensure_future(watch.run(Foreground(["sleep", str(2 * TTL_S)], {}, guardian)))
@@ -103,7 +103,7 @@ async def test_a_renewed_lease_lets_the_command_run(guardian: Guardian) -> None:
     assert running.result() == (0, False)
 
 
-async def test_a_lock_taken_away_ends_the_command_at_once(guardian: Guardian) -> None:
+async def test_command_is_stopped_immediately_when_lock_is_stolen(guardian: Guardian) -> None:
     lease = Lease(LONG_S)
     watch = LeaseWatch(LONG_S, lease.remaining, lease.lost, guardian)
     asyncio.get_running_loop().call_later(0.05, lease.lost.set_result, "stolen")

@@ -1,11 +1,11 @@
-"""Users' text stays text in tables and in JSON."""
+"""Tests that user-supplied strings cannot inject markup or control characters into tables and JSON."""
 
 import json
 
 from holdfast.cli.output import print_json, print_rows
 
 
-def test_a_table_shows_names_as_they_are_and_in_line(capfd):
+def test_table_prints_names_literally_and_aligned(capfd):
     print_rows(("name", "owner"), [("a:lock:7", "[red]\x1b[2J"), ("注文", 1), ("short",)])
     assert capfd.readouterr().out.splitlines() == [
         "name      owner",

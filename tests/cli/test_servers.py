@@ -1,4 +1,4 @@
-"""``holdfast node`` and ``holdfast router`` become the servers, which read the arguments."""
+"""Tests that ``holdfast node`` and ``holdfast router`` exec the servers, which parse the arguments."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..system.integration.running import holdfast
 
 
 @pytest.mark.parametrize("command", ["router", "node form", "node run", "node replace"])
-def test_the_help_of_a_server_is_that_of_the_command(command: str) -> None:
+def test_server_help_shows_holdfast_command_name(command: str) -> None:
     done = holdfast(*command.split(), "--help")
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith(f"usage: holdfast {command} ")
@@ -23,7 +23,7 @@ def test_the_help_of_a_server_is_that_of_the_command(command: str) -> None:
     assert "required" in refused.stderr
 
 
-def test_the_server_gets_the_arguments_as_they_were_typed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_are_passed_to_server_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     def become(_program: str, words: list[str]) -> None:
         became.append(words)
         raise SystemExit
@@ -36,7 +36,9 @@ def test_the_server_gets_the_arguments_as_they_were_typed(monkeypatch: pytest.Mo
     assert became == [[sys.executable, "-m", "holdfast_router", *arguments]]
 
 
-def test_without_the_servers_packages(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+def test_missing_server_dependencies_give_install_hint(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _name: None)
     assert run_program(["node", "run", "--help"]) == 78
     assert "pip install 'holdfast-locks[server]'" in capfd.readouterr().err

@@ -1,4 +1,4 @@
-"""What ``holdfast status`` says of replicas and servers that are not well."""
+"""Tests how ``holdfast status`` reports unhealthy replicas and servers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def cluster(applied: int) -> ClusterStatus:
         ([5], 1, "node 2 is stuck in group 1: it has applied 5 of 9 entries"),
     ],
 )
-def test_a_replica_that_does_not_catch_up_is_told(
+def test_replica_that_does_not_catch_up_is_reported(
     applied: list[int], code: int, told: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     def answers() -> Iterator[ClusterStatus]:
@@ -87,11 +87,11 @@ def test_replicas_are_compared_with_or_without_a_leader(
         ("sync_ms", (1, 100), (1, 101), "slow disk"),
         ("loop_late_ms", (1, 250), (1, 251), "slow event loop"),
         ("clock_ahead_s", -1, -1.1, "wrong clock: -1.1 s"),
-        ("certificates", {"a": time.time() + 31 * 86400}, {"a": time.time() + 29 * 86400}, "certificate that ends"),
-        ("certificates", {}, {"a": 0}, "certificate that ended on 1970-01-01"),
+        ("certificates", {"a": time.time() + 31 * 86400}, {"a": time.time() + 29 * 86400}, "certificate that expires"),
+        ("certificates", {}, {"a": 0}, "certificate that expired on 1970-01-01"),
     ],
 )
-def test_warnings_leave_the_exit_code_alone(
+def test_warnings_do_not_change_exit_code(
     field: str,
     limit: object,
     beyond: object,
@@ -108,15 +108,15 @@ def test_warnings_leave_the_exit_code_alone(
     assert f"warning: node 2 has a {told}" in said
 
 
-def test_a_group_without_any_replica_is_named(
+def test_group_without_responding_replica_is_reported(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     given = cluster(9)
     given.router.leaders = {"1": 1, "2": 0}
-    assert told_of(given, monkeypatch, capfd) == (1, "holdfast: group 2 has no leader that serves\n")
+    assert told_of(given, monkeypatch, capfd) == (1, "holdfast: group 2 has no ready leader\n")
 
 
-def test_a_pipe_gets_one_line_for_each_replica_unless_it_asks_for_details(
+def test_piped_output_has_only_replica_rows_without_details_option(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     told_of(cluster(9), monkeypatch, capfd)

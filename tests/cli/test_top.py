@@ -1,4 +1,4 @@
-"""What ``holdfast top`` says during an outage."""
+"""Tests the output of ``holdfast top`` during an outage."""
 
 import socket
 
@@ -12,7 +12,7 @@ from holdfast.protocol.administration import ContendedList
 from tests.support.tenants import TENANT_KEY
 
 
-def test_a_router_that_does_not_greet_is_explained(monkeypatch, capfd):
+def test_router_that_never_responds_gives_timeout_message(monkeypatch, capfd):
     monkeypatch.setattr(admin, "DIAL_S", 0.05)
     monkeypatch.setenv("HOLDFAST_API_KEY", TENANT_KEY)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -22,6 +22,6 @@ def test_a_router_that_does_not_greet_is_explained(monkeypatch, capfd):
 
 
 @pytest.mark.parametrize("trouble", ["", "no answer from group 1"])
-def test_an_empty_sample_is_good_news_only_if_all_groups_answer(trouble, capfd):
+def test_no_contention_is_reported_only_if_all_groups_responded(trouble, capfd):
     Console().print(contention._screen(ContendedList("shop", [], []), 0, trouble))
-    assert ("Nobody had to wait" in capfd.readouterr().out) == (not trouble)
+    assert ("No client had to wait" in capfd.readouterr().out) == (not trouble)

@@ -1,4 +1,4 @@
-"""What ``holdfast upgrade`` says when a router of an earlier release has carried it out."""
+"""Tests the output of ``holdfast upgrade`` when a router of an earlier release performs the upgrade."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast.protocol.levels import NEWEST
 
 
 @pytest.mark.parametrize(("reached", "more"), [(NEWEST - 1, True), (NEWEST, False)])
-def test_it_says_when_there_is_more_to_come(
+def test_upgrade_reports_when_newer_level_is_available(
     reached: int, more: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(module, "ask", lambda question: ClusterLevel(reached, 1))

@@ -1,4 +1,4 @@
-"""Connections counted by address, and failed logins."""
+"""Tests the per-address limits on connections and on failed logins."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from holdfast.servers.connections import AddressLimit, FailedLogins, origin_of
         ("None", "None"),
     ],
 )
-def test_who_an_address_stands_for(address: str, origin: str) -> None:
+def test_ipv4_is_counted_by_address_and_ipv6_by_network(address: str, origin: str) -> None:
     assert origin_of(address) == origin
 
 
-def test_there_is_room_for_so_many_of_one_address_and_of_all() -> None:
+def test_per_address_and_total_limits_are_enforced() -> None:
     there = AddressLimit(3, 2)
     assert [there.enter("10.0.0.1") for _ in range(3)] == [True, True, False]
     assert [there.enter(address) for address in ("10.0.0.2", "10.0.0.3")] == [True, False]
@@ -42,7 +42,7 @@ class Clock:
         return self.now
 
 
-def test_an_address_may_fail_so_often_and_then_has_to_wait_as_long_as_it_is_told() -> None:
+def test_failed_logins_are_throttled_after_burst() -> None:
     clock = Clock()
     failures = FailedLogins(clock)
     for _ in range(FAILED_LOGINS_BURST):
@@ -63,7 +63,7 @@ def test_an_address_may_fail_so_often_and_then_has_to_wait_as_long_as_it_is_told
         failures.failed("10.0.0.1")
 
 
-def test_only_so_many_addresses_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_address_is_evicted_when_login_table_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "ADDRESSES_KNOWN_MAX", 2)
     failures = FailedLogins(Clock())
     for address in ("10.0.0.1", "10.0.0.2", "10.0.0.1", "10.0.0.3"):

@@ -1,4 +1,4 @@
-"""What a server has come to hold is not walked by the collector again."""
+"""Tests that a server's long-lived objects are frozen, so that the garbage collector does not rescan them."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ async def main():
     assert Cycle.alive == 10, "old garbage"
     rows = held(2 * GROWTH_BLOCKS)
     await collected()
-    assert gc.get_freeze_count() > before + GROWTH_BLOCKS, "what has come is kept from the collector"
-    assert Cycle.alive == 0, "but no garbage, however old"
+    assert gc.get_freeze_count() > before + GROWTH_BLOCKS, "new live objects are frozen"
+    assert Cycle.alive == 0, "old garbage is collected before freezing"
     kept = gc.get_freeze_count()
     rows.clear()
-    assert gc.get_freeze_count() < kept - GROWTH_BLOCKS, "and is freed as before"
+    assert gc.get_freeze_count() < kept - GROWTH_BLOCKS, "frozen objects are still freed"
     await collected()
     rows = held(2 * GROWTH_BLOCKS)
     await collected()
-    assert gc.get_freeze_count() > kept - GROWTH_BLOCKS // 2, "again after it has shrunk"
+    assert gc.get_freeze_count() > kept - GROWTH_BLOCKS // 2, "objects are frozen again after the heap has shrunk"
     for _ in range(10):
         Cycle()
     gc.collect()
@@ -63,6 +63,6 @@ asyncio.run(main())
 """
 
 
-def test_what_has_come_to_stay_is_frozen_and_freed_as_before() -> None:
+def test_long_lived_objects_are_frozen_and_still_freed() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == 0, done.stderr

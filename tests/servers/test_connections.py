@@ -1,4 +1,4 @@
-"""A listener that may open no more files: how often it says so."""
+"""Tests how often a listener logs that it has run out of file descriptors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def few_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "FILES_KEPT", resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
-async def test_refused_connections_are_told_of_at_once_and_then_counted(
+async def test_first_rejected_connection_is_logged_immediately_and_later_ones_in_batches(
     few_files: None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(connections, "TOLD_EVERY_S", 0.5)

@@ -1,4 +1,4 @@
-"""Certificates that expire soon are in the log."""
+"""Tests the log messages about certificates that expire soon."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import trustme
 from holdfast.servers.expiry import warn_of_expiry
 
 
-async def test_a_certificate_is_named_in_its_last_thirty_days(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_certificate_expiring_within_30_days_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority, now = trustme.CA(), datetime.datetime.now(datetime.UTC)
     files = []
     for name, days in {"fresh": 40, "soon": 10, "gone": -1}.items():
@@ -34,8 +34,8 @@ async def test_a_certificate_is_named_in_its_last_thirty_days(tmp_path: Path, ca
     assert told == {("soon", "WARNING"), ("gone", "ERROR")}
 
 
-def test_without_certificates_no_library_is_loaded_for_them() -> None:
-    """It takes a third of a second, in which a server does little else."""
+def test_cryptography_is_not_imported_without_certificates() -> None:
+    """The import blocks a server for about a third of a second."""
     program = (
         "import sys; from holdfast.servers.expiry import certificate_ends; certificate_ends([]); "
         "sys.exit('cryptography' in sys.modules)"

@@ -1,4 +1,4 @@
-"""A link between servers notices silence at both ends, survives its own pauses, and is dialled again with patience."""
+"""Tests that links between servers detect silent peers, tolerate local pauses, and reconnect with backoff."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def short_looks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Link:
-    """What a dialer tells its owner."""
+    """Records the callbacks of a dialer."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -68,7 +68,8 @@ class Link:
 
 @asynccontextmanager
 async def server(on_message: Callable[[Connection, int, int], None]) -> AsyncIterator[tuple[str, list[Connection]]]:
-    """Its address and the connections it accepted; ``on_message(connection, kind, request)``."""
+    """Run a server and yield its address and accepted connections. It calls ``on_message(connection, kind,
+    request)``."""
     accepted: list[Connection] = []
     listening = await asyncio.get_running_loop().create_server(
         lambda: Connection(
@@ -89,7 +90,7 @@ async def server(on_message: Callable[[Connection, int, int], None]) -> AsyncIte
 
 
 def welcome_only(connection: Connection, kind: int, request: int) -> None:
-    """A peer that is stopped after its WELCOME, as far as anybody can tell."""
+    """Respond to HELLO and ignore everything else, like a peer that was suspended after its WELCOME."""
     if kind == Msg.HELLO:
         connection.send(Msg.WELCOME, 0, 0, WELCOME)
 
@@ -106,7 +107,7 @@ async def until(condition: Callable[[], object], seconds: float = 10) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_a_silent_peer_is_given_up_and_dialled_again() -> None:
+async def test_link_to_silent_peer_is_closed_and_reconnected() -> None:
     async with server(welcome_only) as (address, _):
         link = Link(address)
         async with link.kept():
@@ -115,7 +116,7 @@ async def test_a_silent_peer_is_given_up_and_dialled_again() -> None:
     assert [trouble.partition(": ")[2][:17] for trouble in link.troubles] == ["nothing was heard"]
 
 
-async def test_answers_to_ping_keep_a_link_and_so_does_any_other_message() -> None:
+async def test_pong_or_any_other_message_keeps_link_open() -> None:
     async def look_on(on_message: Callable[[Connection, int, int], None], say: bool) -> None:
         async with server(on_message) as (address, accepted):
             link = Link(address)
@@ -131,7 +132,7 @@ async def test_answers_to_ping_keep_a_link_and_so_does_any_other_message() -> No
     await look_on(welcome_only, say=True)
 
 
-async def test_the_accepting_end_notices_a_silent_caller_and_keeps_one_that_answers() -> None:
+async def test_server_closes_silent_client_and_keeps_responsive_one() -> None:
     def welcome_and_watch(connection: Connection, kind: int, request: int) -> None:
         if kind == Msg.HELLO:
             connection.send(Msg.WELCOME, 0, 0, WELCOME)
@@ -152,7 +153,7 @@ async def test_the_accepting_end_notices_a_silent_caller_and_keeps_one_that_answ
 
 @contextmanager
 def talkative() -> Iterator[str]:
-    """The address of a peer in a thread of its own, which says something all the time."""
+    """Run a peer in another thread that sends messages continuously, and yield its address."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         ended = threading.Event()
 
@@ -171,18 +172,18 @@ def talkative() -> Iterator[str]:
             thread.join()
 
 
-async def test_who_was_busy_or_stopped_for_long_does_not_take_its_own_silence_for_the_peers() -> None:
+async def test_blocked_event_loop_is_not_mistaken_for_silent_peer() -> None:
     with talkative() as address:
         link = Link(address)
         async with link.kept():
             await until(lambda: link.welcomed)
             for _ in range(4):
-                time.sleep(2 * LINK_SILENT_LOOKS * LOOK_S)  # noqa: ASYNC251 - this is the point: the loop stands still
+                time.sleep(2 * LINK_SILENT_LOOKS * LOOK_S)  # noqa: ASYNC251 - blocks the loop on purpose
                 await asyncio.sleep(LOOK_S)
             assert (len(link.welcomed), link.closed) == (1, 0)
 
 
-async def test_who_accepts_and_says_nothing_is_dialled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_that_never_sends_welcome_is_reconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(links, "LINK_DIAL_S", 0.05)
     async with server(lambda connection, kind, request: None) as (address, accepted):
         link = Link(address)
@@ -192,7 +193,7 @@ async def test_who_accepts_and_says_nothing_is_dialled_again(monkeypatch: pytest
     assert [trouble.partition(": ")[2] for trouble in link.troubles] == ["no WELCOME within 0.05 s"]
 
 
-async def test_a_refusal_makes_pauses_grow_and_is_told_once_and_only_a_welcome_ends_that(
+async def test_refusal_is_reported_once_and_backoff_grows_until_welcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pauses: list[float] = []
@@ -222,7 +223,7 @@ async def test_a_refusal_makes_pauses_grow_and_is_told_once_and_only_a_welcome_e
     assert link.troubles == [f"{address}: the cluster secret is wrong"]
 
 
-async def test_a_bad_address_is_told_and_a_better_one_is_taken(
+async def test_invalid_address_is_reported_and_corrected_address_is_used(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)

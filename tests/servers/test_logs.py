@@ -1,4 +1,4 @@
-"""Lines that servers log."""
+"""Tests the format of the servers' log lines."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ def line_of(message: str, *arguments: object, error: BaseException | None = None
     return line
 
 
-def test_a_line_says_what_happened_how_bad_it_is_with_what_and_when() -> None:
+def test_log_line_has_event_level_extra_fields_and_timestamp() -> None:
     before = datetime.datetime.now(datetime.UTC)
     line = line_of("lost %s of %d", "one", 3, node=2, path=Path("a"))
     assert list(line) == ["event", "level", "node", "path", "timestamp"]
     assert line["event"] == "lost one of 3"
     assert line["level"] == "warning"
     assert line["node"] == 2
-    assert line["path"] == repr(Path("a")), "what JSON does not know is shown as Python does"
+    assert line["path"] == repr(Path("a")), "other types are logged with repr()"
     assert str(line["timestamp"]).endswith("Z")
     stamp = datetime.datetime.fromisoformat(str(line["timestamp"]))
     assert before <= stamp + datetime.timedelta(milliseconds=1) <= before + datetime.timedelta(seconds=10)
 
 
-def test_an_error_is_in_the_same_line_with_its_traceback() -> None:
+def test_traceback_is_part_of_same_log_line() -> None:
     try:
         sys.intern(3)  # type: ignore[arg-type]
     except TypeError as error:

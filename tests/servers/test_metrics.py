@@ -1,4 +1,4 @@
-"""The page of metrics that routers and nodes serve."""
+"""Tests the metrics page that routers and nodes serve."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import Instruments
 
 
-async def test_durations_are_a_histogram() -> None:
+async def test_durations_are_exported_as_histogram() -> None:
     instruments = Instruments("test", 10, lambda: ())
     durations = Durations()
     for seconds in (0.0, 0.001, 0.0011, 60.0):
@@ -31,7 +31,7 @@ async def test_durations_are_a_histogram() -> None:
     assert (found["_count", None], found["_sum", None]) == (4, 60.0021)
 
 
-async def test_any_text_stays_a_label_and_the_process_is_measured():
+async def test_labels_are_escaped_and_process_metrics_are_exported():
     text = 'a "b"\\n\n{c},ü'
     instruments = Instruments("test", 10, lambda: ())
     instruments.counter("odd.things", lambda: iter([Observation(3, {"what": text})]), "Odd")
@@ -44,7 +44,7 @@ async def test_any_text_stays_a_label_and_the_process_is_measured():
     assert samples["process_resident_memory_bytes"].value == pytest.approx(me.memory_info().rss, rel=0.2)
 
 
-async def test_a_caller_that_reads_nothing_loses_its_connection(monkeypatch):
+async def test_scraper_that_stops_reading_is_disconnected(monkeypatch):
     class Huge:
         async def page(self, accept):
             asked.set()

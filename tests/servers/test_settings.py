@@ -1,4 +1,4 @@
-"""Settings of nodes, routers and the agent: from options, variables and a file, and all of them in the docs."""
+"""Tests how servers read settings from options, variables and a file, and that the docs list every setting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "holdfast.toml"
 
 
-def test_options_win_over_variables_and_these_over_the_file(file: Path) -> None:
+def test_options_override_variables_and_variables_override_file(file: Path) -> None:
     file.write_text('[router]\nlisten = "a:1"\nhttp = "a:2"\ngrpc = "a:3"\nmeta-silence = 5\n[node]\ndata = "x"\n')
     options = {"config": str(file), "grpc": ""}
     found = configure("router", options, {"HOLDFAST_ROUTER_HTTP": "b:2", "HOLDFAST_ROUTER_GRPC": "b:3"})
@@ -32,7 +32,7 @@ def test_options_win_over_variables_and_these_over_the_file(file: Path) -> None:
     assert found.origins["grpc"] == "from --grpc"
 
 
-def test_variables_of_earlier_releases() -> None:
+def test_variables_of_earlier_releases_still_work() -> None:
     variables = {"HOLDFAST_META_SILENCE_S": "3", "HOLDFAST_REDIS_URL": "redis://a"}
     found = configure("router", {}, variables).values
     assert (found["meta_silence"], found["redis_url"]) == (3.0, "redis://a")
@@ -40,17 +40,17 @@ def test_variables_of_earlier_releases() -> None:
     assert (found["url"], found["ca"]) == ("holdfast://a", Path("ca.pem"))
 
 
-def test_an_empty_variable_counts_where_it_says_something() -> None:
+def test_empty_variable_counts_only_if_setting_may_be_empty() -> None:
     found = configure("router", {}, {"HOLDFAST_ROUTER_HTTP": "", "HOLDFAST_ROUTER_TLS_CERT": ""}).values
     assert (found["http"], found["tls_cert"]) == ("", None)
 
 
-def test_a_comma_at_the_end_of_a_list_adds_nothing() -> None:
+def test_trailing_comma_in_list_is_ignored() -> None:
     found = configure("router", {}, {"HOLDFAST_ROUTER_CORS_ORIGIN": "https://a, https://b,"}).values
     assert found["cors_origin"] == ("https://a", "https://b")
 
 
-def test_relative_files_are_in_the_folder_of_the_file(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_paths_are_resolved_against_config_file(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file.write_text('[agent]\nca = "tls/ca.pem"\nlisten = "/run/a.sock"\nkey-file = ["1000:keys/a", "1001:/keys/b"]\n')
     monkeypatch.chdir(file.parent)
     found = configure("agent", {"config": file.name}, {}).values
@@ -59,7 +59,7 @@ def test_relative_files_are_in_the_folder_of_the_file(file: Path, monkeypatch: p
     assert found["key_file"] == (f"1000:{file.parent}/keys/a", "1001:/keys/b")
 
 
-def test_a_tilde_is_a_home_in_the_file_and_a_name_in_options(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_in_config_file_but_not_in_options(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.chdir(file.parent)
     file.write_text('[agent]\nca = "~/ca.pem"\nlisten = "~nobody-here/a.sock"\nkey-file = ["1:~/key"]\n')
@@ -72,7 +72,7 @@ def test_a_tilde_is_a_home_in_the_file_and_a_name_in_options(file: Path, monkeyp
 
 @pytest.mark.parametrize("saved", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_files_as_editors_save_them(file: Path, saved: str, end: str) -> None:
+def test_config_file_may_have_bom_and_crlf(file: Path, saved: str, end: str) -> None:
     file.write_bytes(f"[node]{end}# Köln{end}data = 'x'{end}plaintext = true{end}".encode(saved))
     found = configure("node", {"config": str(file)}, {}).values
     assert (found["data"], found["plaintext"]) == (file.parent / "x", True)
@@ -81,24 +81,24 @@ def test_files_as_editors_save_them(file: Path, saved: str, end: str) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('[router]\nlissen = "a:1"', "[router] has no setting lissen: is listen meant?"),
-        ('[router]\ntls_cert = "a"', "is tls-cert meant?"),
+        ('[router]\nlissen = "a:1"', "[router] has no setting lissen: did you mean listen?"),
+        ('[router]\ntls_cert = "a"', "did you mean tls-cert?"),
         ('[router]\ndata = "a"', "[router] has no setting data: it belongs to [node]"),
-        ('[routers]\nlisten = "a:1"', "there is no table [routers]: is [router] meant?"),
+        ('[routers]\nlisten = "a:1"', "there is no table [routers]: did you mean [router]?"),
         ('listen = "a:1"', "put it below a line [router]"),
-        ("[node]\ndatum = 1", "[node] has no setting datum: is data meant?"),
-        ('[router]\nmeta-silence = "5"', "meta-silence of [router] has to be a number"),
-        ("[router]\nmeta-silence = true", "has to be a number"),
-        ("[router]\nmeta-silence = -1", "-1 is not a time above 0 s"),
-        ('[router]\nplaintext = "yes"', "has to be true or false"),
-        ('[router]\ncors-origin = "a"', "has to be a list of text in quotes"),
-        ('[router]\nhttp = ["a"]', "has to be text in quotes"),
+        ("[node]\ndatum = 1", "[node] has no setting datum: did you mean data?"),
+        ('[router]\nmeta-silence = "5"', "meta-silence of [router] must be a number"),
+        ("[router]\nmeta-silence = true", "must be a number"),
+        ("[router]\nmeta-silence = -1", "must be greater than 0 s, got -1"),
+        ('[router]\nplaintext = "yes"', "must be true or false"),
+        ('[router]\ncors-origin = "a"', "must be a list, each item a quoted string"),
+        ('[router]\nhttp = ["a"]', "must be a quoted string"),
         ("[router]\nlisten = a:1", "is not valid TOML: Invalid value (at line 2, column 10)"),
-        ('[router]\nlog-level = "loud"', "'loud' is none of debug, info, warning, error"),
+        ('[router]\nlog-level = "loud"', "must be one of debug, info, warning, error, got 'loud'"),
         ('[router]\ntls-cert = ""', "tls-cert of [router] is empty: leave it out"),
     ],
 )
-def test_a_wrong_file_is_refused_with_the_cure(file: Path, text: str, said: str) -> None:
+def test_invalid_config_file_error_explains_fix(file: Path, text: str, said: str) -> None:
     file.write_text(text)
     with pytest.raises(SettingError) as refused:
         configure("router", {"config": str(file)}, {})
@@ -106,7 +106,7 @@ def test_a_wrong_file_is_refused_with_the_cure(file: Path, text: str, said: str)
     assert said in str(refused.value)
 
 
-def test_files_that_cannot_be_read(file: Path) -> None:
+def test_missing_or_non_utf8_config_file_is_rejected(file: Path) -> None:
     with pytest.raises(SettingError, match=r"argument --config: cannot read .*: No such file"):
         configure("node", {"config": str(file)}, {})
     file.write_text("[node]", encoding="utf-16")
@@ -114,17 +114,17 @@ def test_files_that_cannot_be_read(file: Path) -> None:
         configure("node", {"config": str(file)}, {})
 
 
-def test_a_misspelt_variable_is_refused_and_one_of_kubernetes_is_not() -> None:
-    with pytest.raises(SettingError, match="HOLDFAST_NODE_ADVERTIZE: is HOLDFAST_NODE_ADVERTISE meant"):
+def test_misspelled_variable_is_rejected_and_kubernetes_variables_are_ignored() -> None:
+    with pytest.raises(SettingError, match="HOLDFAST_NODE_ADVERTIZE: did you mean HOLDFAST_NODE_ADVERTISE"):
         configure("node", {}, {"HOLDFAST_NODE_ADVERTIZE": "a:1"})
-    with pytest.raises(SettingError, match="HOLDFAST_ROUTER_REDIS_URL: is HOLDFAST_REDIS_URL meant"):
+    with pytest.raises(SettingError, match="HOLDFAST_ROUTER_REDIS_URL: did you mean HOLDFAST_REDIS_URL"):
         configure("router", {}, {"HOLDFAST_ROUTER_REDIS_URL": "redis://a"})
     others = ("HOLDFAST_NODE_PORT", "HOLDFAST_NODE_SERVICE_HOST", "HOLDFAST_NODE_PORT_7001_TCP_ADDR", "HOLDFAST_NODES")
     configure("node", {}, dict.fromkeys(others, "x"))
 
 
 @pytest.mark.parametrize("command", ["router", "node run", "agent"])
-def test_what_is_shown_can_be_used_again(command: str, file: Path) -> None:
+def test_show_config_output_is_valid_config_file(command: str, file: Path) -> None:
     server = command.split(maxsplit=1)[0]
     asked = {
         "router": ["--formation", "a b/c.json", "--http", "", "--cors-origin", 'https://"', "--plaintext"],
@@ -142,7 +142,7 @@ def test_what_is_shown_can_be_used_again(command: str, file: Path) -> None:
     assert f"# from {file}\n" in again.stdout
 
 
-def test_a_key_in_the_url_is_not_shown() -> None:
+def test_api_key_in_url_is_rejected_and_not_printed() -> None:
     for more in ([], ["--show-config"]):
         refused = holdfast("agent", *more, environment={**os.environ, "HOLDFAST_URL": "holdfast://hf_a_secret@host:1"})
         assert refused.returncode == 78
@@ -150,15 +150,15 @@ def test_a_key_in_the_url_is_not_shown() -> None:
         assert "secret" not in refused.stdout + refused.stderr
 
 
-def test_the_example_of_the_page_can_be_used(file: Path) -> None:
+def test_example_config_in_docs_is_valid(file: Path) -> None:
     file.write_text(PAGE.read_text().partition("```toml\n")[2].partition("```")[0])
     found = [configure(server, {"config": str(file)}, {}) for server in ("node", "router")]
     assert [configuration.missing() for configuration in found] == [[], []]
-    # A router without an authority does not reach nodes with TLS.
+    # A router without the CA cannot connect to nodes that use TLS.
     assert found[0].values["tls_ca"] == found[1].values["tls_ca"] == file.parent / "tls/authority.pem"
 
 
-def test_the_page_has_all_settings() -> None:
+def test_docs_list_every_setting() -> None:
     rows = []
     for server in SERVERS:
         for setting in settings_of(server):

@@ -1,4 +1,4 @@
-"""When servers export, and how many traces tenants get."""
+"""Tests when servers export telemetry, and how the trace budget is shared between tenants."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from holdfast.servers.settings import SettingError, configure
 from holdfast.servers.telemetry import BUSY_TENANTS, TraceBudget, exporting, standard_ratio
 
 
-def test_many_greedy_tenants_are_bounded_together_and_leave_room_for_a_quiet_one():
+def test_busy_tenants_share_common_limit_and_leave_budget_for_quiet_tenant():
     budget, taken = TraceBudget(2), 0
     for tenth in range(300):
         taken += sum(budget.take(tenant, tenth / 10) for tenant in range(5 * BUSY_TENANTS))
@@ -28,7 +28,7 @@ def test_many_greedy_tenants_are_bounded_together_and_leave_room_for_a_quiet_one
         {"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"},
     ],
 )
-def test_standard_variables_turn_the_export_off(monkeypatch, said):
+def test_otel_variables_disable_export(monkeypatch, said):
     for name, value in {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector.invalid", **said}.items():
         monkeypatch.setenv(name, value)
     assert exporting("router", None, "1") is None
@@ -38,7 +38,7 @@ def test_standard_variables_turn_the_export_off(monkeypatch, said):
     ("sampler", "argument", "ratio"),
     [("", "", 0), ("always_on", "", 1), ("parentbased_traceidratio", "0.25", 0.25), ("traceidratio", "x", 0)],
 )
-def test_the_standard_sampler(sampler, argument, ratio):
+def test_otel_sampler_variables_set_trace_ratio(sampler, argument, ratio):
     assert standard_ratio({"OTEL_TRACES_SAMPLER": sampler, "OTEL_TRACES_SAMPLER_ARG": argument}) == ratio
 
 
@@ -51,13 +51,13 @@ def test_the_standard_sampler(sampler, argument, ratio):
         ("otlp_endpoint", "http://me:secret@collector", "OTEL_EXPORTER_OTLP_HEADERS"),
     ],
 )
-def test_bad_settings_are_refused_with_a_cure(name, value, cure):
+def test_invalid_telemetry_setting_error_explains_fix(name, value, cure):
     with pytest.raises(SettingError, match=cure) as caught:
         configure("router", {name: value}, {})
     assert "secret" not in str(caught.value)
 
 
-def test_servers_that_export_nothing_import_no_exporter():
+def test_exporter_is_not_imported_unless_configured():
     program = (
         "import sys, holdfast_shard.__main__; assert 'opentelemetry' not in sys.modules\n"
         "import holdfast_router.__main__; assert 'opentelemetry.exporter' not in sys.modules"
@@ -65,7 +65,7 @@ def test_servers_that_export_nothing_import_no_exporter():
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
-def test_a_mistyped_header_is_not_logged(monkeypatch):
+def test_malformed_otlp_header_is_not_logged(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer secret")
     program = (
         "from holdfast.servers import logs, telemetry; logs.configure_logs('debug')\n"

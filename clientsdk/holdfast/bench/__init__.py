@@ -1,4 +1,4 @@
-"""The load harness: ``holdfast bench``, and what ``loadtests/`` measures with."""
+"""The load generator behind ``holdfast bench`` and the benchmarks in ``loadtests/``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Starts load processes, measures them and the servers over one window, and puts the figures together."""
+"""Starts load processes, measures them and the servers over one time window, and builds the report."""
 
 from __future__ import annotations
 
@@ -30,13 +30,14 @@ ANSWER_TIMEOUT_S = 60.0
 
 
 class BenchFailed(Exception):
-    """A load process did not do its part; its own words are on standard error."""
+    """A load process failed. Its own error message is on standard error."""
 
 
 def measure(url: str, api_key: str, spec: Spec, *, operator_key: str = "") -> Report:
-    """Load the cluster at ``url`` as ``spec`` says. Without the operator's key the servers' processor time is unknown.
+    """Run the workload ``spec`` against the cluster at ``url`` and return the results.
 
-    Raises ``ValueError`` for a spec outside its ranges, :class:`BenchFailed`, and the service's errors.
+    The servers' CPU time is reported only with ``operator_key``. Raises ``ValueError`` for an invalid spec,
+    :class:`BenchFailed` if a load process fails, and the SDK's errors if the service does.
     """
     spec.validate()
     address: Address = parse_url(url)
@@ -62,7 +63,7 @@ def measure(url: str, api_key: str, spec: Spec, *, operator_key: str = "") -> Re
 
 @dataclass(frozen=True, slots=True)
 class _Groups:
-    """Process ids by what they are; ``None`` when they are not this machine's."""
+    """The process ids of each component, or ``None`` for a component that runs on another machine."""
 
     client: list[int]
     router: list[int] | None
@@ -98,7 +99,7 @@ def _parts(spec: Spec, url: str, api_key: str, stamp: str) -> list[Part]:
 
 @contextlib.contextmanager
 def _load_processes(parts: Sequence[Part]) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Running, connected and under load when entered; gone when left."""
+    """Start the load processes, yield once all are connected and generating load, and kill them on exit."""
     guardian = Guardian()
     processes: list[subprocess.Popen[bytes]] = []
     try:
@@ -115,7 +116,7 @@ def _load_processes(parts: Sequence[Part]) -> Iterator[list[subprocess.Popen[byt
             _pipe(process.stdin).flush()
         for process in processes:
             if _pipe(process.stdout).readline() != b"ready\n":
-                raise BenchFailed(f"a load process ended with code {process.wait(ANSWER_TIMEOUT_S)}")
+                raise BenchFailed(f"a load process exited with code {process.wait(ANSWER_TIMEOUT_S)}")
         yield processes
     finally:
         for process in processes:
@@ -141,7 +142,7 @@ def _collect(processes: Sequence[subprocess.Popen[bytes]], window: Window) -> Se
     for process in processes:
         output = _pipe(process.stdout).read()
         if process.wait(ANSWER_TIMEOUT_S) != 0:
-            raise BenchFailed(f"a load process ended with code {process.returncode}")
+            raise BenchFailed(f"a load process exited with code {process.returncode}")
         every.append(msgspec.msgpack.decode(output, type=Seen))
     errors: Counter[str] = Counter()
     for seen in every:

@@ -1,6 +1,7 @@
-"""One load process, ``python -m holdfast.bench.load``. Reads a `Part`, then a `Window`; writes a `Seen`.
+"""One load process, run as ``python -m holdfast.bench.load``.
 
-It runs from the moment it says ``ready`` until it is told the window; only then does it look at what it recorded.
+The process reads a `Part` and prints ``ready``. It generates load until it reads a `Window`, and only then evaluates
+its measurements and writes them as a `Seen`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _STAMP = struct.Struct("d")
 
 
 class Load:
-    """Workers of one client. Each record is (when the cycle ended, how long a part of it took)."""
+    """The workers of one client. For each cycle they record its end time and the durations of its phases."""
 
     def __init__(self, client: holdfast.Client, part: Part, stamp: mmap.mmap) -> None:
         self._client = client
@@ -89,7 +90,7 @@ class Load:
             acquired = clock()
             (let_go,) = _STAMP.unpack_from(stamp)
             if let_go > began:
-                # It was let go while we waited: the time from there to here is the hand-off.
+                # The lock was released while this worker waited. The time since that release is the hand-off.
                 self._handoff_at.append(acquired)
                 self._handoffs.append(acquired - let_go)
             _STAMP.pack_into(stamp, 0, clock())
@@ -122,7 +123,7 @@ async def _run(part: Part, stamp: mmap.mmap) -> Seen:
 def _read_window() -> Window:
     line = sys.stdin.buffer.readline()
     if not line:
-        # Whoever measures is gone.
+        # The parent process has exited.
         os._exit(1)
     return msgspec.json.decode(line, type=Window)
 
@@ -131,14 +132,14 @@ def main() -> None:
     part = msgspec.json.decode(sys.stdin.buffer.readline(), type=Part)
     with Path(part.stamp).open("r+b") as file, mmap.mmap(file.fileno(), _STAMP.size) as stamp:
         seen = _run_on_best_loop(_run(part, stamp))
-    # Not through sys.stdout: with PYTHONUNBUFFERED that may write a part, and says so only in its result.
+    # Bypass sys.stdout, which with PYTHONUNBUFFERED may write only part of the data without raising.
     with open(sys.stdout.fileno(), "wb", closefd=False) as output:
         output.write(msgspec.msgpack.encode(seen))
 
 
 def _run_on_best_loop(work: Coroutine[None, None, Seen]) -> Seen:
     try:
-        import uvloop  # noqa: PLC0415 - an extra of the servers, which the SDK does without
+        import uvloop  # noqa: PLC0415 - optional; installed with the servers
     except ModuleNotFoundError:
         return asyncio.run(work)
     return uvloop.run(work)

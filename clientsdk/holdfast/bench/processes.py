@@ -1,4 +1,4 @@
-"""What the operating system counts of processes of this machine."""
+"""Reads the CPU time and I/O counters of local processes from /proc."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 
 TICK_S = 1 / os.sysconf("SC_CLK_TCK")
-"""Processor time is counted in these."""
+"""The length of a clock tick, the unit in which the kernel reports CPU time."""
 
 
 def server_is_local(pid: int) -> bool:
-    """Whether a process id that a server reported is that of a server on this machine."""
+    """Return whether a process id that a server reported belongs to a Holdfast server on this machine."""
     try:
         return pid > 0 and b"holdfast_" in Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
@@ -21,7 +21,7 @@ def server_is_local(pid: int) -> bool:
 
 
 def seconds_of(pids: Iterable[int]) -> float | None:
-    """User and system time of all of them together, children not counted; ``None`` where it cannot be had."""
+    """Return the total user and system CPU time of the processes, without children, or ``None`` if unavailable."""
     total = 0.0
     for pid in pids:
         try:
@@ -33,7 +33,7 @@ def seconds_of(pids: Iterable[int]) -> float | None:
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """Reads and writes, and the bytes written, of sockets and files alike (``/proc/PID/io`` in proc(5))."""
+    """The read and write calls and the bytes written, for both sockets and files (``/proc/PID/io`` in proc(5))."""
 
     calls: int
     written_bytes: int
@@ -43,7 +43,7 @@ class Moved(msgspec.Struct, frozen=True):
 
 
 def moved_by(pids: Iterable[int]) -> Moved | None:
-    """All of them together; ``None`` where it cannot be had: it takes the right to trace them."""
+    """Return the total I/O of the processes, or ``None`` if unavailable. This requires permission to trace them."""
     calls = written_bytes = 0
     for pid in pids:
         try:

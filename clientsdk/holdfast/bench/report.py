@@ -1,4 +1,4 @@
-"""Figures, and what they were measured on."""
+"""The results of a benchmark, and a description of the machine that it ran on."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .work import Work
 
 
 class Quantiles(msgspec.Struct, frozen=True):
-    """Milliseconds."""
+    """Latency percentiles in milliseconds."""
 
     p50: float
     p99: float
@@ -24,7 +24,7 @@ class Quantiles(msgspec.Struct, frozen=True):
 
 
 class CpuPerCycle(msgspec.Struct, frozen=True):
-    """Microseconds of processor time, user and system; ``None`` for processes of other machines."""
+    """User and system CPU time per cycle in microseconds, or ``None`` for processes on other machines."""
 
     client: float | None
     router: float | None
@@ -41,8 +41,11 @@ class Machine(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """``handoff_ms``: from letting go of the one name to the next holder's acquire returning; contended mode only.
-    ``work`` is known to the operator alone."""
+    """The results of one benchmark run.
+
+    ``handoff_ms`` is the time from a release until the next holder's acquire returns, and is set only in contended
+    mode. ``work`` is set only if the operator key was given.
+    """
 
     spec: Spec
     cycles: int
@@ -61,7 +64,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def quantiles(ordered_s: Sequence[float]) -> Quantiles | None:
-    """Nearest rank, of sorted seconds; ``None`` when there are none."""
+    """Return the nearest-rank percentiles of sorted durations in seconds, or ``None`` if there are none."""
     if not ordered_s:
         return None
 
@@ -92,7 +95,7 @@ def _processor() -> str:
 
 
 def commit() -> str:
-    """Of the checkout that this runs from, with ``+changes`` when files differ from it; empty when there is none."""
+    """Return the Git commit of this source tree, with ``+changes`` if files are modified, or "" outside a checkout."""
     here = Path(__file__).parent
     try:
         head = _git(here, "rev-parse", "--short=12", "HEAD")
@@ -103,7 +106,7 @@ def commit() -> str:
 
 
 def _git(directory: Path, *arguments: str) -> str:
-    command = ["git", "-C", str(directory), *arguments]  # found on PATH, as everything of a developer's is
+    command = ["git", "-C", str(directory), *arguments]  # Git is looked up on PATH.
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=10).stdout.strip()
 
 

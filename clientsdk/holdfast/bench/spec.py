@@ -1,4 +1,4 @@
-"""What to measure, and what a load process says it saw."""
+"""The description of a workload, and the messages exchanged with load processes."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import msgspec
 
 class Mode(enum.StrEnum):
     CYCLE = "cycle"
-    """Each worker acquires and releases names of its own, a new one each time."""
+    """Each worker acquires and releases its own locks, using a new name for every cycle."""
     CONTENDED = "contended"
-    """All workers acquire and release one name."""
+    """All workers acquire and release the same lock."""
 
 
 class Spec(msgspec.Struct, frozen=True):
-    """``concurrency`` workers, each with one lock at a time, spread over ``processes`` with one connection each."""
+    """A workload of ``concurrency`` workers, each with one lock at a time, in ``processes`` client processes."""
 
     mode: Mode = Mode.CYCLE
     seconds: float = 5.0
@@ -23,17 +23,17 @@ class Spec(msgspec.Struct, frozen=True):
     processes: int = 1
 
     def validate(self) -> None:
-        """Raises ``ValueError`` naming the rule and the value."""
+        """Raise ``ValueError`` if a field is out of range."""
         if not 0.1 <= self.seconds <= 3600:
-            raise ValueError(f"seconds is 0.1 to 3600, not {self.seconds:g}")
+            raise ValueError(f"seconds must be between 0.1 and 3600, got {self.seconds:g}")
         if not 1 <= self.concurrency <= 100_000:
-            raise ValueError(f"concurrency is 1 to 100000, not {self.concurrency}")
+            raise ValueError(f"concurrency must be between 1 and 100000, got {self.concurrency}")
         if not 1 <= self.processes <= self.concurrency:
-            raise ValueError(f"processes is 1 to the concurrency ({self.concurrency}), not {self.processes}")
+            raise ValueError(f"processes must be between 1 and concurrency ({self.concurrency}), got {self.processes}")
 
 
 class Part(msgspec.Struct, frozen=True):
-    """The share of one load process. ``stamp`` is a file that all of them map: when the name was last let go."""
+    """One load process's share of the workload. ``stamp`` is a shared file with the time of the last release."""
 
     url: str
     api_key: str
@@ -45,14 +45,14 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Window(msgspec.Struct, frozen=True):
-    """From when to when cycles count, in seconds of CLOCK_MONOTONIC, which all processes of a machine share."""
+    """The period in which cycles count, in seconds of CLOCK_MONOTONIC, which all processes on a machine share."""
 
     since: float
     until: float
 
 
 class Seen(msgspec.Struct):
-    """Of the cycles that ended within the window; times in seconds, each list sorted."""
+    """The sorted durations, in seconds, of the cycles that finished within the window, and the error counts."""
 
     acquires: list[float]
     cycles: list[float]

@@ -1,4 +1,4 @@
-"""What router and nodes did for the cycles of a window, by their own counts and the operating system's."""
+"""Computes the servers' work per lock cycle from their own counters and those of the operating system."""
 
 from __future__ import annotations
 
@@ -15,36 +15,39 @@ OPERATIONS_PER_CYCLE: Final = 2
 
 
 class Work(msgspec.Struct, frozen=True):
-    """Of router and nodes together, per cycle but for the first. Calls and bytes are ``None`` for other machines'."""
+    """The combined work of the router and the nodes. All fields except the first are per cycle.
+
+    ``calls`` and ``written_bytes`` are ``None`` if the servers run on other machines.
+    """
 
     operations_per_entry: float | None
-    """How many are committed at once, with one entry of a group's log; ``None`` without any entry."""
+    """The average number of operations committed in one log entry, or ``None`` if there were no entries."""
     syncs: float
-    """Times that a node waited for its disk."""
+    """The number of disk syncs on the nodes."""
     messages: float
-    """Received from clients, router and nodes, by the stream."""
+    """The number of protocol messages that the servers received from clients and from each other."""
     calls: float | None
-    """Reads and writes, of sockets and files; no other system calls."""
+    """The number of read and write system calls on sockets and files."""
     written_bytes: float | None
-    """To sockets and files."""
+    """The number of bytes written to sockets and files."""
 
 
 class Counts(msgspec.Struct, frozen=True):
-    """Since the servers' start."""
+    """The servers' cumulative counters since they started."""
 
     at: float
-    """When they were asked, in seconds of CLOCK_MONOTONIC."""
+    """The time of the reading, in seconds of CLOCK_MONOTONIC."""
     servers: list[int]
-    """Process ids; another one counts from nothing."""
+    """The servers' process ids. A changed id means a restart, which resets the counters."""
     entries: int
-    """Committed by the groups that hold locks."""
+    """The number of entries that the lock groups have committed."""
     syncs: int
     messages: int
     moved: processes.Moved | None
 
     @classmethod
     def of(cls, status: ClusterStatus, pids: list[int] | None) -> Counts | None:
-        """``pids``: of the servers, when they are this machine's. ``None`` when a node did not answer."""
+        """Read the counters, or return ``None`` if a node is down. ``pids`` are the servers' ids if they are local."""
         if not all(node.up for node in status.nodes):
             return None
         commits: dict[int, int] = {}
@@ -60,8 +63,11 @@ class Counts(msgspec.Struct, frozen=True):
         )
 
     def until(self, later: Counts, cycles_per_s: float) -> Work | None:
-        """What was done from here to there; ``None`` when no cycle was, or when not all of it was counted: a server was
-        started again, or a connection ended."""
+        """Return the work done between this reading and a later one.
+
+        The result is ``None`` if no cycle finished, or if counts were lost because a server restarted or a connection
+        closed.
+        """
         if not cycles_per_s or later.servers != self.servers or later.messages < self.messages:
             return None
         cycles = cycles_per_s * (later.at - self.at)

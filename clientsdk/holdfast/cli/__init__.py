@@ -1,4 +1,4 @@
-"""The ``holdfast`` command. One module for each group of commands; exit codes are in ``docs/guide/cli.md``."""
+"""The ``holdfast`` command, with one module per group of subcommands. ``docs/guide/cli.md`` lists the exit codes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from .exits import Signalled
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code. Without ``arguments``, the process is the command and ends next."""
+    """Run one command and return its exit code.
+
+    Without ``arguments``, the function reads ``sys.argv`` and assumes that the process exits immediately afterwards.
+    """
     if arguments is not None:
         return _run(list(arguments))
     restore_locale_variable()
@@ -21,8 +24,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     code = _run(sys.argv[1:])
     if isinstance(code, Signalled):
         code.end_process()
-    # The process ends. Without this the interpreter looks through all that was imported for garbage, for tenths of a
-    # second on a slow core, in which whoever waits for the command waits for nothing.
+    # The process is about to exit. Freezing skips the final garbage collection of all imported modules, which delays
+    # the exit by tenths of a second on a slow core.
     gc.freeze()
     return code
 
@@ -37,5 +40,5 @@ def _run(arguments: list[str]) -> int:
         print("holdfast: the command line needs more packages: pip install 'holdfast-locks[cli]'", file=sys.stderr)
         return 78
     except KeyboardInterrupt:
-        return Signalled(signal.SIGINT)  # as everywhere later, without a traceback
+        return Signalled(signal.SIGINT)  # Exit without a traceback, as a running command does.
     return run_program(arguments)

@@ -1,4 +1,4 @@
-"""A command and all its descendants: starting them, finding them, signalling them and waiting for them."""
+"""Starts a command, and finds, signals and waits for all of its descendants."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _is_reaper(process: Process) -> bool:
 
 
 def _without_nested_jobs(members: list[Process]) -> list[Process]:
-    """Leave out the descendants of a ``holdfast`` that runs a command within the job. It forwards signals itself."""
+    """Leave out the descendants of a nested ``holdfast`` process, which forwards signals to its own command."""
     nested = {process.parent for process in members if _is_reaper(process)} & {process.pid for process in members}
     theirs = {process.pid for process in with_descendants(members, lambda process: process.parent in nested)}
     return [process for process in members if process.pid not in theirs]
@@ -59,7 +59,7 @@ class Job:
         self._environment = environment
         self._guardian = guardian
         self._helpers: list[subprocess.Popen[bytes]] = []
-        """Child processes that are enlisted with the guardian. Their ids stay reserved until :meth:`close`."""
+        """The child processes that are registered with the guardian. Their ids stay reserved until :meth:`close`."""
         self._group: int | None = None
         self._reaper: int | None = None
         self._reports = asyncio.StreamReader()
@@ -68,7 +68,7 @@ class Job:
         """The process id of the command while it runs."""
         self._known: set[tuple[int, bytes]] = set()
         self._asked_to_end: dict[tuple[int, bytes], int] = {}
-        """The signal with which each process was asked to end."""
+        """The signal that was sent to each process to terminate it."""
 
     async def start(self, *, own_group: bool, mask: Iterable[int], relayed: Sequence[int]) -> None:
         """Start the command with the signal mask ``mask``. Raises :class:`Stop` if it cannot be run.
@@ -114,7 +114,7 @@ class Job:
             on_error.enter_context(ours)
             reaper = subprocess.Popen(
                 [sys.executable, "-I", "-S", str(_REAPER), str(theirs.fileno())],
-                close_fds=False,  # inherited descriptors are the command's; those that Python opens close on exec
+                close_fds=False,  # The command gets inherited descriptors. Those that Python opened close on exec.
                 process_group=self._group,
                 preexec_fn=prepare,  # noqa: PLW1509 - system calls only, no lock is taken
             )
@@ -143,11 +143,11 @@ class Job:
     async def wait_for_command(self) -> int:
         """Wait until the command itself has ended. Return its exit code, or minus the signal that killed it."""
         if self._group is None:
-            self._find()  # if the reaper is killed, only this record leads to the command
+            self._find()  # Record the members now, so that they can be found if the reaper is killed.
         status = await self._read_report()
         self._pid = None
         if status is None:
-            self.kill()  # the reaper was killed, and the guardian cannot find the job without it
+            self.kill()  # The reaper was killed, and the guardian cannot find the job without it.
             return -signal.SIGKILL
         return status
 
@@ -156,7 +156,7 @@ class Job:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._read_report()
-                while self.running():  # noqa: ASYNC110 - they are not children of this process
+                while self.running():  # noqa: ASYNC110 - the job's processes are not children of this process
                     await asyncio.sleep(_POLL_S)
                 return True
         return False
@@ -166,7 +166,7 @@ class Job:
         return [process.pid for process in self._find() if not process.zombie]
 
     def notify(self, number: int, informed: int | None = None) -> None:
-        """Send a signal to the job's processes in the command's group, unless that is the group ``informed``."""
+        """Signal the job's processes in the command's process group, unless that group is ``informed``."""
         table = read_processes()
         members = _without_nested_jobs(self._find(table))
         groups = {process.group for process in members if process.pid == self._pid} - {informed}
@@ -174,7 +174,8 @@ class Job:
             self._send(number, [process for process in members if process.group in groups], table)
 
     def ask_to_end(self, number: int, informed: int | None = None) -> None:
-        """Send a signal to all processes, except those of the group ``informed``, which has it already."""
+        """Signal all of the job's processes, except the process group ``informed``, which already received the
+        signal."""
         table = read_processes()
         members = self._find(table)
         recipients = _without_nested_jobs(members)
@@ -186,9 +187,10 @@ class Job:
         self._send(signal.SIGCONT, members, table)  # a stopped process cannot act on the signal
 
     def terminate_rest(self, *, patient: bool) -> None:
-        """Send TERM to the processes that have not had it. With ``patient``, spare those that handle another signal.
+        """Send TERM to the processes that have not received it yet.
 
-        The children of a process that is ending are spared, too, because they may be its cleanup.
+        With ``patient``, skip processes that are still handling another termination signal. The children of a
+        terminating process are also skipped, because they may be doing its cleanup.
         """
         ending: set[int] = set()
         for process in self._find():
@@ -202,19 +204,19 @@ class Job:
                 send_signal(process.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """Kill all processes."""
+        """Kill all of the job's processes."""
         self._kill_members()
         if self._reaper is not None:
-            send_signal(self._reaper, signal.SIGCONT)  # it has to report the end, even if it was stopped
+            send_signal(self._reaper, signal.SIGCONT)  # A stopped reaper could not report the exit status.
 
     def abort(self) -> None:
-        """Kill all processes, also if the command is only being started. Call :meth:`close` next."""
+        """Kill all of the job's processes, even if the command is still starting. Call :meth:`close` next."""
         if self._reaper is not None:
             send_signal(self._reaper, signal.SIGSTOP)
         self._kill_members()
 
     def close(self) -> None:
-        """End the helper processes. Processes of the job that still run are no longer guarded."""
+        """Terminate the helper processes. The guardian no longer covers processes of the job that are still running."""
         for helper in self._helpers:
             self._guardian.drop(helper.pid)
             helper.kill()
@@ -237,12 +239,13 @@ class Job:
         return members
 
     def _send(self, number: int, members: list[Process], table: list[Process]) -> None:
-        """Signal each member once. Groups without other processes are signalled whole, so that no fork is missed."""
+        """Signal each member once. A process group that contains only members is signalled as a whole, so that a newly
+        forked process is not missed."""
         if table:
             pids = {process.pid for process in members}
             mixed = {os.getpgrp(), *(process.group for process in table if process.pid not in pids)}
             targets = [process.pid if process.group in mixed else -process.group for process in members]
-        elif self._group is not None:  # the system does not show its processes
+        elif self._group is not None:  # The system provides no process table.
             targets = [-self._group]
         else:
             targets = [] if self._pid is None else [self._pid]

@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 
 def _execute(command: list[bytes], environment: dict[bytes, bytes]) -> int:
-    """Replace this process as execvp(3) does, which gives a file without ``#!`` to the shell. Return the error."""
+    """Replace this process as execvp(3) does, running a file without ``#!`` in the shell. Return errno on failure."""
     name = command[0]
     folders = environment.get(b"PATH", os.fsencode(os.defpath)).split(b":")
     paths = [name] if b"/" in name or not name else [(folder or b".") + b"/" + name for folder in folders]
@@ -39,7 +39,7 @@ def _execute(command: list[bytes], environment: dict[bytes, bytes]) -> int:
 
 
 def _restore_signals(mask: list[int]) -> None:
-    """Undo what Python did at its start. It does not record whether SIGPIPE and SIGXFSZ were ignored before."""
+    """Undo the signal setup of Python's startup. Python does not record whether SIGPIPE and SIGXFSZ were ignored."""
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
@@ -48,7 +48,7 @@ def _restore_signals(mask: list[int]) -> None:
 
 
 def _relay(numbers: list[int], report: Callable[[bytes, int], None]) -> None:
-    """Pass signals on to the ``holdfast`` process, for a command that signals its parent."""
+    """Report signals to the ``holdfast`` process, in case the command signals its parent."""
     for number in numbers:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda received, frame: report(b"signal", received))

@@ -1,4 +1,4 @@
-"""Corrects the state in which the ``holdfast`` process starts, for the sake of the programs that it runs."""
+"""Corrects the initial state of the ``holdfast`` process, which the programs that it runs would inherit."""
 
 from __future__ import annotations
 

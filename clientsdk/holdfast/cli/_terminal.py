@@ -1,4 +1,7 @@
-"""On a terminal, a command shares this process's group. A signal to that group must not be forwarded to it again."""
+"""Detects signals that were sent to a whole process group.
+
+On a terminal, a command shares this process's group, so forwarding such a signal would deliver it twice.
+"""
 
 from __future__ import annotations
 
@@ -23,23 +26,26 @@ def foreground_group() -> int | None:
 
 
 class GroupSignals:
-    """Tells signals to the whole process group, such as Ctrl-C or ``kill %1``, from signals to this process alone.
+    """Distinguishes signals sent to the whole process group (Ctrl-C, ``kill %1``) from those sent to this process.
 
-    The system does not show the difference. So an idle member of the group blocks all signals, and Linux shows which
-    are pending for it. Linux signals the newest member of a group first, so the witness has a signal before we do.
-    The witness is cat(1) and not Python, so that ``pkill python`` does not look like a signal to the group.
+    The system does not report the difference. So an idle member of the group, the witness, blocks all signals, and
+    Linux shows which of them are pending for it. Linux signals the newest member of a group first, so the witness
+    receives a signal before this process does. The witness is cat(1) rather than Python, so that ``pkill python`` does
+    not look like a signal to the group.
     """
 
     def __init__(self) -> None:
         self._witness: subprocess.Popen[bytes] | None = None
         self._pending = 0
-        """A mask of the signals that witnesses have got, and that :meth:`take` has not yet been called for."""
+        """A bit mask of the signals that a witness has received and that :meth:`take` has not yet consumed."""
         self._start_witness()
 
     def take(self, number: int) -> bool:
-        """Return whether the whole group got a signal. Call this once for each signal that this process handles."""
+        """Return whether the whole group received a signal. Call this once for each signal that this process
+        handles."""
         if self._witness is None:
-            return number in (signal.SIGINT, signal.SIGQUIT) and foreground_group() == os.getpgrp()  # probably a key
+            # The signal probably came from the keyboard.
+            return number in (signal.SIGINT, signal.SIGQUIT) and foreground_group() == os.getpgrp()
         with contextlib.suppress(OSError, IndexError):
             status = Path(f"/proc/{self._witness.pid}/status").read_bytes()
             self._pending |= int(status.partition(b"ShdPnd:")[2].split()[0], 16)
@@ -47,7 +53,7 @@ class GroupSignals:
         if not self._pending & bit:
             return False
         self._pending &= ~bit
-        self.close()  # a signal stays pending, so this witness could not show the next one
+        self.close()  # The signal stays pending, so this witness could not detect it a second time.
         self._start_witness()
         return True
 
@@ -62,7 +68,7 @@ class GroupSignals:
         try:
             with contextlib.suppress(OSError):
                 if sys.platform == "linux" and os.readlink("/proc/self") == str(os.getpid()):
-                    # It ends with its input, also when this process is killed.
+                    # cat exits when its input closes, even if this process is killed.
                     self._witness = subprocess.Popen(
                         ["/bin/cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
                     )

@@ -1,4 +1,4 @@
-"""Commands of administrators: ``holdfast sessions``, ``holdfast audit``, and what all such commands share."""
+"""``holdfast sessions``, ``holdfast audit``, and the helpers that all administrative commands share."""
 
 from __future__ import annotations
 
@@ -19,37 +19,43 @@ from .output import Json, day, note, print_json, print_rows
 
 T = TypeVar("T")
 
-Tenant = Annotated[str, typer.Option("--tenant", metavar="ID", help="The tenant; by default that of your API key.")]
+Tenant = Annotated[
+    str, typer.Option("--tenant", metavar="ID", help="Tenant to act on. Defaults to the tenant of your API key.")
+]
 Named = Annotated[str, typer.Argument(metavar="TENANT")]
-Reason = Annotated[str, typer.Option(help="Why; the holder is told, and it is in the audit log.")]
+Reason = Annotated[str, typer.Option(help="Reason to send to the holder and to record in the audit log.")]
 
-sessions = typer.Typer(no_args_is_help=True, help="Sessions: list, end.")
+sessions = typer.Typer(no_args_is_help=True, help="List or end the sessions of a tenant.")
 
 
-def ask(question: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant: bool = False) -> T:
-    """With the operator's key where there is one, else with the tenant's. ``as_tenant``: the other way round."""
+def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant: bool = False) -> T:
+    """Call ``operation`` with a connected admin client and return its result.
 
-    async def asked() -> T:
+    The client uses the operator key if one is set, and the tenant's key otherwise. ``as_tenant`` reverses that
+    preference.
+    """
+
+    async def call() -> T:
         found = credentials.find(rules=True)
         key = found.api_key if as_tenant and found.api_key else found.operator_key or found.api_key
         async with holdfast.admin.connect(found.url, key) as admin:
             try:
-                return await question(admin)
+                return await operation(admin)
             except Forbidden as error:
                 if found.operator_key:
                     raise
                 raise Stop(
                     Exit.DENIED,
-                    f"{error}. A tenant's key was used: set HOLDFAST_OPERATOR_KEY if you have the operator's",
+                    f"{error}. A tenant's key was used: set HOLDFAST_OPERATOR_KEY to use the operator key",
                 ) from None
 
-    return asyncio.run(asked())
+    return asyncio.run(call())
 
 
-def collect(question: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_most: int | None = None) -> list[T]:
+def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_most: int | None = None) -> list[T]:
     async def all_of(admin: holdfast.admin.Admin) -> list[T]:
         found: list[T] = []
-        async for each in question(admin):
+        async for each in operation(admin):
             if at_most is not None and len(found) >= at_most:
                 break
             found.append(each)
@@ -60,7 +66,7 @@ def collect(question: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_mos
 
 @sessions.command(name="list")
 def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
-    """Show the sessions of a tenant, one row for each group in which a session was used."""
+    """List the sessions of a tenant, with one row for each group that a session has used."""
     found = collect(lambda admin: admin.sessions(tenant))
     if as_json:
         print_json(found)
@@ -75,29 +81,41 @@ def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
 
 @sessions.command()
 def end(
-    session: Annotated[str, typer.Argument(metavar="SESSION", help="32 hexadecimal digits.")],
+    session: Annotated[str, typer.Argument(metavar="SESSION", help="Session id (32 hexadecimal digits).")],
     tenant: Tenant = "",
     reason: Reason = "",
 ) -> int:
-    """End a session of any process; its locks pass on."""
+    """End a session, whichever process owns it. Its locks pass to the next waiters."""
     ask(lambda admin: admin.end_session(session, tenant, reason=reason))
-    note("the owner was told: the locks are free when it lets go, or at the latest when its lease ends")
+    note("the session's owner was notified: the locks are free once it releases them or its lease expires")
     return Exit.OK
 
 
 def audit(
-    limit: Annotated[int, typer.Option(min=1, help="How many, newest first.")] = 100,
-    tenant: Annotated[str, typer.Option(metavar="ID", help="Records about or by this tenant, even if deleted.")] = "",
-    action: Annotated[str, typer.Option(help="Such as key.revoke, or key for all key actions.")] = "",
-    target: Annotated[str, typer.Option(help="A lock's name, a session, the id of a tenant or key.")] = "",
-    key_id: Annotated[str, typer.Option(metavar="KEY_ID", help="Id of the API key that was used.")] = "",
-    since: Annotated[str, typer.Option(metavar="WHEN", help="Start time: 2026-08-01T09:30:00Z, or an age: 2h.")] = "",
-    until: Annotated[str, typer.Option(metavar="WHEN", help="Before then.")] = "",
+    limit: Annotated[int, typer.Option(min=1, help="Maximum number of records to show, newest first.")] = 100,
+    tenant: Annotated[
+        str, typer.Option(metavar="ID", help="Show only records about or by this tenant, which may have been deleted.")
+    ] = "",
+    action: Annotated[str, typer.Option(help="Show only this action (key.revoke) or family of actions (key).")] = "",
+    target: Annotated[
+        str, typer.Option(help="Show only records about this lock name, session id, tenant id or key id.")
+    ] = "",
+    key_id: Annotated[str, typer.Option(metavar="KEY_ID", help="Show only actions made with this API key.")] = "",
+    since: Annotated[
+        str,
+        typer.Option(
+            metavar="WHEN", help="Show records from this time on: 2026-08-01T09:30:00Z, or an age such as 2h."
+        ),
+    ] = "",
+    until: Annotated[
+        str, typer.Option(metavar="WHEN", help="Show records before this time, in the format of --since.")
+    ] = "",
     as_json: Json = False,
 ) -> int:
-    """Show what administrators did: when, who, from where, what, before and after.
+    """Show the audit log of administrative actions.
 
-    With a tenant's key, what is about that tenant.
+    Each record shows the time, the caller and its address, the action, and the values before and after. A tenant's key
+    shows only the records about that tenant.
     """
     now_ms = int(time.time() * 1000)
     since_ms, until_ms = (moment_ms(text, now_ms) if text else 0 for text in (since, until))

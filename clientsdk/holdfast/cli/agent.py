@@ -49,14 +49,14 @@ SHOWN = {
     "keys": ("key", "connected", "processes", "held", "awaited", "idle", "operations", "merged", "granted", "here"),
     "processes": ("pid", "uid", "connections", "held", "awaited"),
 }
-"""Columns of the two tables of ``status``."""
+"""The columns of the two tables that ``holdfast agent status`` prints."""
 
 log = logging.getLogger("holdfast.agent")
 agent = typer.Typer(invoke_without_command=True)
 
 
 def _option(name: str) -> Any:
-    """As the settings have it, which also read what was typed."""
+    """Return the command-line option for an agent setting. The settings module parses its value."""
     setting = next(setting for setting in settings_of("agent") if setting.name == name)
     return typer.Option(f"--{name}", metavar=setting.metavar, help=setting.help_of("agent"), show_default=False)
 
@@ -85,7 +85,7 @@ def run(
     config: Annotated[str | None, typer.Option(metavar="FILE", help=CONFIG_HELP)] = None,
     show_config: Annotated[bool, typer.Option("--show-config", help=SHOW_HELP)] = False,
 ) -> None:
-    """Run one lock client for all processes of this machine, until TERM or INT."""
+    """Run the agent, a lock client shared by all processes on this machine, until SIGTERM or SIGINT."""
     if context.invoked_subcommand is not None:
         return
     given = {name: "true" if value is True else value or None for name, value in context.params.items()}
@@ -112,7 +112,7 @@ def run(
 
 
 def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -> None:
-    from holdfast.agent.listening import Listening  # noqa: PLC0415 - not there on every platform
+    from holdfast.agent.listening import Listening  # noqa: PLC0415 - not available on every platform
     from holdfast.agent.locks import Settings  # noqa: PLC0415 - as above
     from holdfast.agent.reload import passed_on  # noqa: PLC0415 - as above
     from holdfast.servers.process import prepare  # noqa: PLC0415 - as above
@@ -120,7 +120,7 @@ def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -
     prepare(log, 1)
     address, authority = _service(values["url"], values["ca"])
     if not address.hosts:
-        raise Stop(Exit.CONFIG, "HOLDFAST_URL names no router: the agent needs one, holdfast://HOST:PORT")
+        raise Stop(Exit.CONFIG, "the agent needs a router address: set HOLDFAST_URL to holdfast://HOST:PORT")
     key_files = dict(_key_file(each) for each in values["key_file"])
     mode = int(values["mode"], 8)
     try:
@@ -140,7 +140,8 @@ def _configured(given: Mapping[str, Any]) -> Configuration:
     except SettingError as error:
         raise Stop(Exit.USAGE, str(error)) from None
     if configuration.values["url"]:
-        _address(configuration.values["url"])  # before it is shown, because some put their key into it
+        # Validate the URL before it is shown, because a user may have put an API key in it.
+        _address(configuration.values["url"])
     return configuration
 
 
@@ -172,7 +173,7 @@ async def _serve(
     signals: asyncio.Queue[int] = asyncio.Queue()
     for number in SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, signals.put_nowait, number)
-    # Other threads take none of the signals: during a reload they have to stay pending for the next run.
+    # Block the signals in all other threads, so that during a reload they stay pending for the new program.
     block_signals = partial(signal.pthread_sigmask, signal.SIG_BLOCK, SIGNALS)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(initializer=block_signals))
     block_signals()
@@ -186,7 +187,8 @@ async def _serve(
         if saved is None:
             listening.remove()
             raise Stop(Exit.CONFIG, str(error)) from None
-        log.error("cannot start telemetry", extra={"why": str(error)})  # the processes' locks matter more
+        # Keep running, because exiting would lose the clients' locks.
+        log.error("cannot start telemetry", extra={"why": str(error)})
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
     if saved is not None:
         await server.resume(saved)
@@ -210,7 +212,7 @@ async def _serve(
 
 
 async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listening: Listening) -> int:
-    """Wait for a signal, and keep the agent reachable meanwhile. Raises an error if it has lost its path."""
+    """Wait for a signal, recreating the socket file if it disappears. Raise :class:`Stop` if that is impossible."""
     from holdfast.agent.listening import CHECK_S  # noqa: PLC0415 - as above
 
     while True:
@@ -224,7 +226,7 @@ async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listeni
 
 
 def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:
-    """None unless the settings ask for any. Raises :class:`SettingError`."""
+    """Return the agent's telemetry, or None if none is configured. Raises :class:`SettingError`."""
     from holdfast.servers.telemetry import exporting  # noqa: PLC0415 - as above
 
     otlp = exporting("agent", values["otlp_endpoint"], f"{socket.gethostname()}:{path}")
@@ -238,14 +240,14 @@ def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> Ag
 
 
 def _path(address: Address) -> Path:
-    """Where programs with the same HOLDFAST_URL look for the agent."""
+    """Return the socket path at which programs with the same HOLDFAST_URL expect the agent."""
     from holdfast.agent.listening import default_path  # noqa: PLC0415 - as above
 
     return Path(address.agent) if address.agent else default_path()
 
 
 def _service(url: str | None, authority: Path | None) -> tuple[Address, str | None]:
-    """As the settings say, else those of the cluster that ``up`` runs here; and the file of the authority to trust."""
+    """Return the service's address and the CA file to trust. Without a URL, use the cluster of ``holdfast up``."""
     running = clusters_here() if not url else []
     trusted = str(authority) if authority is not None else None
     if len(running) == 1:
@@ -271,7 +273,7 @@ def status(listen: Listen = None, as_json: Json = False) -> None:
     """Show the agent's processes, locks and keys."""
     values = _configured({"listen": listen}).values
     address = _service(values["url"], None)[0] if values["url"] else Address((), tls=False)
-    found = _ask(values["listen"] or _path(address))
+    found = _request_status(values["listen"] or _path(address))
     if as_json:
         print_json(found)
         return
@@ -284,15 +286,15 @@ def status(listen: Listen = None, as_json: Json = False) -> None:
         print_rows(columns, [[row[column] for column in columns] for row in found[what]])
 
 
-def _ask(path: Path) -> dict[str, Any]:
+def _request_status(path: Path) -> dict[str, Any]:
     try:
         with open_socket(str(path), 0, STATUS_S) as stream:
             stream.sendall(pack(Msg.STATUS, 0, 1, b""))
             return _status_in(stream)
     except OSError as error:
-        raise Unavailable(f"no agent answers at {path}: {error.strerror or error}") from None
+        raise Unavailable(f"no agent responds at {path}: {error.strerror or error}") from None
     except UNREADABLE as error:
-        raise Unavailable(f"what listens at {path} is not an agent: {error}") from None
+        raise Unavailable(f"the server at {path} is not an agent: {error}") from None
 
 
 def _status_in(stream: socket.socket) -> dict[str, Any]:
@@ -303,4 +305,4 @@ def _status_in(stream: socket.socket) -> dict[str, Any]:
                 return msgspec.msgpack.decode(body, type=dict[str, Any])
             if kind == Msg.REFUSED and body is not None:
                 raise decode_lock_refusal(body).error()
-    raise ConnectionError("it closed the connection")
+    raise ConnectionError("the server closed the connection")

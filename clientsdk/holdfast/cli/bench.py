@@ -1,4 +1,4 @@
-"""``holdfast bench``: figures of the cluster in use."""
+"""``holdfast bench``: measures the throughput and latency of the configured cluster."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from .output import Json, print_json
 
 
 def bench(
-    seconds: Annotated[float, typer.Option(help="How long to measure, after one second of warm-up.")] = 5.0,
-    concurrency: Annotated[int, typer.Option(help="Locks being cycled at once.")] = 256,
+    seconds: Annotated[float, typer.Option(help="Seconds to measure, after one second of warm-up.")] = 5.0,
+    concurrency: Annotated[int, typer.Option(help="Number of concurrent acquire-release loops.")] = 256,
     mode: Annotated[
-        Mode, typer.Option(help="cycle: each takes names of its own. contended: all take the same one.")
+        Mode, typer.Option(help="Workload: cycle gives each loop its own locks, contended makes all loops share one.")
     ] = Mode.CYCLE,
-    processes: Annotated[int, typer.Option(help="Client processes, with one connection each.")] = 1,
+    processes: Annotated[int, typer.Option(help="Number of client processes, with one connection each.")] = 1,
     as_json: Json = False,
 ) -> int:
     """Measure lock cycles per second, latencies and CPU time.
 
-    A cycle acquires and releases a lock through the SDK. With the operator's key it also shows what the servers did:
-    operations per log entry, syncs and messages.
+    A cycle acquires and releases a lock through the SDK. With the operator key, the report also shows the servers'
+    work: operations per log entry, disk syncs and messages.
     """
     spec = Spec(mode, seconds, concurrency, processes)
     try:
@@ -57,8 +57,8 @@ def _print(report: Report) -> None:
     if report.handoff_ms is not None:
         table.add_row("hand-off", _ms(report.handoff_ms))
     costs = {"client": cpu.client, "router": cpu.router, "nodes": cpu.nodes, "total": cpu.total}
-    said = ", ".join(f"{name} {'?' if cost is None else f'{cost:.1f}'}" for name, cost in costs.items())
-    table.add_row("CPU µs/cycle", said)
+    parts = ", ".join(f"{name} {'?' if cost is None else f'{cost:.1f}'}" for name, cost in costs.items())
+    table.add_row("CPU µs/cycle", parts)
     if report.work is not None:
         table.add_row("servers' work", _work(report.work))
     if report.errors:
@@ -72,12 +72,12 @@ def _print(report: Report) -> None:
 
 
 def _work(work: Work) -> str:
-    said = ["?" if work.operations_per_entry is None else f"{work.operations_per_entry:.1f}"]
-    said[0] += " operations an entry"
-    said.append(f"per cycle {work.syncs:.3f} syncs, {work.messages:.2f} messages")
+    parts = ["?" if work.operations_per_entry is None else f"{work.operations_per_entry:.1f}"]
+    parts[0] += " operations per entry"
+    parts.append(f"per cycle {work.syncs:.3f} syncs, {work.messages:.2f} messages")
     if work.calls is not None:
-        said.append(f"{work.calls:.2f} reads and writes, {work.written_bytes:,.0f} bytes written")
-    return ", ".join(said)
+        parts.append(f"{work.calls:.2f} reads and writes, {work.written_bytes:,.0f} bytes written")
+    return ", ".join(parts)
 
 
 def _ms(found: Quantiles | None) -> str:

@@ -1,4 +1,4 @@
-"""``holdfast certs``: certificates for trying TLS out."""
+"""``holdfast certs``: creates certificates for trying out TLS."""
 
 from __future__ import annotations
 
@@ -23,18 +23,23 @@ class _Formation(msgspec.Struct):
 
 
 def certs(
-    formation: Annotated[Path, typer.Option(metavar="FILE", help="The cluster's formation.json.")],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Gets authority.pem, node-1.pem, ..., router.pem, ...")],
+    formation: Annotated[Path, typer.Option(metavar="FILE", help="Path of the cluster's formation.json.")],
+    out: Annotated[
+        Path, typer.Option(metavar="DIR", help="Output directory for authority.pem, node-1.pem, router.pem and so on.")
+    ],
     host: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="Where clients reach a router; may be repeated.")
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Host name or IP address that clients use for a router. Repeatable."),
     ] = None,
-    days: Annotated[int, typer.Option(min=1, max=3650, help="How long certificates are valid.")] = 365,
+    days: Annotated[
+        int, typer.Option(min=1, max=3650, help="Number of days for which the certificates are valid.")
+    ] = 365,
 ) -> int:
-    """Make certificates to try TLS out.
+    """Create certificates for trying out TLS.
 
-    They are for the nodes, routers and clients of a cluster, from an authority that is made, too. Run it again to renew
-    them: servers notice and take the new ones. The authority's key stays in DIR: move it to a safe place.
-    docs/operations/tls.md says what a certificate of another authority has to hold.
+    This creates a certificate authority (CA) and certificates for the nodes, routers and clients of a cluster. Run it
+    again to renew the certificates; servers reload them automatically. The CA's private key stays in DIR, so move it to
+    a safe place. docs/operations/tls.md lists the requirements for certificates from another CA.
     """
     try:
         from holdfast.cluster.certificates import AuthorityUnusable, make_certificates  # noqa: PLC0415 - see the error
@@ -44,7 +49,7 @@ def certs(
         found = msgspec.json.decode(formation.read_bytes(), type=_Formation)
         made = make_certificates(out, found.cluster, [node.node for node in found.nodes], hosts=host or (), days=days)
     except (OSError, *UNREADABLE, AuthorityUnusable) as error:
-        raise Stop(Exit.CONFIG, f"cannot make certificates: {error}") from None
+        raise Stop(Exit.CONFIG, f"cannot create certificates: {error}") from None
     for path in made:
         print(path)
     return Exit.OK

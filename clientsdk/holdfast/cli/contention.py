@@ -1,4 +1,4 @@
-"""``holdfast top`` and ``holdfast locks history``: which names callers wait for, and who holds and held them."""
+"""``holdfast top`` and ``holdfast locks history``: contended locks, and the current and past holders of a lock."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .inspect import Name, Prefix
 from .output import Json, day, duration, print_json, print_rows, printable
 
 INTERVAL_S_MIN = 1.0
-"""Every tenant may send one administrator's request a second."""
+"""The shortest refresh interval. Every tenant is allowed at least one administrative request per second."""
 
 _CALLER = ("key", "key name", "address", "client")
 _TOP = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
@@ -35,10 +35,12 @@ _TOP = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
 def history(
     name: Name,
     tenant: Tenant = "",
-    limit: Annotated[int, typer.Option(min=1, max=HISTORY_MAX, help="How many past holders, newest first.")] = 20,
+    limit: Annotated[
+        int, typer.Option(min=1, max=HISTORY_MAX, help="Number of past holders to show, newest first.")
+    ] = 20,
     as_json: Json = False,
 ) -> int:
-    """Show who holds NAME, who waits, its marks, and its last holders with the reason each ended."""
+    """Show the holders, waiters and marks of the lock NAME, and its recent holders with the reason each hold ended."""
     found = ask(lambda admin: admin.history(name, tenant, limit=limit), as_tenant=not tenant)
     if as_json:
         print_json(found)
@@ -70,7 +72,7 @@ def history(
         "Marks",
         ("mark", "value", "remaining"),
         [
-            (each.kind, each.value, duration(each.remaining_ms) if each.remaining_ms else "for ever")
+            (each.kind, each.value, duration(each.remaining_ms) if each.remaining_ms else "forever")
             for each in lock.marks
         ],
     )
@@ -86,7 +88,7 @@ def history(
         ],
     )  # fmt: skip
     if not found.past:
-        print("\nNo past holder is remembered.")
+        print("\nNo past holders are recorded.")
     return Exit.OK
 
 
@@ -107,17 +109,17 @@ def _caller(each: HolderDetail | WaiterDetail | PastHoldDetail) -> tuple[object,
 def top(
     prefix: Prefix = "",
     tenant: Tenant = "",
-    limit: Annotated[int, typer.Option(min=1, max=CONTENDED_SHOWN_MAX, help="How many names.")] = 20,
-    interval: Annotated[str, typer.Option(help="Time between two updates.")] = "2s",
+    limit: Annotated[int, typer.Option(min=1, max=CONTENDED_SHOWN_MAX, help="Maximum number of locks to show.")] = 20,
+    interval: Annotated[str, typer.Option(help="Time between screen updates.")] = "2s",
     as_json: Json = False,
 ) -> int:
-    """Show the most contended names of the last minute, and who holds them.
+    """Show the most contended locks of the last minute and their holders.
 
-    Live in a terminal until Ctrl-C; one snapshot when piped or with --json.
+    In a terminal, the view refreshes until you press Ctrl-C. When piped or with --json, it is printed once.
     """
     interval_s = seconds(interval)
     if interval_s < INTERVAL_S_MIN:
-        raise typer.BadParameter(f"--interval is at least {INTERVAL_S_MIN:g}s")
+        raise typer.BadParameter(f"--interval must be at least {INTERVAL_S_MIN:g}s, got {interval}")
     if not as_json and sys.stdout.isatty() and not Console().is_dumb_terminal:
         return ask(lambda admin: _follow(admin, tenant, prefix, limit, interval_s), as_tenant=not tenant)
     found = ask(lambda admin: admin.contended(tenant, prefix, limit=limit), as_tenant=not tenant)
@@ -131,7 +133,7 @@ def top(
 
 
 async def _follow(admin: Admin, tenant: str, prefix: str, limit: int, interval_s: float) -> int:
-    """Until it is interrupted. While the router gives no answer, the last sample stays on the screen."""
+    """Refresh the screen until interrupted. While the router does not respond, keep showing the last sample."""
     found, at_s, trouble = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
     with Live(screen=True, auto_refresh=False) as live:
         while True:
@@ -152,9 +154,11 @@ def _screen(found: ContendedList, at_s: float, trouble: str) -> Group:
             table.add_column(column, no_wrap=True, justify="right")
     for each in found.locks:
         table.add_row(*(Text(printable(str(cell))) for cell in _row(each)), style="" if each.lock.waiters else "dim")
-    title = Text.assemble((found.tenant, "bold"), f": contention of the last minute, {day(int(1000 * at_s))}")
+    title = Text.assemble((found.tenant, "bold"), f": contention in the last minute, {day(int(1000 * at_s))}")
     title.append("  Ctrl-C quits", "dim")
-    return Group(title, Text(printable(trouble), "red"), table, "" if found.locks or trouble else "Nobody had to wait.")
+    return Group(
+        title, Text(printable(trouble), "red"), table, "" if found.locks or trouble else "No client had to wait."
+    )
 
 
 def _row(each: ContendedLock) -> tuple[object, ...]:
@@ -170,4 +174,4 @@ def _row(each: ContendedLock) -> tuple[object, ...]:
 
 def _missing(found: ContendedList) -> str:
     groups = ", ".join(map(str, found.missing_groups))
-    return groups and f"no answer from group {groups}, so names may be missing: see 'holdfast status'"
+    return groups and f"no response from group {groups}, so locks may be missing: see 'holdfast status'"

@@ -1,4 +1,4 @@
-"""Where commands learn which cluster to use: the environment, or the one that ``holdfast up`` runs on this machine."""
+"""Finds the cluster that a command uses: from the environment, or the local cluster of ``holdfast up``."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from .exits import Exit, Stop
 
 
 def find(*, rules: bool = False) -> Credentials:
-    """What HOLDFAST_URL, HOLDFAST_API_KEY and HOLDFAST_OPERATOR_KEY say; else the local cluster that runs. Raises
-    :class:`Stop` (CONFIG). ``rules``: the operator's key will do, for who rules a cluster need be no tenant of it."""
+    """Return the credentials from HOLDFAST_URL, HOLDFAST_API_KEY and HOLDFAST_OPERATOR_KEY, or of the local cluster.
+
+    With ``rules``, the operator key alone is enough, because an operator need not be a tenant of the cluster.
+    Raises :class:`Stop` (CONFIG) if no credentials are found.
+    """
     url, key, operator = os.environ.get("HOLDFAST_URL", ""), _key(), os.environ.get("HOLDFAST_OPERATOR_KEY", "")
     if url and (key or (rules and operator)):
         found = Credentials(url, key, operator_key=operator)
@@ -27,20 +30,20 @@ def find(*, rules: bool = False) -> Credentials:
 
 
 def _running(url: str, key: str, missing: str) -> Credentials:
-    """The cluster that ``up`` runs here, at ``url`` if that is said. Raises :class:`Stop` (CONFIG).
+    """Return the credentials of the cluster that ``holdfast up`` runs on this machine, at ``url`` if one is given.
 
-    ``missing`` names the variables that would tell the key.
+    Raises :class:`Stop` (CONFIG) unless there is exactly one. ``missing`` names the key variables for that error.
     """
     running = [local for local in clusters_here() if not url or local.url == url]
     if len(running) == 1 and not key:
         if running[0].authority:
-            # For this process and those that it starts.
+            # Both this process and its children need the CA.
             os.environ.setdefault(CA_VARIABLE, running[0].authority)
         return running[0]
     if url:
         raise Stop(Exit.CONFIG, f"set {missing} to a key of the cluster at {url}")
     if key:
-        raise Stop(Exit.CONFIG, "HOLDFAST_API_KEY is set but HOLDFAST_URL is not: set both or none")
+        raise Stop(Exit.CONFIG, "HOLDFAST_API_KEY is set but HOLDFAST_URL is not: set both or neither")
     if running:
         urls = ", ".join(local.url for local in running)
         raise Stop(Exit.CONFIG, f"several clusters run on this machine: set HOLDFAST_URL to one of {urls}")
@@ -58,7 +61,7 @@ def _key() -> str:
 
 
 def address_of(found: Credentials) -> Address:
-    """Raises :class:`Stop` (CONFIG) when the URL is none."""
+    """Parse the URL of the credentials. Raises :class:`Stop` (CONFIG) if it is invalid."""
     try:
         return parse_url(found.url)
     except InvalidArgument as error:

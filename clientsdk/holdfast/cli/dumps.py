@@ -1,4 +1,4 @@
-"""A command that crashes leaves no picture of its memory, which holds keys."""
+"""Disables core dumps, because the memory of a command contains API keys."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ PR_SET_DUMPABLE: Final = 4
 
 
 def forbid_core_dumps() -> None:
-    """Of this process alone: what it starts is asked anew. Linux; elsewhere nothing is done."""
+    """Disable core dumps for this process, but not for the programs that it runs. Has no effect outside Linux."""
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0)

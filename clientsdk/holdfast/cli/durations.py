@@ -1,4 +1,4 @@
-"""Durations on the command line (``500ms``, ``10s``, ``1h30m``, ``7d``, or a number of seconds), and moments."""
+"""Parses command-line durations (``500ms``, ``10s``, ``1h30m``, ``7d``, or a number of seconds) and timestamps."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ _PART = re.compile(r"(\+?[\d_.]+(?:[eE][-+]?\d+)?)\s*([a-z]*)\s*")
 
 
 def seconds(text: str) -> float:
-    """Parse a duration. Its parts go from the largest unit to the smallest; only a single number needs no unit.
+    """Parse a duration and return it in seconds.
 
-    Raises ``typer.BadParameter`` for anything else, and for what is negative or not finite.
+    The parts must go from the largest unit to the smallest. A single number without a unit means seconds. Raises
+    ``typer.BadParameter`` for any other format and for negative or infinite values.
     """
     value = math.nan
     parts = _PART.findall(text)
@@ -31,9 +32,9 @@ def seconds(text: str) -> float:
 
 
 def moment_ms(text: str, now_ms: int) -> int:
-    """Unix time: an RFC 3339 date and time, or a duration before ``now_ms``.
+    """Parse an RFC 3339 timestamp, or a duration before ``now_ms``, and return Unix time in milliseconds.
 
-    Raises ``typer.BadParameter`` for anything else, a time without its offset from UTC, and what lies before 1970.
+    Raises ``typer.BadParameter`` for any other format, a timestamp without a UTC offset, or a time before 1970.
     """
     found_ms = -1.0
     with contextlib.suppress(typer.BadParameter):

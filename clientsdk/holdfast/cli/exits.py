@@ -1,4 +1,4 @@
-"""Exit codes, as documented in ``docs/guide/cli.md``, and the end of a command that cannot go on."""
+"""The exit codes that ``docs/guide/cli.md`` documents, and the exception that aborts a command."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, Invalid
 
 
 class Exit(enum.IntEnum):
-    """Codes follow sysexits.h where it has one. A command that was run passes its own code through."""
+    """Exit codes, following sysexits.h where possible. The exit code of a child command is passed through."""
 
     OK = 0
     NO = 1
-    """``check``: no longer the holder's. ``break``: nobody held it. What was named does not exist, or does already."""
+    """A negative result: ``check`` found a stale token, ``break`` found no holder, or the named object is missing or
+    already exists."""
     USAGE = 64
     UNAVAILABLE = 69
     LOST = 70
@@ -30,16 +31,17 @@ class Exit(enum.IntEnum):
 
 
 class Signalled(int):
-    """The exit code 128 + N of a command that signal N has stopped, and that is to end by that signal itself.
+    """The exit code 128 + N of a command that was stopped by signal N and should now die from that same signal.
 
-    A shell reports both alike, but it stops its script after Ctrl-C only if the signal ended the command.
+    A shell reports the same code either way, but after Ctrl-C it aborts its script only if the signal killed the
+    command.
     """
 
     def __new__(cls, number: int) -> Self:
         return super().__new__(cls, 128 + number)
 
     def end_process(self) -> None:
-        """Kill this process with the signal. Returns only in the first process of a container, which is immune."""
+        """Kill this process with the signal. This returns only in PID 1 of a container, which ignores the signal."""
         for stream in (sys.stdout, sys.stderr):
             if stream is not None:
                 with contextlib.suppress(OSError):
@@ -49,7 +51,7 @@ class Signalled(int):
 
 
 class Stop(Exception):
-    """Ends the command with a code and, on standard error, one reason."""
+    """Aborts the command with an exit code and a message on standard error."""
 
     def __init__(self, code: int, why: str) -> None:
         super().__init__(why)
@@ -57,7 +59,7 @@ class Stop(Exception):
 
 
 def exit_of(error: HoldfastError) -> Exit:
-    """The code for an error that reached the end of a command."""
+    """Return the exit code for an error that the command did not handle."""
     if isinstance(error, NotFound | Conflict):
         return Exit.NO
     if isinstance(error, Unauthenticated | Forbidden):
@@ -68,5 +70,5 @@ def exit_of(error: HoldfastError) -> Exit:
 
 
 def exit_of_status(status: int) -> int:
-    """A process's return code as a shell reports it: 128 + the signal that killed it."""
+    """Convert a return code to the exit code that a shell reports: 128 + N for a process killed by signal N."""
     return status if status >= 0 else 128 - status

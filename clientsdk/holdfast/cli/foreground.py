@@ -21,21 +21,25 @@ from .output import note
 
 _ENDING = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "PWR", "IO")
 FORWARDED = tuple(getattr(signal, f"SIG{name}") for name in _ENDING if hasattr(signal, f"SIG{name}"))
-"""All that others send and that would end this process, such as the alarm that a caller set before it became us."""
+"""The signals that other processes can send and that would terminate this one. They include an alarm that the caller
+set before exec."""
 _REQUESTS_TO_END = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 LINGER_S = 5.0
-"""How long a process that outlives a stopped command may handle INT, HUP or QUIT before it gets TERM."""
+"""The time that a process left over from a stopped command gets to handle INT, HUP or QUIT before it receives TERM."""
 KILL_AFTER_S = 10.0
 _SETTLE_S = 0.001
 
 
 class Foreground:
-    """Create and :meth:`run` inside a running loop, once. Signals are the command's from the creation on, also when it
-    has ended: until the loop closes none of them cuts short what is done after it, such as releasing its lock.
+    """Runs one command and forwards signals to it. Create it inside a running event loop and call :meth:`run` once.
 
-    ``may_resume`` is called when this process continues after it was stopped. If it returns false, the job is killed.
-    ``grace_s``: how long the job may take to end after TERM or HUP was forwarded to it; None for ever.
-    ``kill_after_s``: how long other processes of the job may outlive a command that was stopped.
+    Signals are handled from construction until the loop closes, even after the command has exited. They therefore
+    cannot interrupt later cleanup, such as releasing the lock.
+
+    Args:
+        may_resume: Called when this process continues after being suspended. If it returns false, the job is killed.
+        grace_s: The time that the job gets to exit after a forwarded TERM or HUP. None means no limit.
+        kill_after_s: The time for which the job's other processes may outlive a command that was stopped.
     """
 
     def __init__(
@@ -60,7 +64,7 @@ class Foreground:
         """Whether the user has pressed Ctrl-C."""
         self._received: set[int] = set()
         self._early: list[int] = []
-        """Signals that came before the command ran."""
+        """The signals that arrived before the command started."""
         handle(self._loop, FORWARDED, self._on_signal)
         handle(self._loop, [signal.SIGCONT], self._continued)
 
@@ -95,9 +99,9 @@ class Foreground:
         return Signalled(-status) if -status in self._received else exit_of_status(status)
 
     def signal(self, number: int, informed: int | None = None) -> None:
-        """Send KILL or a request to end to the whole job, and any other signal to the command's process group.
+        """Send KILL or a termination signal to the whole job, and any other signal to the command's process group.
 
-        ``informed`` is a process group that has got the signal already.
+        ``informed`` is a process group that has already received the signal.
         """
         if not self._running:
             self._early.append(number)
@@ -109,7 +113,7 @@ class Foreground:
             self._job.notify(number, informed)
 
     def doomed(self) -> None:
-        """Make :meth:`run` end and await the command's descendants, however the command ends."""
+        """Make :meth:`run` terminate the command's descendants and wait for them, however the command exits."""
         self._doomed = True
 
     def _on_signal(self, number: int) -> None:
@@ -129,7 +133,7 @@ class Foreground:
             self.signal(signal.SIGKILL)
 
     def _was_stopped(self, status: int) -> bool:
-        # A signal such as USR1 may only ask for a report. A command that succeeds after it has ended by itself.
+        # A signal such as USR1 may only request a report. If the command later succeeds, it was not stopped.
         return self._doomed or (bool(self._received) and status != 0) or -status in (signal.SIGKILL, *FORWARDED)
 
     async def _end_descendants(self) -> None:
@@ -149,7 +153,7 @@ class Foreground:
 
 
 def handle(loop: asyncio.AbstractEventLoop, numbers: Sequence[int], action: Callable[[int], None]) -> None:
-    """Handle signals, except those that whoever started us chose to ignore (``nohup``)."""
+    """Install ``action`` as the handler of the signals, except those that the parent ignored (``nohup``)."""
     for number in numbers:
         if signal.getsignal(number) is not signal.SIG_IGN:
             loop.add_signal_handler(number, action, number)

@@ -1,4 +1,4 @@
-"""``holdfast get``, ``list``, ``check``, ``steal`` and ``break``: locks of others, seen and taken."""
+"""``holdfast get``, ``list``, ``check``, ``steal`` and ``break``: inspect or take locks that other clients hold."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ from .output import Json, note, print_json, print_rows, printable
 T = TypeVar("T")
 
 Name = Annotated[str, typer.Argument(metavar="NAME")]
-Prefix = Annotated[str, typer.Argument(metavar="[PREFIX]", help="Names that begin with it.")]
-Token = Annotated[int, typer.Option(help="Only the holder with this token.")]
-Now = Annotated[bool, typer.Option("--now", help="Do not wait for the holder to stop; only tokens protect then.")]
+Prefix = Annotated[str, typer.Argument(metavar="[PREFIX]", help="Show only locks whose names start with this prefix.")]
+Token = Annotated[int, typer.Option(help="Break only the hold that has this fencing token.")]
+Now = Annotated[
+    bool,
+    typer.Option("--now", help="Do not wait for the holder to stop. Only fencing tokens then protect the resource."),
+]
 
 
 def get(name: Name, tenant: Tenant = "", as_json: Json = False) -> int:
-    """Show who holds NAME and how many wait.
+    """Show the holders of the lock NAME and the number of waiters.
 
-    Exit code 0 whether it is held or not.
+    The exit code is 0 whether or not the lock is held.
     """
     if tenant:
         _show([_info(_detail(name, tenant))], as_json=as_json)
@@ -58,9 +61,9 @@ def check(
     lock: Annotated[str, typer.Argument(metavar="NAME | LOCK_ID")],
     token: Annotated[int | None, typer.Argument(metavar="[TOKEN]", show_default=False)] = None,
 ) -> int:
-    """Ask whether a token, or a LockID, is still the holder's.
+    """Check whether a fencing token or a LockID still belongs to a current holder.
 
-    Exit code 0 when it is, 1 when not.
+    The exit code is 0 if it does, and 1 if not.
     """
     return Exit.OK if asyncio.run(_with_client(lambda client: client.check(lock, token))) else Exit.NO
 
@@ -68,15 +71,17 @@ def check(
 def steal(
     name: Name,
     command: Annotated[list[str], typer.Argument(metavar="-- CMD ...")],
-    ttl: Annotated[str, typer.Option(help="How long the lock outlives a holder that died.")] = "10s",
-    wait: Annotated[str, typer.Option(help="How long to wait until the holder has stopped.")] = "30s",
+    ttl: Annotated[
+        str, typer.Option(help="Lease duration: how long the lock stays held if this process dies.")
+    ] = "10s",
+    wait: Annotated[str, typer.Option(help="How long to wait for the current holder to stop.")] = "30s",
     reason: Reason = "",
     now: Now = False,
     kill_after: KillAfter = KILL_AFTER,
 ) -> int:
-    """Take the lock NAME from its holder, and run CMD under it.
+    """Take the lock NAME from its holder, and run CMD while holding it.
 
-    CMD gets the lock ahead of all who wait. Everything else is as with 'holdfast lock'.
+    CMD gets the lock ahead of all waiters. In every other respect this works like 'holdfast lock'.
     """
     ttl_s, wait_s = seconds(ttl), seconds(wait)
     return asyncio.run(
@@ -93,9 +98,9 @@ def steal(
 
 
 def break_(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "", now: Now = False) -> int:
-    """Take the lock NAME from its holder; the next waiter gets it.
+    """Take the lock NAME from its holder and pass it to the next waiter.
 
-    Exit code 1 when nobody held it.
+    The exit code is 1 if the lock was not held.
     """
     if tenant:
         return _break_as_admin(name, tenant, token, reason, now)
@@ -106,13 +111,13 @@ def break_(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "
     return Exit.OK
 
 
-async def _with_client(question: Callable[[holdfast.Client], Awaitable[T]]) -> T:
+async def _with_client(operation: Callable[[holdfast.Client], Awaitable[T]]) -> T:
     found = credentials.find()
     async with holdfast.connect(found.url, found.api_key) as client:
-        return await question(client)
+        return await operation(client)
 
 
-# With a tenant named: by a request of administrators.
+# With --tenant, the commands use the admin API.
 
 
 def _detail(name: str, tenant: str) -> LockDetail:
@@ -126,7 +131,7 @@ def _details(prefix: str, tenant: str) -> list[LockDetail]:
 def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) -> int:
     ask(lambda admin: admin.break_lock(name, tenant, token=token, reason=reason, now=now))
     if not now:
-        note("the holder was told: the lock is free when it lets go, or at the latest when its lease ends")
+        note("the holder was notified: the lock is free once it is released or its lease expires")
     return Exit.OK
 
 
@@ -157,27 +162,30 @@ def _holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
     )
 
 
-locks = typer.Typer(no_args_is_help=True, help="More about a lock: history, unmark.")
+locks = typer.Typer(no_args_is_help=True, help="Show the history of a lock, or remove its marks.")
 
 
 @locks.command()
 def unmark(
-    name: Name, tenant: Tenant = "", reason: Annotated[str, typer.Option(help="Why, for the audit log.")] = ""
+    name: Name,
+    tenant: Tenant = "",
+    reason: Annotated[str, typer.Option(help="Reason to record in the audit log.")] = "",
 ) -> int:
     """Remove the gate, window and offer marks of NAME.
 
-    Old tokens pass its gate again, and a job may run twice in its window. Exit code 1 when it has no marks.
+    Afterwards, stale tokens can pass the gate again, and a job may run twice in the current window. The exit code is 1
+    if NAME has no marks.
     """
     ask(lambda admin: admin.unmark(name, tenant, reason=reason), as_tenant=not tenant)
     return Exit.OK
 
 
-# Older names of the commands with a tenant named. Their JSON is that of the administrators' request.
+# The earlier names of the commands that take --tenant. Their JSON output has the format of the admin API.
 
 
 @locks.command(name="list", hidden=True)
 def _old_list(prefix: Prefix = "", tenant: Tenant = "", as_json: Json = False) -> int:
-    """Show every lock of a tenant that is in use."""
+    """List a tenant's locks that are in use."""
     _show_details(_details(prefix, tenant), as_json=as_json)
     return Exit.OK
 
@@ -191,7 +199,7 @@ def _old_get(name: Name, tenant: Tenant = "", as_json: Json = False) -> int:
 
 @locks.command(name="break", hidden=True)
 def _old_break(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "", now: Now = False) -> int:
-    """Take a lock from its holder. Exit code 1 when nobody held it."""
+    """Take a lock from its holder. The exit code is 1 if the lock was not held."""
     return _break_as_admin(name, tenant, token, reason, now)
 
 

@@ -1,8 +1,8 @@
-"""Stops a command before the lease it runs under can end.
+"""Stops a command before the lease of its lock can expire.
 
-TERM when less than a margin is left and nothing has renewed the lease, KILL when half of that is left. The guardian
-holds a later deadline of its own, so that a command is also stopped when this process cannot run (stopped, swapped
-out): nobody runs under a lease that may have passed on.
+The command receives TERM when the remaining lease time drops below a margin, and KILL when half of that margin is left.
+The guardian enforces a slightly later deadline, so the command is also stopped if this process is suspended or swapped
+out. A command therefore never runs after its lock may have passed to another client.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ from .foreground import Foreground
 MARGIN_S = 1.0
 MARGIN_OF_TTL = 0.2
 MARGIN_OF_TTL_MAX = 0.5
-"""For short leases: at least half of it is the command's."""
+"""The largest margin as a fraction of the TTL, so that a command gets at least half of a short lease."""
 KILL_AT = 0.5
 GUARDIAN_AT = 0.25
-"""Fractions of the margin that are left when the command is killed: by us, by the guardian."""
+"""The fractions of the margin that remain when this process (``KILL_AT``) or the guardian kills the command."""
 
 
 def margin_s(ttl_s: float) -> float:
-    """How much of the lease is left when a command under it is asked to end."""
+    """Return the remaining lease time, in seconds, at which the command receives TERM."""
     return min(max(MARGIN_S, MARGIN_OF_TTL * ttl_s), MARGIN_OF_TTL_MAX * ttl_s)
 
 
 class LeaseWatch:
-    """``remaining``: seconds for which the lease is valid, 0 once it is known to be lost.
+    """Watches a lease while a command runs.
 
-    ``lost`` is done when the service has taken the lock away; the time until which it was valid is still ours.
+    Args:
+        remaining: Returns the seconds for which the lease is still valid, or 0 once it is known to be lost.
+        lost: Completes when the service revokes the lock. The command may still use the rest of the last known validity
+            to exit.
     """
 
     def __init__(
@@ -49,13 +52,13 @@ class LeaseWatch:
         self._lost = lost
         self._guardian = guardian
         self._valid_until = 0.0
-        self._look()
+        self._update_deadline()
 
     async def run(self, command: Foreground) -> tuple[int, bool]:
-        """The command's exit code, and whether it was stopped because of the lease."""
-        self._look()
+        """Run the command. Return its exit code and whether it was stopped because of the lease."""
+        self._update_deadline()
         if self._left(1.0) <= 0 or self._lost.done():
-            # Stopped, perhaps, between the grant and now: nothing may begin under a lease that is over.
+            # This process may have been suspended since the grant. Never start a command under an expired lease.
             return 0, True
         running = asyncio.ensure_future(command.run())
         try:
@@ -75,14 +78,14 @@ class LeaseWatch:
     async def _ended_in_time(self, running: asyncio.Future[int]) -> bool:
         waiting_for: set[asyncio.Future[Any]] = {self._lost, running}
         while not running.done():
-            self._look()
+            self._update_deadline()
             left_s = self._left(1.0)
             if left_s <= 0 or self._lost.done():
                 return False
             await asyncio.wait(waiting_for, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         return True
 
-    def _look(self) -> None:
+    def _update_deadline(self) -> None:
         until = boottime_ms() / 1000 + self._remaining()
         if until > self._valid_until:
             self._valid_until = until

@@ -29,52 +29,58 @@ from .output import note, printable
 T = TypeVar("T")
 RELEASE_TIMEOUT_S = 1.0
 SILENT_S = 1.0
-"""How long a command waits for its lock before it says for whom."""
+"""The time that the command waits for its lock before it prints who holds it."""
 KILL_AFTER = f"{KILL_AFTER_S:g}s"
 KillAfter = Annotated[
-    str, typer.Option(help="After a signal has ended CMD: how long the processes that it started may take to end.")
+    str, typer.Option(help="Time that CMD's child processes get to exit after a signal has stopped CMD.")
 ]
 
 
 def lock(
     name: Annotated[str, typer.Argument(metavar="NAME")],
     command: Annotated[list[str], typer.Argument(metavar="-- CMD ...")],
-    ttl: Annotated[str, typer.Option(help="How long the lock outlives a holder that died.")] = "10s",
+    ttl: Annotated[
+        str, typer.Option(help="Lease duration: how long the lock stays held if this process dies.")
+    ] = "10s",
     wait: Annotated[
         str | None,
         typer.Option(help="How long to wait for the lock; 0 tries once.", show_default="30s, or 0 with --once-per"),
     ] = None,
-    shared: Annotated[bool, typer.Option("--shared", help="Hold it together with other shared holders.")] = False,
+    shared: Annotated[bool, typer.Option("--shared", help="Hold the lock together with other shared holders.")] = False,
     tree: Annotated[bool, typer.Option("--tree", help="Also exclude the tree locks above and below NAME.")] = False,
     once_per: Annotated[
-        str | None, typer.Option(help="Start CMD at most once in each window of this length, such as 1d, on all hosts.")
+        str | None,
+        typer.Option(help="Run CMD at most once per time window of this length (such as 1d) across all hosts."),
     ] = None,
-    retry: Annotated[bool, typer.Option("--retry", help="With --once-per: a failed CMD frees the window.")] = False,
+    retry: Annotated[
+        bool, typer.Option("--retry", help="With --once-per: if CMD fails, allow another run in the same window.")
+    ] = False,
     timezone: Annotated[
         str | None,
         typer.Option(help="With --once-per: the scheduler's time zone, such as Europe/Berlin.", show_default="UTC"),
     ] = None,
     offset: Annotated[
-        str | None, typer.Option(help="With --once-per: windows begin this long after midnight or the full hour.")
+        str | None, typer.Option(help="With --once-per: start each window this long after midnight or the full hour.")
     ] = None,
     tolerance: Annotated[
-        str | None, typer.Option(help="With --once-per: a start this long before a window counts for that window.")
+        str | None,
+        typer.Option(help="With --once-per: count a run that starts up to this much early as part of the next window."),
     ] = None,
     kill_after: KillAfter = KILL_AFTER,
 ) -> int:
     """Run CMD while holding the lock NAME.
 
-    CMD finds HOLDFAST_LOCK_NAME, HOLDFAST_LOCK_TOKEN and HOLDFAST_LOCK_ID in its environment. If the lock is lost, or
-    can no longer be renewed, CMD and all it started are stopped (TERM, then KILL) before the lease can end.
-    After a signal such as TERM, the lock is released when CMD and all it started have ended.
+    CMD receives HOLDFAST_LOCK_NAME, HOLDFAST_LOCK_TOKEN and HOLDFAST_LOCK_ID in its environment. If the lock is lost or
+    can no longer be renewed, CMD and its child processes are stopped (TERM, then KILL) before the lease can expire.
+    After a signal such as TERM, the lock is released once all of those processes have exited.
 
-    In a crontab or a timer, use --once-per with --tolerance 30s, and for days also with the scheduler's --timezone.
-    Otherwise a timer that fires early, or summer time, can skip a run. HOLDFAST_LOCK_WINDOW is the start of the window
-    in Unix seconds.
+    In a crontab or a timer, use --once-per with --tolerance 30s, and for daily jobs also pass the scheduler's
+    --timezone. Otherwise a timer that fires early, or daylight saving time, can skip a run. HOLDFAST_LOCK_WINDOW is the
+    start of the window in Unix seconds.
 
-    Exit code: CMD's; 75 when the lock was not acquired in time; 70 when it was lost and CMD stopped; 69 when the
-    service cannot be reached. With --once-per, 0 when it is not this caller's turn. With --retry, a CMD that
-    succeeded gives 0 only if the service has recorded that; after 69 or 70 it may run again in this window.
+    The exit code is that of CMD, or 75 if the lock was not acquired in time, 70 if it was lost and CMD was stopped, and
+    69 if the service is unreachable. With --once-per, it is 0 if the run was skipped. With --retry, a successful CMD
+    gives 0 only if the service has recorded the success; after 69 or 70, CMD may run again in this window.
     """
     window_options = {"--retry": retry or None, "--timezone": timezone, "--offset": offset, "--tolerance": tolerance}
     for option, value in window_options.items():
@@ -113,16 +119,16 @@ async def hold(
     ttl_s: float,
     kill_after_s: float = KILL_AFTER_S,
 ) -> int:
-    """Run a command under the lock ``name`` that ``acquire(client, metadata)`` gets; the command's exit code.
+    """Run a command under the lock that ``acquire(client, metadata)`` returns, and return the command's exit code.
 
-    Raises :class:`Stop` when the lock was not acquired in time (NOT_HAD), or was lost and the command stopped (LOST).
+    Raises :class:`Stop` if the lock was not acquired in time (NOT_HAD), or was lost while the command ran (LOST).
     """
     found = credentials.find()
     async with holdfast.connect(found.url, found.api_key) as client:
-        told: list[int] = []
+        signals: list[int] = []
         explaining = asyncio.create_task(_explain_wait(client, name))
         try:
-            held = await _unless_signalled(acquire(client, _whoami()), told)
+            held = await _unless_signalled(acquire(client, _whoami()), signals)
         except NotDue as error:
             if sys.stderr.isatty():  # cron would mail this line from every other host
                 note(f"skipped: {error}")
@@ -132,19 +138,19 @@ async def hold(
         finally:
             explaining.cancel()
         try:
-            if told:
-                raise _stopped(told)
+            if signals:
+                raise _stopped(signals)
             held.in_block = True
             code = await _run(held, command, ttl_s, kill_after_s)
-            # From here on Ctrl-C cuts nothing short, but it still has to stop a calling script.
-            handle(asyncio.get_running_loop(), [signal.SIGINT], told.append)
+            # From here on Ctrl-C must not interrupt the cleanup, but it still has to stop a calling script.
+            handle(asyncio.get_running_loop(), [signal.SIGINT], signals.append)
             if code == 0 and isinstance(held, Once) and held.retry:
                 await held.done()  # raises unless the service has recorded the success
         except LockLost as error:
             raise Stop(Exit.LOST, str(error)) from None
         finally:
             await _release(held)
-    return Signalled(told[0]) if told else code
+    return Signalled(signals[0]) if signals else code
 
 
 async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after_s: float) -> int:
@@ -173,61 +179,61 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
 
 
 async def _release(held: holdfast.Lock) -> None:
-    """The command has ended: a lock that cannot be released now ends with its lease, and a lost one passes on."""
+    """Release the lock after the command has exited. Errors are ignored, because the lease will expire anyway."""
     try:
         await asyncio.wait_for(held.release(), RELEASE_TIMEOUT_S)
     except (HoldfastError, TimeoutError):
         pass
 
 
-async def _unless_signalled(waiting: Awaitable[T], told: list[int]) -> T:
-    """Give up, and with it the place in the queue, when told to stop; ``told`` gets the signals.
+async def _unless_signalled(waiting: Awaitable[T], signals: list[int]) -> T:
+    """Await ``waiting``. If a signal arrives, append it to ``signals``, leave the lock's queue and raise :class:`Stop`.
 
-    They are handled until the command's own handling takes their place in the same turn of the loop: at no moment does
-    a signal end this process behind the command's back.
+    The handlers stay installed until the command's handlers replace them in the same loop iteration, so a signal can
+    never terminate this process and leave the command running.
     """
     task = asyncio.ensure_future(waiting)
 
     def stop(number: int) -> None:
-        told.append(number)
+        signals.append(number)
         task.cancel()
 
     handle(asyncio.get_running_loop(), FORWARDED, stop)
     try:
         return await task
     except asyncio.CancelledError:
-        if told:
-            raise _stopped(told) from None
+        if signals:
+            raise _stopped(signals) from None
         raise
 
 
 async def _explain_wait(client: holdfast.Client, name: str) -> None:
-    """Say once who has the lock, when it is not acquired at once. Cancelled when the wait is over."""
+    """Print who holds the lock, once, if it is not acquired promptly. The task is cancelled when the wait ends."""
     while True:
         await asyncio.sleep(SILENT_S)
-        # What keeps us from looking ends the wait as well, and is told then.
+        # An error here also makes the acquire fail, which then reports it.
         with contextlib.suppress(HoldfastError):
             lock = await client.get(name)
             if lock.held or lock.closed_for:
-                note(f"waiting for lock {name!r}: {_in_the_way(lock)}; {lock.waiters} in the queue")
+                note(f"waiting for lock {name!r}: {_describe_blocker(lock)}; {lock.waiters} in the queue")
                 return
 
 
-def _in_the_way(lock: holdfast.LockInfo) -> str:
+def _describe_blocker(lock: holdfast.LockInfo) -> str:
     if not lock.holders:
-        return f"closed for another {lock.closed_for:.0f} s, since its last holder's lease ran out"
+        return f"closed for another {lock.closed_for:.0f} s, because its last holder's lease expired"
     holder = lock.holders[0]
     who = printable(holder.metadata) or f"an unnamed holder (token {holder.token})"
     others = f" and {lock.holder_count - 1} more" if lock.holder_count > 1 else ""
     return f"held by {who}{others} for {holder.held_for:.0f} s"
 
 
-def _stopped(told: list[int]) -> Stop:
-    return Stop(Signalled(told[0]), f"stopped by {signal.Signals(told[0]).name} while waiting")
+def _stopped(signals: list[int]) -> Stop:
+    return Stop(Signalled(signals[0]), f"stopped by {signal.Signals(signals[0]).name} while waiting")
 
 
 def _whoami() -> str:
-    """What inspectors are shown. Not the command line: it may hold secrets."""
+    """Return the holder metadata that other clients can see. It omits the command line, which may contain secrets."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):

@@ -1,4 +1,4 @@
-"""What commands print: tables and JSON on standard output, notes on standard error."""
+"""Command output: tables and JSON on standard output, and diagnostics on standard error."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ import typer
 from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 
-Json = Annotated[bool, typer.Option("--json", help="Print everything, for programs.")]
+Json = Annotated[bool, typer.Option("--json", help="Print the full result as JSON.")]
 
 
 def prepare_output() -> None:
-    """Allow for closed standard streams and for a terminal without Unicode, which is then shown escapes.
+    """Prepare the standard streams, which may be closed or unable to encode Unicode.
 
-    The SDK's warnings are shown like other notes: the line of code that warns means nothing to a user of a command.
+    SDK warnings are printed like other diagnostics, because their source location means nothing to a CLI user.
     """
     warnings.showwarning = lambda message, *_: note(str(message))
     # No socket may get the number of a closed standard descriptor. The placeholders are not inherited.
@@ -35,30 +35,31 @@ def prepare_output() -> None:
         pass
     os.close(descriptor)
     if sys.stderr is None:
-        sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115 - as long as the process
+        sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115 - stays open until exit
     if sys.stdout is None:
-        sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115 - as long as the process
+        sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115 - stays open until exit
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def note(text: str) -> None:
-    # The terminal may be gone; what the command does matters more than saying so.
+    # The terminal may be gone. A failure to print must not abort the command.
     with contextlib.suppress(OSError):
         print(f"holdfast: {text}", file=sys.stderr, flush=True)
 
 
 def print_json(what: object) -> None:
-    # JSON has escapes of its own, which any reader understands.
+    # On a stream that is not UTF-8, use JSON escapes, which every JSON parser understands.
     ascii_only = codecs.lookup(sys.stdout.encoding).name != "utf-8"
     text = json.dumps(msgspec.to_builtins(what), indent=2, ensure_ascii=ascii_only)
-    # Terminals also obey control characters beyond those that JSON has to escape.
+    # Terminals also interpret some control characters that JSON does not escape.
     print(re.sub(r"[^\n -~]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text))
 
 
 def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Never cut to the terminal's width: half a token or key id is of no use."""
-    # Not with rich's Table, which takes seconds for ten thousand rows.
+    """Print a table. Cells are never truncated to the terminal's width, because a partial token or key id is
+    useless."""
+    # This avoids rich's Table, which takes seconds for ten thousand rows.
     table = [[_shown(str(cell)) for cell in row] for row in (columns, *rows)]
     widths = [max(map(cell_len, column)) for column in zip_longest(*table, fillvalue="")]
     head, *lines = ("  ".join(map(set_cell_size, row, widths)).rstrip() for row in table)
@@ -68,23 +69,23 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 
 
 def printable(text: str | bytes) -> str:
-    """Names and metadata are whatever a client sent: no control characters reach the terminal."""
+    """Replace unprintable characters, so that names and metadata from clients cannot control the terminal."""
     known = text if isinstance(text, str) else text.decode(errors="replace")
     return "".join(c if c.isprintable() else "\ufffd" for c in known)
 
 
 def _shown(text: str) -> str:
-    """As the terminal will show it, so that columns are as wide as what stands in them."""
+    """Return the text exactly as the terminal will show it, so that column widths are correct."""
     return printable(text).encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding)
 
 
 def day(when_ms: int) -> str:
-    """UTC; ISO 8601 to the second."""
+    """Format a Unix time in milliseconds as ISO 8601 in UTC, to the second."""
     return datetime.datetime.fromtimestamp(when_ms / 1000, datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def duration(ms: float) -> str:
-    """In the largest unit that fits."""
+    """Format a duration in milliseconds, using the largest unit that fits."""
     for unit, size_ms in (("h", 3_600_000), ("min", 60_000), ("s", 1000)):
         if ms >= size_ms:
             return f"{ms / size_ms:.1f} {unit}"

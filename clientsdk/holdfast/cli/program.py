@@ -1,4 +1,4 @@
-"""The commands put together, and every way a command can end turned into an exit code."""
+"""Assembles the subcommands, and converts the result or exception of a command into an exit code."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .usage import usage
 
 program = typer.Typer(
     name="holdfast",
-    help="Locks as a cloud service: held by a quorum, on disk, under a lease, with a fencing token.",
+    help="Distributed locks with leases and fencing tokens, replicated and stored on disk.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -50,7 +50,7 @@ def _options(
 
 
 LOCKS, ADMINISTRATION, SERVERS = "Locks", "Administration", "Servers"
-"""Headings of the help."""
+"""The section headings of the help output."""
 
 program.command(cls=CommandRunner, rich_help_panel=LOCKS)(lock)
 program.command(cls=CommandRunner, rich_help_panel=LOCKS)(inspect.steal)
@@ -77,7 +77,7 @@ program.command(rich_help_panel=ADMINISTRATION)(usage)
 
 
 def _program_for(arguments: list[str]) -> typer.Typer:
-    """With the one command that is asked for, if that is plain: to build all takes as long as a short one runs."""
+    """Return a program with only the requested subcommand, if there is one, because building all of them is slow."""
     asked = arguments[:1]
     one = copy.copy(program)
     one.registered_groups = [group for group in program.registered_groups if [group.name] == asked]
@@ -109,6 +109,6 @@ def run_program(arguments: list[str]) -> int:
     except (KeyboardInterrupt, typer.Abort):
         return Signalled(signal.SIGINT)
     except BrokenPipeError:
-        # Whoever read our output has gone ('| head'); nothing more can be said, also not at exit.
+        # The reader has closed the pipe ('| head'). Write nothing more, not even when flushing at exit.
         sys.stdout = None
         return 128 + signal.SIGPIPE

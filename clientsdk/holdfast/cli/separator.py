@@ -1,4 +1,4 @@
-"""The ``--`` between the words for holdfast and those of a command that it runs."""
+"""Checks the ``--`` that separates the arguments of ``holdfast`` from the command that it runs."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from .exits import Signalled
 
 
 class CommandRunner(TyperCommand):
-    """Refuses a command line whose options, or whose own ``--``, would be taken from the command that it is to run."""
+    """Rejects a command line in which ``holdfast`` would consume the options or the ``--`` of the command to run."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
         start = self._command_start(args[:end])
         if start < end and (end < len(args) or any(word.startswith("-") for word in args[start:end])):
             right = shlex.join([*ctx.command_path.split(), *args[:start], "--", *args[start:]])
-            ctx.fail(f"write -- before the command, or its options are taken for those of holdfast: {right}")
+            ctx.fail(f"write -- before the command, or holdfast parses its options as its own: {right}")
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt:
-            # Typer would exit with 130, after which a calling script goes on.
+            # Typer would exit with 130, and a calling script would then continue.
             return Signalled(signal.SIGINT)
 
     def _command_start(self, words: list[str]) -> int:
-        """Where the first word stands that is neither an option, nor the value of one, nor an argument of ours."""
+        """Return the index of the first word that is not an option, option value or argument of ``holdfast``."""
         arguments = sum(param.param_type_name == "argument" and param.nargs == 1 for param in self.params)
         valued = {
             name

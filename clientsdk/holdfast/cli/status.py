@@ -1,4 +1,4 @@
-"""``holdfast status``: every node, group and replica."""
+"""``holdfast status``: shows the state of every node, group and replica."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .output import Json, note, print_json
 
 META_GROUP = 0
 LOOK_AGAIN_S = 0.15
-"""More than routers keep what nodes said."""
+"""The delay between status polls. It is longer than the time for which routers cache the nodes' status."""
 COLUMNS = (
     *("group", "node", "pid", "role", "leader", "term", "epoch", "commit", "applied"),
     *("slots", "held", "waiters", "digest"),
@@ -34,17 +34,20 @@ SERVER_COLUMNS = ("server", "sync ms", "loop late ms", "clock ahead s", "certifi
 
 
 def status(
-    details: Annotated[bool, typer.Option("--details", help="Show groups and servers in a pipe, too.")] = False,
+    details: Annotated[
+        bool, typer.Option("--details", help="Print the group and server tables even when the output is piped.")
+    ] = False,
     as_json: Json = False,
 ) -> int:
     """Show nodes, groups and leaders.
 
-    Of each replica: role, leader, term, epoch, log position, lock counts and digest of the state. Of each group: leader
-    changes, commit and apply times. Of each server: disk, event loop, clock and certificates. A tenant's key shows
-    who leads and what is up; the rest is the operator's to see (HOLDFAST_OPERATOR_KEY).
+    For each replica, this shows the role, leader, term, epoch, log position, lock counts and state digest. For each
+    group, it shows leader changes and commit and apply times. For each server, it shows the state of the disk, event
+    loop, clock and certificates. A tenant's key shows only the leaders and which nodes are up; the rest requires
+    HOLDFAST_OPERATOR_KEY.
 
-    Exit code 1 when a node does not answer, a group has no leader that serves, or a replica is behind or differs.
-    A slow disk or event loop, a wrong clock and a certificate near its end are warnings: the exit code stays 0.
+    The exit code is 1 if a node does not respond, a group has no ready leader, or a replica lags or has diverged. A
+    slow disk or event loop, a wrong clock and a certificate that expires soon are warnings, and the exit code stays 0.
     """
     found = credentials.find(rules=True)
     address, key = credentials.address_of(found), found.operator_key or found.api_key
@@ -56,7 +59,7 @@ def status(
     if as_json:
         print_json({**msgspec.to_builtins(cluster), "troubles": troubles, "warnings": warnings})
     else:
-        # Scripts take every line of a pipe for a replica.
+        # Scripts that read piped output treat every line as a replica.
         _print(cluster, details=details or sys.stdout.isatty())
         for warning in warnings:
             note(f"warning: {warning}")
@@ -75,7 +78,7 @@ def _behind(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[
 
 
 def _print(cluster: ClusterStatus, *, details: bool) -> None:
-    # Piped output is for programs that read lines: never folded to the width of a terminal that is not there.
+    # Programs read piped output line by line, so never wrap it.
     console = Console() if sys.stdout.isatty() else Console(width=200)
     pid = f" (pid {cluster.router.pid})" if cluster.whole else ""
     console.print(f"router {cluster.router.address}{pid}", highlight=False)
@@ -100,7 +103,7 @@ def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
 def _timing_rows(cluster: ClusterStatus) -> Iterator[tuple[str, ...]]:
     replicas, leaders = replicas_of(cluster), cluster.leaders()
     for group in sorted({group for group, _ in replicas}):
-        # Each node counts from its own start.
+        # Each node counts leader changes since its own start.
         changes = [one.leader_changes for one in replicas.values() if one.group == group]
         most = max((count for count in changes if count is not None), default="-")
         leader = replicas.get((group, leaders.get(group, 0)))
@@ -128,22 +131,22 @@ def _group_name(group: int) -> str:
 
 
 def _row(group: GroupStatus, node: NodeStatus, *, whole: bool) -> tuple[str, ...]:
-    def told(value: object) -> str:
+    def cell(value: object) -> str:
         return str(value) if whole else "-"
 
     role = group.role if group.role != "leader" or group.ready else "leader, not ready"
     return (
         _group_name(group.group),
         str(node.node),
-        told(node.pid),
+        cell(node.pid),
         role,
         str(group.leader or "-"),
         str(group.term),
-        told(group.epoch),
-        told(group.commit),
-        told(group.applied),
-        told(group.slots),
-        told(group.held),
-        told(group.waiters),
-        told(f"{group.digest[:8]}@{group.digest_index}"),
+        cell(group.epoch),
+        cell(group.commit),
+        cell(group.applied),
+        cell(group.slots),
+        cell(group.held),
+        cell(group.waiters),
+        cell(f"{group.digest[:8]}@{group.digest_index}"),
     )

@@ -1,4 +1,4 @@
-"""``holdfast tenant`` and ``holdfast key``: who may use the cluster, and how much of it."""
+"""``holdfast tenant`` and ``holdfast key``: manage tenants, their quotas and their API keys."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ from .admin import Named, ask, collect
 from .exits import Exit
 from .output import Json, day, note, print_json, print_rows
 
-tenant = typer.Typer(no_args_is_help=True, help="Tenants: create, list, show, set, suspend, resume, delete.")
-key = typer.Typer(no_args_is_help=True, help="API keys: create, list, rotate, revoke.")
+tenant = typer.Typer(no_args_is_help=True, help="Manage tenants and their quotas.")
+key = typer.Typer(no_args_is_help=True, help="Create, list, rotate or revoke API keys.")
 
-Display = Annotated[str | None, typer.Option(help="Name for people.")]
-PlanName = Annotated[str | None, typer.Option(help=f"One of {', '.join(PLANS)}: weight and quotas.")]
-Weight = Annotated[int | None, typer.Option(help="Share of a busy group beside other tenants, 1 to 1,000.")]
+Display = Annotated[str | None, typer.Option(help="Human-readable name of the tenant.")]
+PlanName = Annotated[str | None, typer.Option(help=f"Plan that sets the weight and quotas: {', '.join(PLANS)}.")]
+Weight = Annotated[
+    int | None, typer.Option(help="The tenant's share of a busy group relative to other tenants, from 1 to 1,000.")
+]
 QuotaValues = Annotated[
     list[str] | None,
-    typer.Option("--quota", metavar="NAME=N", help=f"One of {', '.join(Quotas.__struct_fields__)}; repeatable."),
+    typer.Option("--quota", metavar="NAME=N", help=f"Set a quota (repeatable): {', '.join(Quotas.__struct_fields__)}."),
 ]
-KeyId = Annotated[str, typer.Argument(metavar="KEY_ID", help="The middle part of hf_ID_SECRET.")]
+KeyId = Annotated[str, typer.Argument(metavar="KEY_ID", help="Key id: the middle part of hf_ID_SECRET.")]
 
 
 @tenant.command(name="create")
@@ -38,7 +40,7 @@ def create_tenant(
     quota: QuotaValues = None,
     as_json: Json = False,
 ) -> int:
-    """Make a tenant and its first API key, of role admin. The key is shown only here."""
+    """Create a tenant and its first API key, which has the admin role. The key is shown only once."""
     numbers = _quotas(quota)
     made = ask(
         lambda admin: admin.create_tenant(
@@ -48,13 +50,13 @@ def create_tenant(
     if as_json:
         print_json(made)
     else:
-        _say_key(made.api_key, f"tenant {made.tenant.id}")
+        _print_new_key(made.api_key, f"tenant {made.tenant.id}")
     return Exit.OK
 
 
 @tenant.command(name="list")
 def list_tenants(as_json: Json = False) -> int:
-    """Show every tenant; with a tenant's own key, that one."""
+    """List all tenants. A tenant's key lists only its own tenant."""
     found = collect(lambda admin: admin.tenants())
     if as_json:
         print_json(found)
@@ -83,10 +85,10 @@ def set_tenant(
     quota: QuotaValues = None,
     as_json: Json = False,
 ) -> int:
-    """Change a tenant; in force on every router within a second. A lowered quota takes nothing away."""
+    """Change a tenant. Routers apply the change within a second. Lowering a quota does not revoke existing holds."""
     numbers = _quotas(quota)
     if display is None and plan is None and weight is None and not numbers:
-        raise typer.BadParameter("say what to change: --display, --plan, --weight or --quota")
+        raise typer.BadParameter("nothing to change: pass --display, --plan, --weight or --quota")
     changed = ask(lambda admin: admin.set_tenant(name, display=display, plan=plan, weight=weight, **numbers))
     _print(changed, {}, as_json=as_json)
     return Exit.OK
@@ -94,53 +96,56 @@ def set_tenant(
 
 @tenant.command()
 def suspend(name: Named) -> int:
-    """Admit nothing of a tenant any more and close its connections; what it holds runs out by itself."""
+    """Reject all requests of a tenant and close its connections. Its locks expire with their leases."""
     ask(lambda admin: admin.suspend_tenant(name))
     return Exit.OK
 
 
 @tenant.command()
 def resume(name: Named) -> int:
-    """Undo suspend."""
+    """Resume a suspended tenant."""
     ask(lambda admin: admin.resume_tenant(name))
     return Exit.OK
 
 
 @tenant.command()
 def delete(name: Named) -> int:
-    """Remove a suspended tenant with its keys."""
+    """Delete a suspended tenant and its keys."""
     ask(lambda admin: admin.delete_tenant(name))
     return Exit.OK
 
 
 @key.command(name="create")
 def create_key(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="For people: what it is used for.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Human-readable name that describes the key's purpose.")],
     owner: Annotated[
-        str, typer.Option("--tenant", metavar="ID", help="The tenant; by default that of your API key.")
+        str,
+        typer.Option(
+            "--tenant", metavar="ID", help="Tenant that owns the new key. Defaults to the tenant of your API key."
+        ),
     ] = "",
-    role: Annotated[KeyRole, typer.Option(help="What it may do; each role may do what those before it may.")] = (
+    role: Annotated[KeyRole, typer.Option(help="Role of the key. Each role includes the roles listed before it.")] = (
         KeyRole.LOCKS
     ),
-    prefix: Annotated[str, typer.Option(help="Only for lock names that begin with it.")] = "",
+    prefix: Annotated[str, typer.Option(help="Restrict the key to lock names that start with this prefix.")] = "",
     as_json: Json = False,
 ) -> int:
-    """Make an API key. It is shown only here; the cluster keeps a salted hash."""
+    """Create an API key. The key is shown only once; the cluster stores only a salted hash."""
     made = ask(lambda admin: admin.create_key(owner, name=name, role=role, prefix=prefix))
     if as_json:
         print_json(made)
     else:
-        _say_key(made.api_key, f"key {made.key.id}")
+        _print_new_key(made.api_key, f"key {made.key.id}")
     return Exit.OK
 
 
 @key.command(name="list")
 def list_keys(
     owner: Annotated[str, typer.Argument(metavar="[TENANT]")] = "",
-    revoked: Annotated[bool, typer.Option("--revoked", help="Also the revoked keys that were used last.")] = False,
+    revoked: Annotated[bool, typer.Option("--revoked", help="Include the most recently used revoked keys.")] = False,
     as_json: Json = False,
 ) -> int:
-    """Show a tenant's keys, without their secrets: what each did, when last, and from where."""
+    """List a tenant's keys, without secrets, with their request counts, time of last use and client addresses."""
     found, used = ask(lambda admin: _with_usage(admin, owner))
     keys = found.keys + [KeyInfo(each.key, "", "revoked", "", 0) for each in used.values() if revoked and each.revoked]
     if as_json:
@@ -151,29 +156,29 @@ def list_keys(
 
 
 async def _with_usage(admin: Admin, owner: str) -> tuple[TenantInfo, dict[str, KeyUsage]]:
-    """Keys can be listed even when their use cannot."""
+    """Return a tenant and the usage of its keys. The usage is empty if it is unavailable."""
     found = await admin.tenant(owner)
     try:
         return found, {each.key: each for each in await admin.key_usage(owner)}
     except (Conflict, OutcomeUnknown, Overloaded, Throttled, Unavailable) as error:
-        note(f"the use of keys is not shown: {error}")
+        note(f"key usage is not available: {error}")
         return found, {}
 
 
 @key.command()
 def rotate(key_id: KeyId, as_json: Json = False) -> int:
-    """Put another key in the place of one, which ends at once. To let both be used for a while: create, then revoke."""
+    """Replace a key with a new one and revoke the old key immediately. For an overlap, use create and then revoke."""
     made = ask(lambda admin: admin.rotate_key(key_id))
     if as_json:
         print_json(made)
     else:
-        _say_key(made.api_key, f"key {made.key.id}")
+        _print_new_key(made.api_key, f"key {made.key.id}")
     return Exit.OK
 
 
 @key.command()
 def revoke(key_id: KeyId) -> int:
-    """End a key: within a second it is accepted nowhere, and connections that use it are closed."""
+    """Revoke a key. Within a second, all routers reject it and close the connections that use it."""
     ask(lambda admin: admin.revoke_key(key_id))
     return Exit.OK
 
@@ -183,14 +188,16 @@ def _quotas(given: list[str] | None) -> dict[str, int]:
     for text in given or []:
         name, _, number = text.partition("=")
         if name not in Quotas.__struct_fields__ or not number.isdecimal():
-            raise typer.BadParameter(f"--quota takes NAME=N, a NAME of {', '.join(Quotas.__struct_fields__)}: {text!r}")
+            raise typer.BadParameter(
+                f"--quota must be NAME=N with NAME one of {', '.join(Quotas.__struct_fields__)}, got {text!r}"
+            )
         found[name] = int(number)
     return found
 
 
-def _say_key(text: str, what: str) -> None:
-    """The key alone on standard output, so that it can be captured."""
-    note(f"made {what}; its secret is kept nowhere else")
+def _print_new_key(text: str, what: str) -> None:
+    """Print only the key on standard output, so that a script can capture it."""
+    note(f"created {what}; save the API key now, because it cannot be shown again")
     print(text)
 
 

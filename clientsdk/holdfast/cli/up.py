@@ -1,4 +1,4 @@
-"""``holdfast up``: the service on this machine."""
+"""``holdfast up``: runs a whole cluster on this machine."""
 
 from __future__ import annotations
 
@@ -34,30 +34,35 @@ STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 def up(
     command: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- CMD ...]", help="Run CMD against it, then stop everything.")
+        list[str] | None,
+        typer.Argument(metavar="[-- CMD ...]", help="Command to run against the cluster, which stops when CMD exits."),
     ] = None,
-    nodes: Annotated[int | None, typer.Option(help="Nodes; 3 when a cluster is formed.")] = None,
-    groups: Annotated[int | None, typer.Option(help="Lock groups; 2 when a cluster is formed.")] = None,
-    replicas: Annotated[int | None, typer.Option(help="Replicas of each group: 1, 3 or 5.")] = None,
+    nodes: Annotated[int | None, typer.Option(help="Number of nodes. A new cluster has 3 by default.")] = None,
+    groups: Annotated[int | None, typer.Option(help="Number of lock groups. A new cluster has 2 by default.")] = None,
+    replicas: Annotated[int | None, typer.Option(help="Number of replicas per group: 1, 3 or 5.")] = None,
     data: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Keep the data here; without it, a temporary directory.")
+        Path | None,
+        typer.Option(metavar="DIR", help="Directory for the cluster's data. Defaults to a temporary directory."),
     ] = None,
-    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where the router listens.")] = "127.0.0.1:8420",
+    listen: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="Address on which the router listens.")
+    ] = "127.0.0.1:8420",
     tls: Annotated[
-        bool, typer.Option("--tls", help="Use TLS everywhere, with certificates of an authority made here.")
+        bool, typer.Option("--tls", help="Use TLS everywhere, with certificates from a newly created CA.")
     ] = False,
     trace_ratio: Annotated[
-        str | None, typer.Option(metavar="RATIO", help="The part of requests to trace, 0 to 1; without CMD, 1.")
+        str | None,
+        typer.Option(metavar="RATIO", help="Fraction of requests to trace, from 0 to 1. Defaults to 1 without CMD."),
     ] = None,
     otlp_endpoint: Annotated[
         str | None, typer.Option(metavar="URL", help="Send traces and metrics to this collector, by OTLP over HTTP.")
     ] = None,
 ) -> int:
-    """Run the service on this machine: nodes and a router.
+    """Run a cluster of nodes and a router on this machine.
 
-    Without CMD it runs until Ctrl-C. With CMD it ends when CMD ends, with CMD's exit code; CMD finds HOLDFAST_URL,
-    HOLDFAST_HTTP_URL, HOLDFAST_GRPC, HOLDFAST_API_KEY and HOLDFAST_OPERATOR_KEY in its environment, and with --tls
-    HOLDFAST_CA.
+    Without CMD, the cluster runs until you press Ctrl-C. With CMD, it stops when CMD exits, and the exit code is that
+    of CMD. CMD receives HOLDFAST_URL, HOLDFAST_HTTP_URL, HOLDFAST_GRPC, HOLDFAST_API_KEY and HOLDFAST_OPERATOR_KEY in
+    its environment, and HOLDFAST_CA with --tls.
     """
     need_servers()
     shape = _shape(nodes, groups, replicas)
@@ -66,7 +71,7 @@ def up(
     except SettingError as error:
         raise typer.BadParameter(str(error)) from None
     if ratio is None and not command:
-        ratio = 1.0  # for the console; a command may be a benchmark
+        ratio = 1.0  # Trace everything for the console, but not under a command, which may be a benchmark.
     make = partial(
         LocalCluster, data, shape=shape, listen=listen, tls=tls, trace_ratio=ratio, otlp_endpoint=otlp_endpoint
     )
@@ -84,13 +89,13 @@ def _shape(nodes: int | None, groups: int | None, replicas: int | None) -> Shape
         return None
     count = 3 if nodes is None else nodes
     if count < 1:
-        raise typer.BadParameter("a cluster has at least one node")
+        raise typer.BadParameter(f"--nodes must be at least 1, got {count}")
     return Shape(count, 2 if groups is None else groups, replicas or (3 if count >= 3 else 1))
 
 
 @contextlib.contextmanager
 def _interruptible() -> Iterator[None]:
-    """While starting, TERM and HUP unwind like Ctrl-C does."""
+    """Make TERM and HUP raise an exception during startup, as Ctrl-C does, so that cleanup runs."""
 
     def unwind(number: int, frame: FrameType | None) -> None:
         raise Stop(Signalled(number), f"stopped by {signal.Signals(number).name}")
@@ -112,7 +117,7 @@ def _running(cluster: LocalCluster) -> Iterator[LocalCluster]:
         cluster.start()
         yield cluster
     finally:
-        # Stopping takes a few seconds at most; cut short, it would leave the temporary directory behind.
+        # Stopping takes a few seconds at most. An interruption would leave the temporary directory behind.
         for number in STOPPING:
             signal.signal(number, signal.SIG_IGN)
         cluster.stop()
@@ -127,7 +132,7 @@ def _announced(cluster: LocalCluster) -> Iterator[None]:
         )
         path = announce(found, cluster.url.partition("://")[2])
     except OSError as error:
-        # Only a convenience: whoever has no home directory sets the two variables.
+        # The file is only a convenience. A user without a home directory can set the two variables instead.
         note(f"other terminals will need HOLDFAST_URL and HOLDFAST_API_KEY: {error}")
     try:
         yield
@@ -141,25 +146,25 @@ async def _run(cluster: LocalCluster, command: list[str]) -> int:
 
 
 async def _serve(cluster: LocalCluster, kept: Path | None) -> int:
-    """Until told to stop, or until there is nothing left to serve with. Says when a process has ended."""
+    """Wait for a stop signal, or until the router or all nodes have exited. Report each process that exits."""
     stopping = asyncio.Event()
     handle(asyncio.get_running_loop(), STOPPING, lambda number: stopping.set())
-    # Said last: from here on being told to stop is the ordinary end.
-    _say(cluster, kept)
+    # Print the banner only now, when a stop signal already leads to a clean exit.
+    _print_banner(cluster, kept)
     running = cluster.pids
     while not stopping.is_set():
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(stopping.wait(), LOOK_S)
         now = cluster.pids
         for name in running.keys() - now.keys():
-            note(f"{name} (pid {running[name]}) has ended; logs are in {cluster.directory / 'logs'}")
+            note(f"{name} (pid {running[name]}) has exited; logs are in {cluster.directory / 'logs'}")
         running = now
         if "router" not in running or len(running) == 1:
-            raise Stop(Exit.UNAVAILABLE, "the router or every node has ended")
+            raise Stop(Exit.UNAVAILABLE, "the router or every node has exited")
     return Exit.OK
 
 
-def _say(cluster: LocalCluster, kept: Path | None) -> None:
+def _print_banner(cluster: LocalCluster, kept: Path | None) -> None:
     shape, me = cluster.shape, _program()
     print(
         f"Holdfast is up: {shape.nodes} nodes, {shape.groups} lock groups of {shape.replicas} replicas, router on "
@@ -170,7 +175,7 @@ def _say(cluster: LocalCluster, kept: Path | None) -> None:
         f"  {me} status\n\n"
         f"From a program:\n"
         f"  export HOLDFAST_URL={cluster.url}\n"
-        f"  export HOLDFAST_HTTP_URL={cluster.http_url}  # HTTP and JSON; its pages are at /docs\n"
+        f"  export HOLDFAST_HTTP_URL={cluster.http_url}  # HTTP and JSON; documented at /docs\n"
         f"  export HOLDFAST_GRPC={cluster.grpc_address}  # gRPC, package holdfast.v1 (docs/reference/grpc.md)\n"
         f"  export HOLDFAST_API_KEY={cluster.api_key}\n"
         + (f"  export {CA_VARIABLE}={shlex.quote(str(cluster.authority))}\n" if cluster.authority else "")
@@ -181,7 +186,7 @@ def _say(cluster: LocalCluster, kept: Path | None) -> None:
 
 
 def _program() -> str:
-    """How the user got here, so that what is printed can be pasted."""
+    """Return the command name that starts this program, so that the printed examples can be pasted."""
     found = shutil.which("holdfast")
     mine = Path(sys.argv[0])
     if found is not None and mine.exists() and Path(found).samefile(mine):

@@ -1,4 +1,4 @@
-"""``holdfast usage``: what tenants have used, for bills, and how they are doing now."""
+"""``holdfast usage``: shows each tenant's cumulative usage for billing, and its current quota use and latencies."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from .output import Json, duration, print_json, print_rows
 
 
 def usage(
-    tenant: Annotated[str, typer.Option(metavar="ID", help="Only this one; the operator sees all otherwise.")] = "",
+    tenant: Annotated[
+        str, typer.Option(metavar="ID", help="Show only this tenant. By default the operator sees all tenants.")
+    ] = "",
     as_json: Json = False,
 ) -> int:
     """Show lock-hours, operations, quotas and latencies by tenant.
 
-    Totals survive restarts and never fall: bill the difference of two readings.
+    The totals survive restarts and never decrease, so bill the difference between two readings.
     """
     found = collect(lambda admin: admin.usage(tenant))
     if as_json:

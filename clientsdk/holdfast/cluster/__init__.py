@@ -1,7 +1,7 @@
-"""A local cluster of real processes: started, awaited, hurt and stopped.
+"""Run a local cluster of real node and router processes, and inject faults into it.
 
-The one place that starts servers: for ``holdfast up``, tests and benchmarks. Servers are run as
-``python -m holdfast_shard`` and ``python -m holdfast_router``; nothing of theirs is imported.
+``holdfast up``, the tests and the benchmarks all start their servers through this package. It runs them as ``python -m
+holdfast_shard`` and ``python -m holdfast_router`` and imports none of their code.
 """
 
 from __future__ import annotations

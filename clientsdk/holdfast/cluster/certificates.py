@@ -1,6 +1,6 @@
-"""An authority for development, and certificates by it for the servers of one cluster and for clients.
+"""Creates a development CA, and certificates signed by it for the servers and clients of one cluster.
 
-For real use any authority will do that puts the names of ``holdfast.protocol.tls`` into the certificates of servers.
+In production, any CA works that puts the names from ``holdfast.protocol.tls`` into the server certificates.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from holdfast.protocol.tls import node_name, router_name
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3650
 ANY_NODE: Final = "node.holdfast"
-"""A second name of every node. Prometheus expects one name of all targets of a job."""
+"""An additional name in every node's certificate, because Prometheus expects one name for all targets of a job."""
 CLOCKS_DIFFER: Final = datetime.timedelta(minutes=5)
-"""A certificate made here and now is good on a machine whose clock is behind."""
+"""The time by which certificates are backdated, so that they are valid on a machine whose clock is behind."""
 
 
 class AuthorityUnusable(Exception):
-    """The directory holds files that are not an authority and its key."""
+    """The CA certificate and key in the directory are unreadable or do not match."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,11 +41,23 @@ class _Signer:
 def make_certificates(
     directory: Path, cluster: str, nodes: Sequence[int], *, hosts: Sequence[str] = (), days: int = 365
 ) -> list[Path]:
-    """Write ``authority.pem``, and certificate and key of each node, of ``router`` and of ``client``; keys are readable
-    by their owner only. An authority that is there already is used again, everything else is replaced.
+    """Write ``authority.pem``, and a certificate and key for each node, for ``router`` and for ``client``.
 
-    ``hosts``: names and addresses under which clients reach routers, besides this machine's own. ``days``: how long
-    certificates are valid. Raises ``OSError``, :class:`AuthorityUnusable`.
+    An existing CA is reused, and all other files are replaced. Keys are readable only by their owner.
+
+    Args:
+        directory: The output directory, which is created if necessary.
+        cluster: The cluster id.
+        nodes: The node numbers.
+        hosts: The names and addresses, besides localhost, that clients use for routers.
+        days: The validity period of the certificates.
+
+    Returns:
+        The paths of the CA certificate and of the new certificates and keys.
+
+    Raises:
+        AuthorityUnusable: The existing CA files are invalid.
+        OSError: A file cannot be written.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     signer = _authority(directory, cluster)
@@ -91,7 +103,7 @@ def _read_authority(certificate: Path, key: Path) -> _Signer:
         secret = serialization.load_pem_private_key(key.read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
         raise AuthorityUnusable(
-            f"{certificate} and {key} are not an authority and its key: {error}; choose another directory"
+            f"{certificate} and {key} are not a CA certificate and its key: {error}; choose another directory"
         ) from None
     if not isinstance(secret, ec.EllipticCurvePrivateKey) or secret.public_key() != signed.public_key():
         raise AuthorityUnusable(f"{key} is not the key of {certificate}: choose another directory")
@@ -142,7 +154,7 @@ def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Whole or not at all: a server may read it at any moment."""
+    """Write a file atomically, because a server may read it at any moment."""
     part = path.with_name(f"{path.name}.{os.getpid()}")
     with os.fdopen(os.open(part, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "wb") as file:
         file.write(data)

@@ -1,4 +1,4 @@
-"""The directory of a local cluster: formed on first use, and what is known of it from then on."""
+"""Forms a local cluster in a directory, and reads its keys and shape on later starts."""
 
 from __future__ import annotations
 
@@ -17,14 +17,17 @@ from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.redact import redacted
 
 PORTS = range(20_000, 32_000)
-"""Below the range from which systems take ports for outgoing connections, so that a stopped node's stays free."""
+"""The ports for nodes. They are below the ephemeral range, so the port of a stopped node stays free."""
 
 FORM_TIMEOUT_S = 30.0
 _KNOWN = "local.json"
 
 
 class ClusterError(Exception):
-    """The local cluster cannot be had; the message says why and what to do. ``port_taken``: another listens there."""
+    """The local cluster cannot be started or is not ready. The message gives the cause and the fix.
+
+    The attribute ``port_taken`` is true if another process already listens on one of the cluster's ports.
+    """
 
     def __init__(self, message: str, *, port_taken: bool = False) -> None:
         super().__init__(message)
@@ -32,15 +35,18 @@ class ClusterError(Exception):
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """How many nodes, lock groups, and replicas of each lock group."""
+    """The size of a cluster."""
 
     nodes: int = 3
+    """The number of nodes."""
     groups: int = 2
+    """The number of lock groups."""
     replicas: int = 3
+    """The number of replicas of each lock group: 1, 3 or 5."""
 
 
 class Known(msgspec.Struct):
-    """``local.json`` of the directory: what only the one who formed the cluster knows."""
+    """The contents of ``local.json``: the keys and shape that were recorded when the cluster was formed."""
 
     api_key: str
     operator_key: str
@@ -56,14 +62,14 @@ class _Formed(msgspec.Struct):
 
 
 def cluster_of(formation: Path) -> str:
-    """The id of the cluster that was formed there. Raises ``OSError``."""
+    """Return the cluster id from a formation file. Raises ``OSError``."""
     return msgspec.json.decode(formation.read_bytes(), type=_Formed).cluster
 
 
 def opened(directory: Path, shape: Shape | None) -> Known | None:
-    """The cluster that the directory holds, None when it holds none. ``shape``: what it is to be, None for any.
+    """Return the cluster that the directory contains, or None if it contains none.
 
-    Raises :class:`ClusterError`.
+    Raises :class:`ClusterError` if the directory is unusable, or if ``shape`` is given and differs from the cluster's.
     """
     path = directory / _KNOWN
     try:
@@ -71,8 +77,8 @@ def opened(directory: Path, shape: Shape | None) -> Known | None:
     except FileNotFoundError:
         if (directory / "formation.json").exists():
             raise ClusterError(
-                f"{directory} holds a cluster, but not one that 'holdfast up' made ({path.name} is missing): "
-                "run its processes with 'holdfast node' and 'holdfast router'; or, if 'holdfast up' was cut short "
+                f"{directory} holds a cluster, but not one that 'holdfast up' created ({path.name} is missing): "
+                "run its processes with 'holdfast node' and 'holdfast router'; or, if 'holdfast up' was interrupted "
                 "while it formed the cluster, empty the directory"
             ) from None
         return None
@@ -81,20 +87,20 @@ def opened(directory: Path, shape: Shape | None) -> Known | None:
     if shape is not None and shape != known.shape:
         raise ClusterError(
             f"{directory} holds a cluster of {_say(known.shape)}, not of {_say(shape)}; "
-            "leave the numbers out, or choose another directory"
+            "omit --nodes, --groups and --replicas, or choose another directory"
         )
     return known
 
 
 def formed(directory: Path, shape: Shape, addresses: Sequence[str]) -> Known:
-    """A new cluster there, whose nodes will listen at these addresses. Raises :class:`ClusterError`."""
+    """Form a new cluster in the directory, with nodes at these addresses. Raises :class:`ClusterError`."""
     command = [sys.executable, "-m", "holdfast_shard", "form", "--nodes", ",".join(addresses)]
     command += ["--groups", str(shape.groups), "--replicas", str(shape.replicas), "--out", str(directory)]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=FORM_TIMEOUT_S, stdin=subprocess.DEVNULL, check=False
     )
     if done.returncode != 0:
-        raise ClusterError(done.stderr.strip() or f"forming the cluster ended with code {done.returncode}")
+        raise ClusterError(done.stderr.strip() or f"forming the cluster failed with exit code {done.returncode}")
     said = json.loads(done.stdout)
     known = Known(said["api_key"], said["operator_key"], shape)
     part = directory / f"{_KNOWN}.part"
@@ -111,7 +117,7 @@ def _say(shape: Shape) -> str:
 
 
 def free_ports(count: int) -> list[int]:
-    """Where nobody listens on this machine. Raises :class:`ClusterError`."""
+    """Return ``count`` ports that are not in use on this machine. Raises :class:`ClusterError`."""
     found: list[int] = []
     choices = random.SystemRandom().sample(PORTS, len(PORTS))
     for port in choices:

@@ -1,10 +1,10 @@
-"""Kills process groups when the process that started them is gone, or has not come back by a deadline.
+"""Kills process groups when the process that started them dies or misses a deadline.
 
-Run as a program of its own, in a session of its own, so that neither ``kill -9`` nor a stop of its parent, nor a lost
-terminal, touches it. Lines on standard input: ``add GROUP``, ``drop GROUP``, ``deadline SECONDS`` (on a clock that runs
-through suspend; ``inf`` for none). At the end of input, or when the deadline passes, every group it knows is killed,
-with all descendants of its members. The program imports only the standard library, so the functions that find
-descendants are here, too.
+The guardian runs as a separate program in its own session, so it is unaffected if its parent is killed or suspended or
+loses its terminal. It reads commands from standard input: ``add GROUP``, ``drop GROUP`` and ``deadline SECONDS`` (on a
+clock that keeps running during suspend; ``inf`` for none). At the end of input or at the deadline, it kills every
+registered group and all descendants of their members. The program imports only the standard library, which is why the
+functions that find descendants are also defined here.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from collections.abc import Callable
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _LOOK_AGAIN_S = 1.0
-"""select() does not count time asleep: look at the clock at least this often while a deadline is set."""
+"""The longest wait between clock checks while a deadline is set, because select() does not count system suspend."""
 _LISTINGS_MAX = 10
 _KILL_ROUNDS_MAX = 100
-"""A bound for processes that cannot be killed and go on forking."""
+"""The most rounds of killing, in case some processes cannot be killed and keep forking."""
 
 
 class Process:
@@ -34,7 +34,7 @@ class Process:
         self.pid, self.parent, self.group = pid, int(parent), int(group)
         self.zombie = state.startswith(b"Z")
         self.identity = (pid, started)
-        """The process id and start time, which tell this process from a later one with the same id."""
+        """The process id and start time, which distinguish this process from a later one with the same id."""
         self.ignored = ignored
         """A mask of the signals that the process ignores, or 0 where that is unknown."""
 
@@ -145,7 +145,7 @@ def guard(source: int) -> None:
         left = deadline - time.clock_gettime(_CLOCK)
         if left <= 0:
             _kill(groups)
-            left = float("inf")  # the deadline stays, for groups that are added late
+            left = float("inf")  # Keep the deadline, so that it also applies to groups that are added later.
         timeout = None if left == float("inf") else min(left, _LOOK_AGAIN_S)
         if not select.select([source], [], [], timeout)[0]:
             continue

@@ -1,4 +1,4 @@
-"""The parent's side of :mod:`holdfast.cluster.guardian`."""
+"""Starts and controls the guardian process (``holdfast.cluster.guardian``) from its parent."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _PROGRAM = Path(__file__).with_name("guardian.py")
 
 
 class Guardian:
-    """Process groups enlisted here, and their descendants, do not outlive this process, however it dies.
+    """A watchdog process that kills registered process groups and their descendants when this process dies.
 
-    ``alive`` is false once the guardian itself is gone: then nothing guards, and the caller has to decide.
+    This works however this process dies, including by ``kill -9``. Creating the object starts the watchdog.
     """
 
     def __init__(self) -> None:
@@ -29,24 +29,36 @@ class Guardian:
         assert self._process.stdin is not None
         self._pipe = self._process.stdin
 
+    def __repr__(self) -> str:
+        return f"<Guardian pid={self._process.pid} alive={self.alive}>"
+
     @property
     def alive(self) -> bool:
+        """Whether the watchdog is still running. If it is not, the registered groups are unprotected."""
         return self._process.poll() is None
 
     def enlist(self) -> None:
-        """To be called by a new process, leader of its group, before it runs its program (``preexec_fn``).
+        """Register the calling process's group. Pass this method as ``preexec_fn`` of a child that leads a new group.
 
-        So there is no moment at which it runs and is not guarded: the pipe, which it holds until its program runs,
-        does not end before this line has been read.
+        The child never runs unguarded: it holds the watchdog's pipe open until exec, so the watchdog reads the
+        registration before it can see the end of its input.
         """
         os.write(self._pipe.fileno(), b"add %d\n" % os.getpid())
 
     def drop(self, group: int) -> None:
-        """Call before the group's leader is reaped: afterwards its number may be another's."""
+        """Unregister a process group. Call this before reaping its leader, whose id may be reused afterwards.
+
+        Args:
+            group: The process group id.
+        """
         self._tell(f"drop {group}")
 
     def deadline(self, at_s: float) -> None:
-        """Kill the groups at this reading of CLOCK_BOOTTIME (CLOCK_MONOTONIC on macOS) unless told otherwise."""
+        """Kill the registered groups at a given time, unless a later call replaces the deadline.
+
+        Args:
+            at_s: The time in seconds on CLOCK_BOOTTIME (CLOCK_MONOTONIC on macOS).
+        """
         self._tell(f"deadline {at_s!r}")
 
     def _tell(self, line: str) -> None:
@@ -54,7 +66,7 @@ class Guardian:
             os.write(self._pipe.fileno(), line.encode() + b"\n")
 
     def close(self) -> None:
-        """Kills what was enlisted and not dropped."""
+        """Kill all groups that are still registered, and wait for the watchdog to exit."""
         with contextlib.suppress(BrokenPipeError):
             self._pipe.close()
         self._process.wait()

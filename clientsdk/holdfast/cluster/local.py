@@ -1,4 +1,4 @@
-"""A cluster on this machine, in one directory."""
+"""A cluster that runs on this machine and keeps all its files in one directory."""
 
 from __future__ import annotations
 
@@ -29,13 +29,23 @@ ROUTER = "router"
 
 
 class LocalCluster:
-    """Nodes and a router as real processes. Every process dies with the one that made it, however that ends.
+    """A cluster of nodes and one router, each in its own process on this machine.
 
-    ``data``: where the cluster lives; formed there on first use, restarted from disk later, kept at the end. Without it
-    a temporary directory is used and removed. ``shape``: of a new cluster; of an old one it must be the same, or None.
-    ``listen``: the router's HOST:PORT; port 0 takes a free one. ``tls``: on every listener and link, with certificates
-    made in the directory ``tls`` of the cluster's (needs ``cryptography``). ``trace_ratio``, ``otlp_endpoint``: the
-    servers' settings of these names (``docs/operations/tracing.md``). Not thread-safe.
+    Use it as a context manager, or call :meth:`start` and :meth:`stop`. The servers never outlive the process that
+    started them, even if it is killed. The object is not thread-safe.
+
+    Args:
+        data: The directory of the cluster. The first start forms a cluster there, and later starts reuse its data. By
+            default, a temporary directory is created and later removed.
+        shape: The size of a new cluster. For an existing cluster it must match, or be None.
+        listen: The router's ``HOST:PORT``. Port 0 selects a free port.
+        tls: Whether to use TLS on every connection. The certificates are created in the subdirectory ``tls``, which
+            requires ``cryptography``.
+        trace_ratio: The router's ``trace-ratio`` setting.
+        otlp_endpoint: The ``otlp-endpoint`` setting of all servers.
+
+    Raises:
+        ClusterError: ``listen`` is not a valid address.
     """
 
     def __init__(
@@ -58,46 +68,55 @@ class LocalCluster:
         self._host, self._port = host, port
         self._http = join_address(host, port + 1 if port else 0)
         self.grpc_address = join_address(host, port + 2 if port else 0)
-        """Where the router serves gRPC, once it runs."""
+        """The address of the router's gRPC API. It is final once the router has started."""
         self._guardian: Guardian | None = None
         self._nodes: dict[int, ServerProcess] = {}
         self._router: ServerProcess | None = None
         self._known: Known | None = None
 
-    # What others need to know.
+    def __repr__(self) -> str:
+        return f"<LocalCluster {self.url} directory={str(self.directory)!r} running={list(self.pids)}>"
+
+    # Addresses, keys and processes.
 
     @property
     def url(self) -> str:
+        """The URL that SDK clients connect to."""
         return f"{'holdfasts' if self._tls else 'holdfast'}://{join_address(self._host, self._port)}"
 
     @property
     def http_url(self) -> str:
+        """The base URL of the router's HTTP API."""
         return f"{'https' if self._tls else 'http'}://{self._http}"
 
     @property
     def address(self) -> tuple[str, int]:
+        """The host and port on which the router accepts SDK clients."""
         return self._host, self._port
 
     @property
     def api_key(self) -> str:
+        """An API key of the tenant that was created with the cluster."""
         return self._formed().api_key
 
     @property
     def operator_key(self) -> str:
-        """Rules the cluster: makes tenants and keys, and takes no locks."""
+        """The operator key, which manages tenants and keys but cannot acquire locks."""
         return self._formed().operator_key
 
     @property
     def shape(self) -> Shape:
+        """The numbers of nodes, lock groups and replicas."""
         return self._formed().shape
 
     @property
     def formation(self) -> Path:
+        """The path of the cluster's formation file."""
         return self.directory / self._formed().formation
 
     @property
     def environment(self) -> dict[str, str]:
-        """What a program needs to use this cluster."""
+        """The environment variables that point a program at this cluster."""
         trust = {CA_VARIABLE: str(self.authority)} if self._tls else {}
         fronts = {"HOLDFAST_URL": self.url, "HOLDFAST_HTTP_URL": self.http_url, "HOLDFAST_GRPC": self.grpc_address}
         keys = {"HOLDFAST_API_KEY": self.api_key, "HOLDFAST_OPERATOR_KEY": self.operator_key}
@@ -105,7 +124,7 @@ class LocalCluster:
 
     @property
     def authority(self) -> Path | None:
-        """Who signed the certificates; None without TLS."""
+        """The path of the CA certificate, or None without TLS."""
         return self._certificates / "authority.pem" if self._tls else None
 
     @property
@@ -114,35 +133,52 @@ class LocalCluster:
 
     @property
     def pids(self) -> dict[str, int]:
-        """Of the processes that run now, by name (``node 1``, …, ``router``)."""
+        """The ids of the running processes, by name (``node 1``, …, ``router``)."""
         return {process.name: process.pid for process in self._processes() if process.running()}
 
     @property
     def guardian(self) -> Guardian:
-        """Ends with the cluster; other processes that must not outlive it can be added."""
-        assert self._guardian is not None, "the cluster does not run"
+        """The cluster's watchdog. Register other processes with it if they must not outlive the cluster."""
+        assert self._guardian is not None, "the cluster is not running"
         return self._guardian
 
     @property
     def nodes(self) -> dict[int, ServerProcess]:
+        """The node processes, by node number."""
         return self._nodes
 
     @property
     def router(self) -> ServerProcess:
+        """The router process."""
         assert self._router is not None, "the cluster was never started"
         return self._router
 
     def status(self, timeout_s: float = 3.0) -> ClusterStatus:
+        """Fetch the status of the cluster with the operator key.
+
+        Args:
+            timeout_s: The seconds to wait for the router.
+
+        Returns:
+            The status of the router and of every node and replica.
+
+        Raises:
+            holdfast.Unavailable: The router did not respond in time.
+        """
         trust = ssl.create_default_context(cafile=self.authority) if self._tls else None
         address = Address(((self._host, self._port),), tls=self._tls)
         return fetch_status(address, self.operator_key, timeout_s=timeout_s, tls=trust)
 
-    # Life.
+    # Starting and stopping.
 
     def start(self, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Form if need be, start everything and wait until every group serves and every node is known to the router.
+        """Start all servers, forming the cluster first if necessary, and wait until it is ready.
 
-        Raises :class:`ClusterError`.
+        Args:
+            timeout_s: The seconds to wait until every group has a leader and the router reaches every node.
+
+        Raises:
+            ClusterError: The directory is unusable, a server failed to start, or the timeout elapsed.
         """
         deadline = time.monotonic() + timeout_s
         try:
@@ -167,12 +203,17 @@ class LocalCluster:
             raise
 
     def ready(self, timeout_s: float = START_TIMEOUT_S, *, all_nodes: bool = False) -> None:
-        """Wait until every group has a leader that serves, as the router sees it. Raises :class:`ClusterError`.
+        """Wait until the router reports a ready leader for every group.
 
-        ``all_nodes``: and until every node answers the router.
+        Args:
+            timeout_s: The seconds to wait.
+            all_nodes: Whether to also wait until every node responds to the router.
+
+        Raises:
+            ClusterError: The timeout elapsed. The message includes the end of each server's log.
         """
         deadline = time.monotonic() + timeout_s
-        missing = "the router does not answer"
+        missing = "the router does not respond"
         while (left := deadline - time.monotonic()) > 0:
             try:
                 missing = self._missing(self.status(min(left, 2.0)), all_nodes)
@@ -189,15 +230,15 @@ class LocalCluster:
         if groups:
             return f"groups {sorted(groups)} have no leader"
         silent = [node.node for node in status.nodes if not node.up]
-        return f"nodes {silent} do not answer" if silent and all_nodes else ""
+        return f"nodes {silent} do not respond" if silent and all_nodes else ""
 
     def stop(self) -> None:
-        """Stop everything: politely, then for certain. Removes a temporary directory. May be called twice."""
+        """Stop all servers with SIGTERM, then SIGKILL, and remove a temporary directory. Safe to call twice."""
         processes = list(self._processes())
         for process in processes:
             process.signal(signal.SIGCONT)
         nodes = list(self._nodes.values())
-        # Routers first: they send their last report of usage to the nodes.
+        # Stop routers first, because they send their final usage report to the nodes.
         for tier in ([process for process in processes if process not in nodes], nodes):
             for process in tier:
                 process.signal(signal.SIGTERM)
@@ -218,10 +259,15 @@ class LocalCluster:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.stop()
 
-    # Harm.
+    # Fault injection.
 
     def kill(self, node: int, number: int = getattr(signal, "SIGKILL", 9)) -> None:
-        """Signal a node. After SIGKILL it is gone when this returns."""
+        """Send a signal to a node. With SIGKILL, the process has exited when this returns.
+
+        Args:
+            node: The node number, starting at 1.
+            number: The signal to send.
+        """
         process = self._nodes[node]
         if number == signal.SIGKILL:
             process.kill()
@@ -229,11 +275,26 @@ class LocalCluster:
             process.signal(number)
 
     def restart(self, node: int, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Start a node that has ended; returns when it listens."""
+        """Restart a node, killing it first if it is still running, and wait until it listens.
+
+        Args:
+            node: The node number, starting at 1.
+            timeout_s: The seconds to wait.
+
+        Raises:
+            ClusterError: The node exited or did not listen in time.
+        """
         self._again(self._nodes[node], timeout_s)
 
     def restart_router(self, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Start the router again, at the same address."""
+        """Restart the router at the same address, and wait until it listens.
+
+        Args:
+            timeout_s: The seconds to wait.
+
+        Raises:
+            ClusterError: The router exited or did not listen in time.
+        """
         self._again(self.router, timeout_s)
 
     def _again(self, process: ServerProcess, timeout_s: float) -> None:
@@ -244,22 +305,22 @@ class LocalCluster:
         except ServerFailed as error:
             raise ClusterError(str(error), port_taken=error.code == 5) from None
 
-    # Pieces.
+    # Hooks for subclasses.
 
     def node_addresses(self, count: int) -> list[str]:
-        """Where the nodes of a new cluster will listen. May be overridden, to put nodes elsewhere on this machine."""
+        """Return ``count`` addresses for the nodes of a new cluster. Override this to choose other local addresses."""
         return [f"127.0.0.1:{port}" for port in free_ports(count)]
 
     def node_prefix(self, number: int) -> list[str]:
-        """What goes before a node's command line; must become the node (exec). May be overridden."""
+        """Return a wrapper command for node ``number``, which must exec the node. Subclasses may override this."""
         return []
 
     def node_arguments(self, number: int) -> list[str]:
-        """What goes behind a node's command line. May be overridden."""
+        """Return extra command-line arguments for node ``number``. Subclasses may override this."""
         return []
 
     def router_arguments(self) -> list[str]:
-        """What goes on a router's command line besides. May be overridden."""
+        """Return extra command-line arguments for the router. Subclasses may override this."""
         return []
 
     def _formed(self) -> Known:
@@ -288,7 +349,7 @@ class LocalCluster:
         self._router = ServerProcess(ROUTER, arguments, self._log(ROUTER), self.guardian)
         self._router.start()
         said = self._router.await_listening(deadline)
-        # So that a router started again listens where its clients look for it.
+        # Record the actual ports, so that a restarted router listens where its clients expect it.
         self._port = split_address(said["address"])[1]
         self._http, self.grpc_address = said["http"], said["grpc"]
         self._router.arguments[-5::2] = [self._http, self.grpc_address, join_address(self._host, self._port)]
@@ -308,18 +369,18 @@ class LocalCluster:
             cluster = cluster_of(self.formation)
             make_certificates(self._certificates, cluster, range(1, self.shape.nodes + 1), hosts=[self._host])
         except (OSError, AuthorityUnusable) as error:
-            raise ClusterError(f"cannot make certificates: {error}") from None
+            raise ClusterError(f"cannot create certificates: {error}") from None
 
     def _log(self, name: str) -> Path:
         return self.directory / "logs" / f"{name}.log"
 
 
 def _listening(text: str) -> tuple[str, int]:
-    """Host and port of an option. Raises :class:`ClusterError`."""
+    """Parse the listening address into host and port. Raises :class:`ClusterError`."""
     try:
         host, port = split_address(text, port_min=0)
         if ":" in host:
             ipaddress.IPv6Address(host)
     except ValueError:
-        raise ClusterError(f"--listen takes HOST:PORT, such as 127.0.0.1:8420 or [::1]:8420, not {text!r}") from None
+        raise ClusterError(f"--listen must be HOST:PORT, such as 127.0.0.1:8420 or [::1]:8420, got {text!r}") from None
     return host, port

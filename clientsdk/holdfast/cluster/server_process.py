@@ -1,4 +1,4 @@
-"""One server process: started, awaited until it listens, signalled, reaped."""
+"""Starts, signals and reaps one server process."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from .guardian_client import Guardian
 
 LOG_TAIL_LINES = 12
 OTHERS_SETTINGS = ("HOLDFAST_NODE_", "HOLDFAST_ROUTER_")
-"""What variables begin with that are meant for servers of a real cluster: nodes here cannot share an address."""
+"""The prefixes of variables that are not passed to local servers. They configure a real cluster, and local nodes cannot
+share one address or directory."""
 
 
 class ServerFailed(Exception):
-    """A server ended, or did not come up in time; ``code`` is its exit code, ``None`` while it runs."""
+    """A server exited or did not start listening in time. ``code`` is its exit code, or None if it is still running."""
 
     def __init__(self, name: str, code: int | None, why: str) -> None:
         super().__init__(f"{name} {why}")
@@ -30,7 +31,15 @@ class ServerFailed(Exception):
 
 
 class ServerProcess:
-    """Runs ``python -m ARGUMENTS`` in a session of its own; its standard error goes to ``log``."""
+    """A server that runs as ``python -m ARGUMENTS`` in its own session.
+
+    Args:
+        name: The name used in error messages, such as ``node 1``.
+        arguments: The module to run, followed by its arguments.
+        log: The file to which standard error is appended.
+        guardian: The watchdog that kills the server if this process dies.
+        prefix: A wrapper command, which must exec the server.
+    """
 
     def __init__(
         self, name: str, arguments: Sequence[str], log: Path, guardian: Guardian, prefix: Sequence[str] = ()
@@ -42,27 +51,34 @@ class ServerProcess:
         self._guardian = guardian
         self._process: subprocess.Popen[bytes] | None = None
 
+    def __repr__(self) -> str:
+        state = f"pid={self.pid}" if self.running() else f"exit_code={self.exit_code()}"
+        return f"<ServerProcess {self.name!r} {state}>"
+
     @property
     def pid(self) -> int:
+        """The id of the most recently started process."""
         assert self._process is not None, f"{self.name} was never started"
         return self._process.pid
 
     def running(self) -> bool:
+        """Return whether the process has been started and has not exited."""
         return self.exit_code() is None and self._process is not None
 
     def exit_code(self) -> int | None:
-        """``None`` while it runs; minus the signal that killed it."""
+        """Return the exit code, minus the signal number if the process was killed, or None if it has not exited."""
         process = self._process
         if process is None or process.returncode is not None:
             return None if process is None else process.returncode
-        # Seen to have ended, but not reaped: its number is still its own when the guardian forgets it.
+        # Check without reaping, so that the pid cannot be reused before the guardian has dropped it.
         if os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return None
         self._guardian.drop(process.pid)
         return process.wait()
 
     def start(self) -> None:
-        assert not self.running(), f"{self.name} runs already"
+        """Start the process, without waiting until it listens."""
+        assert not self.running(), f"{self.name} is already running"
         self._close_output()
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
@@ -76,7 +92,17 @@ class ServerProcess:
             )
 
     def await_listening(self, deadline: float) -> dict[str, Any]:
-        """Its one line of output, once it listens. ``deadline`` is of ``time.monotonic``; raises ServerFailed."""
+        """Wait until the server reports that it is listening.
+
+        Args:
+            deadline: The ``time.monotonic()`` value at which to give up.
+
+        Returns:
+            The JSON object that the server prints on standard output, which contains its addresses.
+
+        Raises:
+            ServerFailed: The server exited, or the deadline passed.
+        """
         assert self._process is not None
         assert self._process.stdout is not None
         output = self._process.stdout.fileno()
@@ -88,24 +114,31 @@ class ServerProcess:
             data = os.read(output, 4096)
             if not data:
                 code = self.wait(deadline)
-                raise ServerFailed(self.name, code, f"ended with code {code}{self.log_tail()}")
+                raise ServerFailed(self.name, code, f"exited with code {code}{self.log_tail()}")
             line += data
         found: dict[str, Any] = json.loads(line)
         return found
 
     def signal(self, number: int) -> None:
-        """Nothing happens to a process that has ended."""
+        """Send the signal ``number`` to the process, unless it has exited."""
         if self.running():
             os.kill(self.pid, number)
 
     def wait(self, deadline: float) -> int | None:
-        """Its exit code, ``None`` when it still runs at ``deadline`` (of ``time.monotonic``)."""
+        """Wait for the process to exit.
+
+        Args:
+            deadline: The ``time.monotonic()`` value at which to give up.
+
+        Returns:
+            The exit code, or None if the process is still running.
+        """
         while (code := self.exit_code()) is None and time.monotonic() < deadline:
             time.sleep(0.005)
         return code
 
     def kill(self) -> None:
-        """End it for certain, stopped or not, and reap it."""
+        """Kill the process with SIGKILL, even if it is suspended, and reap it."""
         if self.running():
             os.kill(self.pid, signal.SIGKILL)
             assert self._process is not None
@@ -114,7 +147,7 @@ class ServerProcess:
         self._close_output()
 
     def log_tail(self) -> str:
-        """What it said last: in plain text if it did, for that is what people are to read."""
+        """Return the last lines of the log. If some are plain text rather than JSON, return only those."""
         try:
             lines = self.log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
         except OSError:

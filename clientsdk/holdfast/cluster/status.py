@@ -1,4 +1,4 @@
-"""Asks a router for the status of the cluster."""
+"""Fetches the status of a cluster from a router."""
 
 from __future__ import annotations
 
@@ -26,7 +26,21 @@ _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
 def fetch_status(
     address: Address, api_key: str, *, timeout_s: float = 3.0, tls: ssl.SSLContext | None = None
 ) -> ClusterStatus:
-    """Ask the first router that can be reached. Raises the router's refusal, or :class:`Unavailable`."""
+    """Fetch the status of a cluster from the first router that responds.
+
+    Args:
+        address: The addresses of the routers.
+        api_key: The operator key for the full status, or a tenant's key for a summary.
+        timeout_s: The seconds to wait for each router.
+        tls: The TLS context to use instead of the default, if the address requires TLS.
+
+    Returns:
+        The status of the router and of every node and replica.
+
+    Raises:
+        holdfast.Unavailable: No router responded in time.
+        holdfast.HoldfastError: The router rejected the request, for example because the key is invalid.
+    """
     trouble: Unavailable | None = None
     for host, port in address.ways:
         try:
@@ -38,7 +52,7 @@ def fetch_status(
 
 
 def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> ClusterStatus:
-    """Raises the router's refusal, or :class:`Unavailable` when it cannot be reached in time."""
+    """Fetch the status from one router. Raises the router's error, or :class:`Unavailable` on a timeout."""
     deadline = time.monotonic() + timeout_s
     try:
         with contextlib.ExitStack() as stack:
@@ -49,7 +63,7 @@ def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: ssl.SSLCon
             stream.sendall(pack(Msg.HELLO, 0, 0, hello) + pack(Msg.STATUS, 0, 1, b""))
             return _answer(stream, deadline)
     except OSError as error:
-        raise Unavailable(f"no router answers at {host}:{port}: {error.strerror or error}") from None
+        raise Unavailable(f"no router responds at {host}:{port}: {error.strerror or error}") from None
     except UNREADABLE as error:
         raise BadMessage(f"the router at {host}:{port} sent an invalid status: {error}") from None
 
@@ -60,10 +74,10 @@ def _answer(stream: socket.socket, deadline: float) -> ClusterStatus:
         stream.settimeout(left)
         data = stream.recv(1 << 16)
         if not data:
-            raise ConnectionError("it closed the connection")
+            raise ConnectionError("the router closed the connection")
         for kind, _, _, body in splitter.feed(data):
             if kind == Msg.REFUSED and body is not None:
                 raise decode_refusal(body).error()
             if kind == Msg.STATUS and body is not None:
                 return _decode(body)
-    raise TimeoutError("no answer in time")
+    raise TimeoutError("timed out")

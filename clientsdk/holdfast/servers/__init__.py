@@ -1,1 +1,1 @@
-"""What routers and nodes share and clients do without: accepted connections, links to other servers, logs, process."""
+"""Code that nodes, routers and the agent share: listeners, links between servers, settings, logs and telemetry."""

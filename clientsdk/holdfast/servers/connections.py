@@ -1,8 +1,8 @@
-"""Connections that servers accept, how many there may be of each address, and how each begins.
+"""Accepts incoming connections, limits them per address, and enforces the HELLO handshake.
 
-They are accepted one by one, not by the event loop's server: so each gets the certificates that are in force when it
-comes, one that fails its handshake can be logged, and so can those that are refused because too many files are open.
-uvloop's server closes these without a word.
+This module calls accept() itself instead of using the event loop's server. That way each connection gets the current
+certificates, and failed TLS handshakes and connections rejected for lack of file descriptors can be logged. uvloop's
+server closes those silently.
 """
 
 from __future__ import annotations
@@ -39,8 +39,10 @@ from .logs import LogThrottle
 
 
 def origin_of(address: str) -> str:
-    """Whom to hold to account for an address: itself, or the network of 64 bits that an IPv6 address is of, for whoever
-    has one of those has them all."""
+    """Return the key under which an address is counted: the address itself for IPv4, and its /64 network for IPv6.
+
+    An IPv6 host usually controls a whole /64, so counting single addresses would not limit it.
+    """
     try:
         found = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
@@ -53,7 +55,7 @@ def origin_of(address: str) -> str:
 
 
 class AddressLimit:
-    """Counts connections, or calls, by address. ``total_max``, ``each_max``: of all addresses, and of one."""
+    """Limits concurrent connections or calls to ``total_max`` overall and ``each_max`` per address."""
 
     def __init__(self, total_max: int, each_max: int) -> None:
         self._total_max = total_max
@@ -62,7 +64,8 @@ class AddressLimit:
         self._of: dict[str, int] = {}
 
     def enter(self, address: str) -> bool:
-        """Whether there is room; if so it is taken until :meth:`leave`."""
+        """Take a slot for the address and return True, or return False if a limit is reached. :meth:`leave` frees
+        it."""
         origin = origin_of(address)
         mine = self._of.get(origin, 0)
         if self._total >= self._total_max or mine >= self._each_max:
@@ -80,10 +83,10 @@ class AddressLimit:
 
 
 class FailedLogins:
-    """Of each address ``burst`` in a row, and then one in ``every_s``. Bounded: the address that failed longest ago is
-    forgotten first.
+    """Limits failed logins per address to ``burst`` in a row, and then to one every ``every_s`` seconds.
 
-    Invariant: an address stands here with the time, of ``clock`` in seconds, at which all its failures are forgiven.
+    For each address, the table stores the ``clock`` time at which all of its failures are forgiven. When the table is
+    full, the address whose last failure is oldest is evicted.
     """
 
     def __init__(
@@ -95,7 +98,7 @@ class FailedLogins:
         self._forgiven: OrderedDict[str, float] = OrderedDict()
 
     def wait_s(self, address: str) -> float:
-        """How long until this address may fail again; 0 when it may now."""
+        """Return the seconds until this address may try to log in again, or 0 if it may do so now."""
         forgiven = self._forgiven.get(origin_of(address), 0.0)
         return max(forgiven - self._clock() - (self._burst - 1) * self._every_s, 0.0)
 
@@ -109,16 +112,16 @@ class FailedLogins:
 
 BACKLOG: Final = 1024
 ACCEPTED_AT_ONCE: Final = 64
-"""In one turn of the loop."""
+"""The most connections accepted in one iteration of the event loop."""
 FILES_KEPT: Final = 64
-"""Open files that connections leave to the rest of the process: journals, snapshots and links to other servers."""
+"""The number of file descriptors reserved for journals, snapshots and links to other servers."""
 RETRY_S: Final = 0.2
-"""Pause when nothing can be accepted at all; who calls meanwhile waits."""
+"""The pause after accept() has failed. New clients wait in the backlog meanwhile."""
 TOLD_EVERY_S: Final = 10.0
-"""How often at most a listener says that it refuses connections."""
+"""The shortest interval between two log messages about rejected connections."""
 
 _FILES_OF_PROCESS: Final = (
-    "this process has too many open files: raise its limit (ulimit -Hn, or LimitNOFILE= of systemd) and start it again"
+    "this process has too many open files: raise its limit (ulimit -Hn, or LimitNOFILE= of systemd) and restart it"
 )
 _WHY: Final = {
     errno.EMFILE: _FILES_OF_PROCESS,
@@ -129,9 +132,10 @@ log = logging.getLogger("holdfast.listener")
 
 
 class Acceptor:
-    """A listening address. ``tls`` gives the context for the next connection; None: there is no TLS.
+    """Accepts connections on one listening address.
 
-    ``on_failed(address, why)`` hears of each handshake that failed, but of no caller that just went away.
+    ``tls`` returns the TLS context for the next connection, or is None for plaintext. ``on_failed(address, why)`` is
+    called for each failed handshake, but not for a client that simply disconnects.
     """
 
     def __init__(
@@ -149,22 +153,25 @@ class Acceptor:
         self._tasks: set[asyncio.Task[object]] = set()
         self._refused = 0
         self._why = ""
-        """Why connections were refused, and how many, since that was last told."""
+        """The reason for the rejections since the last log message. ``_refused`` counts them."""
         self._telling: asyncio.TimerHandle | None = None
 
     async def listen(self, host: str, port: int) -> tuple[str, int]:
-        """Returns the address; raises ``OSError`` when it cannot be had, ``UnicodeError`` for an impossible host."""
+        """Start listening and return the bound address.
+
+        Raises ``OSError`` if the address cannot be bound, and ``UnicodeError`` if the host name is invalid.
+        """
         self.serve(await _listening_sockets(host, port))
         name = self._sockets[0].getsockname()
         return str(name[0]), int(name[1])
 
     def serve(self, listening: list[socket.socket]) -> None:
-        """Accept from these, which do not block; they are closed with this."""
+        """Accept connections from these non-blocking sockets. :meth:`close` closes them."""
         self._sockets = listening
         self.resume()
 
     def pause(self) -> None:
-        """Who calls meanwhile waits."""
+        """Stop accepting until :meth:`resume`. New clients wait in the backlog."""
         for each in self._sockets:
             asyncio.get_running_loop().remove_reader(each)
 
@@ -182,9 +189,9 @@ class Acceptor:
             try:
                 accepted, address = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionError):
-                return  # nobody is left, or he came and went
+                return  # The backlog is empty, or the client has already disconnected.
             except OSError as error:
-                # The socket stays readable: without a pause this would be tried without end.
+                # The socket stays readable, so retrying without a pause would spin.
                 loop.remove_reader(listening)
                 loop.call_later(RETRY_S, self._accept_from, listening)
                 self._refuse(_WHY.get(error.errno or 0, str(error)), 0)
@@ -198,7 +205,7 @@ class Acceptor:
                 self._spawn(self._secure(accepted, address[0], self._tls()))
             else:
                 accepted.close()
-                self._on_failed(address[0], "too many TLS handshakes are under way")
+                self._on_failed(address[0], "too many TLS handshakes are in progress")
 
     async def _secure(self, accepted: socket.socket, address: str, context: ssl.SSLContext) -> None:
         try:
@@ -206,7 +213,7 @@ class Acceptor:
                 self._connection, accepted, ssl=context, ssl_handshake_timeout=TLS_HANDSHAKE_S
             )
         except (ConnectionResetError, BrokenPipeError):
-            pass  # a caller that left, or a look whether the port is open
+            pass  # The client disconnected, or was only checking that the port is open.
         except OSError as error:
             self._on_failed(address, f"TLS: {getattr(error, 'verify_message', '') or error}")
         finally:
@@ -218,7 +225,7 @@ class Acceptor:
         task.add_done_callback(self._tasks.discard)
 
     def _refuse(self, why: str, count: int) -> None:
-        """Told of at once, and then now and then."""
+        """Record rejected connections. The first is logged immediately, and later ones periodically."""
         self._why = why
         self._refused += count
         if self._telling is None:
@@ -232,7 +239,7 @@ class Acceptor:
             self._telling = asyncio.get_running_loop().call_later(TOLD_EVERY_S, self._tell)
 
     def close(self) -> None:
-        """Accept no more; what was accepted goes on."""
+        """Stop accepting. Established connections stay open."""
         for each in self._sockets:
             asyncio.get_running_loop().remove_reader(each)
             each.close()
@@ -245,13 +252,13 @@ class Acceptor:
 
 
 def _is_among_the_last_files(accepted: socket.socket) -> bool:
-    """The system gives the lowest number that is free."""
+    """Return whether the socket uses a reserved descriptor. The system always assigns the lowest free number."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit != resource.RLIM_INFINITY and accepted.fileno() >= limit - FILES_KEPT
 
 
 async def _listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """One for each address that ``host`` stands for."""
+    """Return one listening socket for each address that ``host`` resolves to."""
     places = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     found: list[socket.socket] = []
     try:
@@ -275,9 +282,9 @@ HELLO_TIMEOUT_S: Final = 5.0
 
 
 class NewConnections:
-    """Counts the connections of a server, and sees to it that each begins with one HELLO, in time.
+    """Limits a server's connections, and checks that each one sends exactly one HELLO, first and in time.
 
-    ``server``: "router" or "node".
+    ``server`` is "router" or "node".
     """
 
     def __init__(self, server: str) -> None:
@@ -286,10 +293,11 @@ class NewConnections:
         self._log_throttle = LogThrottle()
         self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._silent: set[Connection] = set()
-        """Those that have not said HELLO."""
+        """The connections that have not sent HELLO yet."""
 
     def enter(self, connection: Connection) -> bool:
-        """Whether there is room for one more. If not, it is turned away. What has entered has to leave."""
+        """Admit a connection, or reject it and return False if over the limit. Call :meth:`leave` if it was
+        admitted."""
         if not self._address_limit.enter(host_of(connection)):
             text = f"this {self._server} has too many connections"
             self.turn_away(connection, Refusal(Code.OVERLOADED, text, 1000))
@@ -305,27 +313,27 @@ class NewConnections:
 
     def _expect_hello(self, connection: Connection) -> None:
         if connection in self._silent:
-            text = f"a connection begins with HELLO, within {HELLO_TIMEOUT_S:g} s"
+            text = f"a connection must start with HELLO within {HELLO_TIMEOUT_S:g} s"
             self.turn_away(connection, Refusal(Code.BAD_MESSAGE, text))
 
     def hello(self, connection: Connection, kind: int, body: bytes | None) -> Hello:
-        """Read a message that should be the HELLO of this connection; ``body`` is None if it was too large.
+        """Decode the message that must be this connection's HELLO. ``body`` is None if the message was too large.
 
-        Raises ``BadMessage``, ``TooLarge``, ``VersionMismatch``: turn the caller away.
+        Raises ``BadMessage``, ``TooLarge`` or ``VersionMismatch``, after which the connection should be rejected.
         """
         if body is None:
-            raise TooLarge(f"before HELLO is accepted a message has at most {HELLO_BYTES_MAX} bytes")
+            raise TooLarge(f"a message must be at most {HELLO_BYTES_MAX} bytes until HELLO is accepted")
         if kind != Msg.HELLO:
-            raise BadMessage("a connection begins with HELLO")
+            raise BadMessage("a connection must start with HELLO")
         if connection not in self._silent:
-            raise BadMessage("a connection says HELLO once")
+            raise BadMessage("a connection must send HELLO only once")
         self._silent.remove(connection)
         try:
             hello = decode_hello(body)
         except UNREADABLE as error:
             raise BadMessage(f"invalid HELLO: {error}") from None
         if hello.version != PROTOCOL_VERSION:
-            raise VersionMismatch(f"this {self._server} speaks version {PROTOCOL_VERSION}, the caller {hello.version}")
+            raise VersionMismatch(f"this {self._server} speaks version {PROTOCOL_VERSION}, but got {hello.version}")
         return hello
 
     def turn_away(self, connection: Connection, refusal: Refusal) -> None:
@@ -339,5 +347,5 @@ class NewConnections:
 
 
 def host_of(connection: Connection) -> str:
-    """Its peer's address without the port."""
+    """Return the peer's address without the port."""
     return connection.peer.rpartition(":")[0]

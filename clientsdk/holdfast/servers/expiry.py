@@ -1,4 +1,4 @@
-"""When certificates end, and warnings before they do."""
+"""Reads the expiry dates of certificates, and warns before they expire."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ LOOK_S: Final = 24 * 3600.0
 
 
 async def warn_of_expiry(files: Iterable[Path | None], log: logging.Logger) -> None:
-    """Once a day of each file that holds a certificate with ``WARN_DAYS`` or less to go. Cancel to end."""
+    """Log a daily warning for each certificate file that expires within ``WARN_DAYS``. Runs until cancelled."""
     named = sorted({file for file in files if file is not None})
     while named:
-        # In a thread, because the first time cryptography is imported, which takes a while.
+        # Use a thread, because the first call imports cryptography, which is slow.
         for file, end in await asyncio.to_thread(certificate_ends, named):
             left = end - datetime.datetime.now(datetime.UTC)
             extra = {"file": str(file), "expires": end.isoformat(), "days": left.days}
@@ -29,10 +29,10 @@ async def warn_of_expiry(files: Iterable[Path | None], log: logging.Logger) -> N
 
 
 def certificate_ends(files: Iterable[Path]) -> list[tuple[Path, datetime.datetime]]:
-    """When the first certificate of each file ends; what cannot be read is complained about where it is used."""
+    """Return the earliest expiry time in each file. Skip unreadable files, which the TLS code reports."""
     found = []
     for file in files:
-        from cryptography import x509  # noqa: PLC0415 - servers without TLS need none
+        from cryptography import x509  # noqa: PLC0415 - servers without TLS do not need it
 
         try:
             certificates = x509.load_pem_x509_certificates(file.read_bytes())

@@ -1,4 +1,4 @@
-"""Reading a formation file: the cluster's id and secret, its nodes and groups. Nodes keep more in it."""
+"""Reads the cluster id, secret, nodes and groups from a formation file. Nodes store further fields in that file."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from holdfast.protocol.redact import redacted
 
 
 class FormationError(Exception):
-    """A formation or a data directory cannot be used; the message says what to do."""
+    """A formation file or data directory is unusable. The message says how to fix it."""
 
 
 class FormationFile(msgspec.Struct, frozen=True):
-    """What a router reads of ``formation.json``; everything else comes by watch from the meta group."""
+    """The part of ``formation.json`` that a router reads. The router gets everything else from the meta group."""
 
     cluster: str
     secret: str
@@ -30,13 +30,13 @@ class FormationFile(msgspec.Struct, frozen=True):
         return redacted(self, "secret")
 
     def check(self) -> None:
-        """Raises ``ValueError`` when the parts do not fit: whoever has read a formation may rely on it."""
+        """Raise ``ValueError`` if the fields are inconsistent, so that code that reads a formation can rely on it."""
         if not self.cluster or not self.secret:
             raise ValueError("the cluster has no id or no secret")
         if not self.nodes:
-            raise ValueError("it names no nodes")
+            raise ValueError("the list of nodes is empty")
         if min(record.node for record in self.nodes) < 1:
-            raise ValueError("nodes are numbered from 1")
+            raise ValueError("node numbers must be at least 1")
         check_unlike("node", [record.node for record in self.nodes])
         check_unlike("address", [record.address for record in self.nodes])
         for node in self.nodes:
@@ -47,14 +47,14 @@ class FormationFile(msgspec.Struct, frozen=True):
 
 def check_unlike(what: str, values: Sequence[object]) -> None:
     if len(set(values)) != len(values):
-        raise ValueError(f"one {what} appears twice")
+        raise ValueError(f"the same {what} appears twice")
 
 
 File = TypeVar("File", bound=FormationFile)
 
 
 def read_formation(path: Path) -> FormationFile:
-    """Raises :class:`FormationError`."""
+    """Read and validate a formation file. Raises :class:`FormationError`."""
     try:
         raw = path.read_bytes()
     except OSError as error:
@@ -67,7 +67,7 @@ def unreadable(place: str, why: str) -> FormationError:
 
 
 def decode_formation(raw: bytes, place: str, kind: type[File]) -> File:
-    """``place`` is what messages call the file. Raises :class:`FormationError`."""
+    """Decode and validate a formation. ``place`` names the file in the message of a :class:`FormationError`."""
     try:
         formation = msgspec.json.decode(raw, type=kind)
     except UNREADABLE as error:

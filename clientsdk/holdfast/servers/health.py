@@ -1,4 +1,4 @@
-"""Finds what is wrong in the status of a cluster, for ``holdfast status`` and the console."""
+"""Finds problems in the status of a cluster, for ``holdfast status`` and the console."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import msgspec
 from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, RouterStatus
 
 CATCH_UP_S: Final = 2.0
-"""A replica has this long to apply what was committed. For a moment any may be behind."""
+"""The time that a replica gets to apply committed entries. Any replica may lag briefly."""
 # The thresholds of the alerts in infra/monitoring/rules.yaml.
 SLOW_SYNC_MS: Final = 100
 SLOW_LOOP_MS: Final = 250
 CLOCK_WRONG_S: Final = 1
 CERTIFICATE_DAYS: Final = 30
 ROUTER: Final = 0
-"""In the place of a node's number."""
+"""The value that stands for the router in a list of node numbers."""
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -34,12 +34,12 @@ def find_troubles(cluster: ClusterStatus) -> Iterator[Finding]:
     for node in cluster.nodes:
         if not node.up:
             at = f" at {node.address}" if node.address else ""
-            yield Finding("down", f"node {node.node}{at} does not answer", (node.node,))
+            yield Finding("down", f"node {node.node}{at} does not respond", (node.node,))
     replicas = replicas_of(cluster)
-    # The router also knows the groups of which no replica answers.
+    # The router also knows about groups in which no replica responds.
     groups = {group for group, _ in replicas} | set(map(int, cluster.router.leaders))
     for group in sorted(groups - cluster.leaders().keys()):
-        yield Finding("leaderless", f"group {group} has no leader that serves", group=group)
+        yield Finding("leaderless", f"group {group} has no ready leader", group=group)
     for (group, *nodes), text in cluster.disagreements().items():
         yield Finding("differs", text, tuple(nodes), group)
     for (group, _), replica in replicas.items():
@@ -49,7 +49,7 @@ def find_troubles(cluster: ClusterStatus) -> Iterator[Finding]:
 
 
 def find_behind(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Finding]:
-    """Replicas that have still not applied what was committed at the earlier time."""
+    """Yield the replicas that, in ``later``, have still not applied the entries committed in ``earlier``."""
     before, now = replicas_of(earlier), replicas_of(later)
     goals: dict[int, int] = {}
     for (group, _), replica in before.items():
@@ -70,7 +70,7 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
     for node in cluster.nodes:
         name, where = f"node {node.node}", (node.node,)
         for member in sorted(up & {member for group in node.groups for member in group.members_away}):
-            yield Finding("link", f"{name} is not connected with node {member}", where)
+            yield Finding("link", f"{name} is not connected to node {member}", where)
         if node.sync_ms and node.sync_ms[1] > SLOW_SYNC_MS:
             yield Finding("disk", f"{name} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)", where)
         if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
@@ -85,12 +85,13 @@ def _server_warnings(name: str, where: tuple[int], server: NodeStatus | RouterSt
     for file, end in server.certificates.items():
         left_s = end - time.time()
         if left_s < CERTIFICATE_DAYS * 86400:
-            text = f"{name} has a certificate that {'ends' if left_s > 0 else 'ended'} on {day_of(end)}: replace {file}"
+            verb = "expires" if left_s > 0 else "expired"
+            text = f"{name} has a certificate that {verb} on {day_of(end)}: replace {file}"
             yield Finding("certificate", text, where)
 
 
 def replicas_of(cluster: ClusterStatus) -> dict[tuple[int, int], GroupStatus]:
-    """By group and node."""
+    """Return the status of every replica, keyed by group and node."""
     return {(group.group, node.node): group for node in cluster.nodes for group in node.groups}
 
 

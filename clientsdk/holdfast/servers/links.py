@@ -1,4 +1,4 @@
-"""One connection from a server to a server, kept up: dial, say HELLO, be welcomed, watch; and again when it ends."""
+"""Maintains a connection to another server: connect, send HELLO, await WELCOME, monitor it, and reconnect."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log = logging.getLogger("holdfast.links")
 
 
 async def open_link(connection: Callable[[], Connection], address: str, tls: LinkTls | None) -> Connection:
-    """Connect to a server, and with TLS find that it is the one meant. Raises ``OSError``, ``ValueError``."""
+    """Connect to a server and, with TLS, verify its identity. Raises ``OSError`` or ``ValueError``."""
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
     if tls is None:
@@ -28,11 +28,11 @@ async def open_link(connection: Callable[[], Connection], address: str, tls: Lin
 
 
 class Dialer:
-    """Cancel :meth:`run` to end it.
+    """Keeps one connection to a server open until :meth:`run` is cancelled.
 
-    ``on_welcome`` may raise a :class:`HoldfastError` when it is the wrong one that answers. ``on_trouble`` hears why
-    there is no connection, of each reason once in ``LINK_COMPLAINT_S``; a peer that closes in order is no trouble.
-    ``hello`` and ``tls`` are asked at each try; no ``tls`` dials in the clear.
+    ``on_welcome`` may raise a :class:`HoldfastError` if the wrong server responded. ``on_trouble`` receives the reason
+    for a failure, at most once per ``LINK_COMPLAINT_S`` for each reason; a clean close by the peer is not a failure.
+    ``hello`` and ``tls`` are called for each attempt. If ``tls`` returns None, the connection is plaintext.
     """
 
     def __init__(
@@ -54,10 +54,10 @@ class Dialer:
         self._on_closed = on_closed
         self._on_trouble = on_trouble
         self._welcomed = False
-        """Whether the connection of this turn was."""
+        """Whether the current attempt has received WELCOME."""
         self._log_throttle = LogThrottle()
         self._has_complained = False
-        """Since the last WELCOME."""
+        """Whether a failure was reported since the last WELCOME."""
 
     async def run(self) -> None:
         pause_s = LINK_RETRY_S_MIN
@@ -67,19 +67,20 @@ class Dialer:
             try:
                 trouble = await self._dial(address)
             except (OSError, ValueError, OverflowError) as error:
-                # Also an address that is none: it may be mended in the meta group, so this goes on trying.
+                # Keep retrying even if the address is invalid, because it may be corrected in the meta group.
                 trouble = error
             if trouble is not None:
                 self._complain(address, trouble)
             if self._welcomed:
-                # Only now: a peer that accepts and then refuses is not to be asked thirty times a second.
+                # Reset the backoff only after WELCOME, so that a peer that accepts and then refuses is not retried
+                # thirty times a second.
                 pause_s = LINK_RETRY_S_MIN
-            # Jitter, so that those who lost each other together do not come back in step.
-            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - nothing secret
+            # Add jitter, so that servers that disconnected together do not reconnect in lockstep.
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - not used for security
             pause_s = min(2 * pause_s, LINK_RETRY_S_MAX)
 
     async def _dial(self, address: str) -> Exception | None:
-        """Connect and stay until the connection ends; returns what ended it."""
+        """Connect, wait until the connection closes, and return the error that closed it, if any."""
         loop = asyncio.get_running_loop()
         greeted = asyncio.Event()
         ended: asyncio.Future[Exception | None] = loop.create_future()
@@ -95,13 +96,13 @@ class Dialer:
                 else:
                     self._on_message(connection, kind, group, request, body)
             except UNREADABLE as error:
-                connection.abort(BadMessage(f"it sent an invalid message: {error}"))
+                connection.abort(BadMessage(f"the server sent an invalid message: {error}"))
             except HoldfastError as error:
                 connection.abort(error)
 
         def on_closed(connection: Connection, error: Exception | None) -> None:
             if error is None and not self._welcomed:
-                error = ConnectionResetError("it closed the connection before WELCOME")
+                error = ConnectionResetError("the server closed the connection before WELCOME")
             greeted.set()
             if not ended.done():
                 ended.set_result(error)
@@ -123,7 +124,7 @@ class Dialer:
             raise decode_refusal(body).error()
         if kind == Msg.WELCOME:
             self._on_welcome(connection, decode_welcome(body))
-            # At once, not when the task gets its turn: what follows may come in the same read.
+            # Set this now rather than in the task, because the next message may be in the same read.
             self._welcomed = True
             if self._has_complained:
                 self._has_complained = False

@@ -1,4 +1,4 @@
-"""Logs of servers: JSON lines on standard error, and a throttle for what may happen very often."""
+"""Server logging: JSON lines on standard error, and a throttle for frequent messages."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ KNOWN_MAX: Final = 10_000
 
 
 class LogThrottle:
-    """Each thing once in ``LINK_COMPLAINT_S``, by the running loop. Bounded: when full it begins anew."""
+    """Allows one log message per key every ``LINK_COMPLAINT_S`` seconds. The table of keys is cleared when full."""
 
     def __init__(self) -> None:
         self._made: dict[Hashable, float] = {}
 
     def due(self, about: Hashable) -> bool:
-        """Whether to complain now; if so it counts as done."""
+        """Return whether a message about this key may be logged now, and if so record that it was."""
         now = asyncio.get_running_loop().time()
         if now - self._made.get(about, -LINK_COMPLAINT_S) < LINK_COMPLAINT_S:
             return False
@@ -39,8 +39,11 @@ _OF_EVERY_RECORD: Final = logging.LogRecord("", 0, "", 0, "", (), None).__dict__
 
 
 class JsonLines(logging.Formatter):
-    """What happened as ``event``, then ``level``, what the caller added by ``extra``, ``timestamp`` in UTC, and
-    ``exception`` with the traceback if there is one."""
+    """Formats a record as one line of JSON.
+
+    The fields are ``event`` (the message), ``level``, the caller's ``extra`` fields, ``timestamp`` in UTC, and
+    ``exception`` if there is a traceback.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, Any] = {"event": record.getMessage()}
@@ -55,19 +58,19 @@ class JsonLines(logging.Formatter):
 
 
 def configure_logs(level: int | str = logging.INFO) -> None:
-    """``level``: one of :data:`~holdfast.servers.settings.LOG_LEVELS`, too."""
+    """Log JSON lines to standard error. ``level`` is a number or one of ``settings.LOG_LEVELS``."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines())
     logging.basicConfig(level=level.upper() if isinstance(level, str) else level, handlers=[handler], force=True)
 
 
 def log_start(log: logging.Logger, configuration: Configuration) -> None:
-    """The first line of a server's log."""
+    """Log the server's version and settings as the first line of its log."""
     extra = {"server": configuration.server, "version": package_version(), "settings": configuration.shown()}
     log.info("the server starts", extra=extra)
 
 
 def log_end(log: logging.Logger, code: int, error: Exception) -> None:
-    """Of a server that cannot go on; a command that has no log, such as ``node form``, says nothing here."""
+    """Log a fatal error. Commands that have not configured logging, such as ``node form``, log nothing."""
     if logging.getLogger().handlers:
         log.critical("the server ends", extra={"why": str(error), "exit_code": code})

@@ -1,4 +1,4 @@
-"""What a server asks of its process: open files, signals, and a garbage collector that does not hold it up."""
+"""Tunes a server's process: the limit on open files, signals, and the garbage collector."""
 
 from __future__ import annotations
 
@@ -13,19 +13,25 @@ from typing import Any, Final
 from holdfast.protocol.limits import CONNECTIONS_MAX
 
 THRESHOLDS: Final = (5_000, 5, 2_000)
-"""Of the youngest objects a collection walks all, some 0.4 us for each that is garbage: 5,000 hold a server up for 2 ms
-(50,000 did for 20). Those that lived through five collections are walked once more. The oldest, which may be millions,
-are walked as seldom as can be."""
+"""The garbage collector's thresholds, chosen to keep its pauses short.
+
+Collecting the youngest generation costs about 0.4 us per garbage object, so 5,000 objects pause a server for 2 ms
+(50,000 for 20 ms). Objects that survive five collections are scanned once more. The oldest generation, which may
+contain millions of objects, is scanned as rarely as possible.
+"""
 
 GROWTH_BLOCKS: Final = 100_000
-"""Blocks of memory by which a server grows before what it has is kept from the collector; some 20,000 held locks, which
-take it some 10 ms to walk once."""
+"""The growth, in memory blocks, after which live objects are frozen. It corresponds to about 20,000 held locks, which
+take about 10 ms to scan."""
 
 
 class _Growth:
-    """What a server holds is let go of by itself, one row after the other, and a million held locks took a collection
-    0.7 s to walk, on all replicas at once. So whenever much has come it is walked once and then frozen: it is freed as
-    before, but for what dies in a cycle, as a connection may that was open at such a moment."""
+    """A garbage collector callback that freezes all live objects whenever the heap has grown by ``GROWTH_BLOCKS``.
+
+    Scanning a million held locks pauses all replicas at once for 0.7 s, and reference counting frees their rows anyway.
+    Frozen objects are still freed that way. Only those that later become cyclic garbage leak, such as a connection that
+    was open at the time of the freeze.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -33,19 +39,19 @@ class _Growth:
         self._due = False
 
     def __call__(self, phase: str, info: dict[str, Any]) -> None:
-        """The collector's call."""
+        """Schedule a freeze if the heap has grown enough. The collector calls this before and after each run."""
         if phase != "stop" or info["generation"] == 0 or self._due or self._loop.is_closed():
             return
         blocks = sys.getallocatedblocks()
         if blocks > self._blocks + GROWTH_BLOCKS:
             self._due = True
-            # Not here: the collector cannot be called from its own call.
+            # A collection cannot be started from inside the collector's callback.
             self._loop.call_soon_threadsafe(self._keep)
         elif blocks < self._blocks:
             self._blocks = blocks
 
     def _keep(self) -> None:
-        # What is garbage and old would be frozen with the rest, and never be freed.
+        # Collect first, because garbage that is frozen is never freed.
         gc.collect()
         gc.freeze()
         self._blocks = sys.getallocatedblocks()
@@ -53,8 +59,10 @@ class _Growth:
 
 
 def settle_collector() -> None:
-    """Once a server is up, on its loop: what lives now lives long, and so does most of what comes to stay. Keep the
-    collector from walking it, and from walking often."""
+    """Freeze the objects created during startup, and make later collections short and rare.
+
+    Call this on the event loop once the server is running.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(*THRESHOLDS)
@@ -62,18 +70,18 @@ def settle_collector() -> None:
 
 
 OTHER_FILES: Final = 1_000
-"""Open files beside those of accepted connections: journals, snapshots, links, listeners."""
+"""The file descriptors needed besides accepted connections: journals, snapshots, links and listeners."""
 
 
 def prepare(log: logging.Logger, fronts: int) -> None:
-    """``fronts``: how many listeners it has, each of which accepts up to ``CONNECTIONS_MAX``."""
-    # Whoever rotates logs or closes a terminal sends it. Later it has certificates read again.
+    """Ignore SIGHUP and raise the limit on open files. Warn if it is too low for ``fronts`` full listeners."""
+    # Log rotation and closed terminals send SIGHUP. Once the server runs, the signal reloads its certificates.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError):
-        hard = soft  # some systems allow less than they say
+        hard = soft  # Some systems allow fewer files than the hard limit that they report.
     wanted = fronts * CONNECTIONS_MAX + OTHER_FILES
     if hard != resource.RLIM_INFINITY and hard < wanted:
         log.warning(

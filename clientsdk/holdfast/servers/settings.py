@@ -1,6 +1,7 @@
-"""All settings of nodes, routers and the agent, each declared once: as an option, a variable and a line of a TOML file.
+"""The settings of nodes, routers and the agent.
 
-An option wins over a variable, and a variable over the file.
+Each setting is declared once and can be given as an option, an environment variable or a key in a TOML file. Options
+override variables, and variables override the file.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ from holdfast.protocol.redact import REDACTED
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 _NO_SETTING: Final = re.compile(f"PASSED|{SET_BY_KUBERNETES}")
-"""What an agent leaves for its next run, too."""
+"""The variable suffixes that are not settings: those of Kubernetes, and the state that an agent passes on reload."""
 
 
 class SettingError(ValueError):
-    """Settings cannot be used; the message names the place and the cure."""
+    """A setting is invalid. The message says where it was set and how to fix it."""
 
 
-# What a value may be. Each reads text and raises ValueError that says what is wrong.
+# Parsers for setting values. Each takes a string and raises ValueError if it is invalid.
 
 
 def listening_address(text: str) -> str:
@@ -47,16 +48,16 @@ def listening_address(text: str) -> str:
 def reachable_address(text: str) -> str:
     host, port = split_address(text)
     if is_wildcard(host):
-        raise ValueError(f"nobody can connect to {text}: name the HOST:PORT at which others reach the node")
+        raise ValueError(f"must be an address that other servers can connect to, got the wildcard {text}")
     return f"{host}:{port}"
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether it stands for all addresses of a machine."""
+    """Return whether the host is a wildcard address, such as 0.0.0.0."""
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host).is_unspecified
     with contextlib.suppress(OSError):
-        return socket.inet_aton(host) == bytes(4)  # "0" and the like
+        return socket.inet_aton(host) == bytes(4)  # Short forms, such as "0".
     return False
 
 
@@ -64,7 +65,7 @@ def _flag(text: str) -> bool:
     try:
         return {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}[text.lower()]
     except KeyError:
-        raise ValueError(f"{text!r} is neither true nor false") from None
+        raise ValueError(f"must be true or false, got {text!r}") from None
 
 
 def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]:
@@ -72,10 +73,10 @@ def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]
         try:
             value = float(text)
         except ValueError:
-            raise ValueError(f"{text!r} is not a number of seconds") from None
+            raise ValueError(f"must be a number of seconds, got {text!r}") from None
         if not above < value <= most or value == float("inf"):
             upper = f" and at most {most:g} s" if most < float("inf") else ""
-            raise ValueError(f"{text} is not a time above {above:g} s{upper}")
+            raise ValueError(f"must be greater than {above:g} s{upper}, got {text}")
         return value
 
     return read
@@ -83,7 +84,7 @@ def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]
 
 def _count(text: str) -> int:
     if not (text.isascii() and text.isdecimal()):
-        raise ValueError(f"{text!r} is not a whole number of 0 or more")
+        raise ValueError(f"must be a non-negative integer, got {text!r}")
     return int(text)
 
 
@@ -91,13 +92,13 @@ def ratio(text: str) -> float:
     with contextlib.suppress(ValueError):
         if 0 <= float(text) <= 1:
             return float(text)
-    raise ValueError(f"{text!r} is not a number from 0 to 1, such as 0.01 for one in a hundred")
+    raise ValueError(f"must be a number from 0 to 1 (0.01 is one in a hundred), got {text!r}")
 
 
 def collector_url(text: str) -> str:
     if "@" in text or "?" in text:
         raise ValueError(
-            "settings are logged, so the URL takes no credentials or query: use OTEL_EXPORTER_OTLP_HEADERS"
+            "the URL must not contain credentials or a query, because it is logged: use OTEL_EXPORTER_OTLP_HEADERS"
         )
     with contextlib.suppress(ValueError):
         url = urlsplit(text)
@@ -105,27 +106,27 @@ def collector_url(text: str) -> str:
             if url.path.endswith(("/v1/traces", "/v1/metrics")):
                 return text.rpartition("/v1/")[0]
             return text
-    raise ValueError(f"{text!r} is not the URL of a collector, such as http://localhost:4318")
+    raise ValueError(f"must be the URL of a collector, such as http://localhost:4318, got {text!r}")
 
 
 def _mode(text: str) -> str:
     if not re.fullmatch("0?[0-7]{1,3}", text) or not int(text, 8):
-        raise ValueError(f"{text!r} is not a file mode such as 660")
+        raise ValueError(f"must be a file mode such as 660, got {text!r}")
     return text
 
 
 def _key_file(text: str) -> str:
     uid, colon, file = text.partition(":")
     if split_key(file or text) is not None:
-        raise ValueError("it takes the file of an API key, UID:FILE, and not the key itself")
+        raise ValueError("must be UID:FILE with the path of a key file, not the key itself")
     if not (colon and file and uid.isascii() and uid.isdecimal()):
-        raise ValueError(f"{text!r} is not a user's number and the file of an API key, UID:FILE")
+        raise ValueError(f"must be UID:FILE (a numeric user id and the path of a key file), got {text!r}")
     return text
 
 
 def _log_level(text: str) -> str:
     if text.lower() not in LOG_LEVELS:
-        raise ValueError(f"{text!r} is none of {', '.join(LOG_LEVELS)}")
+        raise ValueError(f"must be one of {', '.join(LOG_LEVELS)}, got {text!r}")
     return text.lower()
 
 
@@ -147,25 +148,26 @@ def _key_file_of(text: str, place: Callable[[str], str]) -> str:
 
 class Setting(msgspec.Struct, frozen=True):
     name: str
-    """In the file; the option is ``--NAME``."""
+    """The key in the TOML file. The option is ``--NAME``."""
     servers: tuple[str, ...]
     help: str
-    """``{server}`` stands for the one that is asked."""
+    """The help text, in which ``{server}`` is replaced by the kind of server."""
     metavar: str = ""
     read: Callable[[str], Any] = str
     of: type = str
-    """What the file has to say: text, a number or true and false."""
+    """The type that the value must have in the TOML file."""
     default: Any = None
     several: bool = False
     required: bool = False
     may_be_empty: bool = False
-    """Whether an empty text says something. An empty variable is else one that is not set."""
+    """Whether an empty string is a valid value. Otherwise an empty variable counts as unset."""
     variable: str = ""
-    """Where it is not made of the server and the name, as ``HOLDFAST_NODE_DATA`` is."""
+    """The environment variable, if it does not follow the pattern of ``HOLDFAST_NODE_DATA``."""
     secret: bool = False
-    """Never shown, and without an option, which all users of the machine could see."""
+    """Whether the value is secret. A secret is never shown and has no option, because all users can see command
+    lines."""
     placed: Callable[[str, Callable[[str], str]], str] | None = None
-    """Of values that name files: the value with another path, which the function makes of the one that it has."""
+    """A function that applies a path conversion to the path within a value. Only settings that name files have one."""
 
     @property
     def attribute(self) -> str:
@@ -181,103 +183,114 @@ class Setting(msgspec.Struct, frozen=True):
         return text if self.default in (None, False, (), "") else f"{text} (default: {self.default})"
 
 
-def _file(name: str, servers: tuple[str, ...], help: str, **more: Any) -> Setting:  # noqa: A002 - as its field
+def _file(name: str, servers: tuple[str, ...], help: str, **more: Any) -> Setting:  # noqa: A002 - the field's name
     return Setting(name, servers, help, "FILE", read=Path, placed=_file_of, **more)
 
 
 SETTINGS: Final = (
     Setting(
-        "data", (NODE,), "the node's data directory, as formed", "DIR", read=Path, placed=_file_of, required=True
+        "data", (NODE,), "data directory that 'holdfast node form' created", "DIR", read=Path, placed=_file_of,
+        required=True,
     ),
-    _file("formation", (ROUTER,), "the cluster's formation.json", required=True),
-    Setting("listen", (NODE,), "if it is not the formation's address", "HOST:PORT", read=listening_address),
-    Setting("listen", (ROUTER,), "where SDKs connect", "HOST:PORT", default="127.0.0.1:8420"),
+    _file("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
     Setting(
-        "advertise", (NODE,), "where others find it, if that is not where it listens", "HOST:PORT",
+        "listen", (NODE,), "address to listen on; defaults to the node's address in the formation", "HOST:PORT",
+        read=listening_address,
+    ),
+    Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", default="127.0.0.1:8420"),
+    Setting(
+        "advertise", (NODE,), "address at which other servers reach this node, if not the listening one", "HOST:PORT",
         read=reachable_address,
     ),
     Setting(
         "replay-as-python", (NODE,),
-        "the version of Python under which a release up to 0.4.0 last ran on this data, such as 3.11",
+        "Python version with which a release up to 0.4.0 last ran on this data, such as 3.11",
         "VERSION", read=_python, variable="HOLDFAST_REPLAY_AS_PYTHON",
     ),
-    Setting("metrics", (NODE, AGENT), "serve /metrics for Prometheus there", "HOST:PORT", read=listening_address),
+    Setting("metrics", (NODE, AGENT), "address for Prometheus's /metrics", "HOST:PORT", read=listening_address),
     Setting(
-        "http", (ROUTER,), "for HTTP; default: the port after --listen's; '' for off", "HOST:PORT", may_be_empty=True
+        "http", (ROUTER,), "address of the HTTP API; defaults to the --listen port plus 1; '' disables it",
+        "HOST:PORT", may_be_empty=True,
     ),
     Setting(
-        "grpc", (ROUTER,), "for gRPC; default: two after --listen's port; '' for off", "HOST:PORT", may_be_empty=True
+        "grpc", (ROUTER,), "address of the gRPC API; defaults to the --listen port plus 2; '' disables it",
+        "HOST:PORT", may_be_empty=True,
     ),
-    Setting("cors-origin", (ROUTER,), "of pages that may use HTTP; repeatable", "ORIGIN", several=True, default=()),
-    _file("tls-cert", (NODE, ROUTER), "certificate chain of this {server}, PEM"),
-    _file("tls-key", (NODE, ROUTER), "its key, PEM"),
-    _file("tls-client-ca", (ROUTER,), "clients must show a certificate of this authority"),
-    _file("tls-ca", (NODE,), "authority of this cluster's nodes and routers"),
-    _file("tls-ca", (ROUTER,), "authority of the nodes; connections to them then use TLS"),
-    _file("tls-peer-cert", (ROUTER,), "to show to nodes, if not --tls-cert"),
-    _file("tls-peer-key", (ROUTER,), "its key, PEM"),
     Setting(
-        "plaintext", (NODE,), "listen without TLS where other machines can connect", read=_flag, of=bool, default=False
+        "cors-origin", (ROUTER,), "web origin whose pages may call the HTTP API; repeatable", "ORIGIN", several=True,
+        default=(),
+    ),
+    _file("tls-cert", (NODE, ROUTER), "TLS certificate chain of this {server} (PEM)"),
+    _file("tls-key", (NODE, ROUTER), "private key for --tls-cert (PEM)"),
+    _file("tls-client-ca", (ROUTER,), "require client certificates signed by this CA (PEM)"),
+    _file("tls-ca", (NODE,), "CA that signed the certificates of the cluster's nodes and routers (PEM)"),
+    _file("tls-ca", (ROUTER,), "CA that signed the nodes' certificates (PEM); enables TLS to the nodes"),
+    _file("tls-peer-cert", (ROUTER,), "certificate chain to present to nodes (PEM); defaults to --tls-cert"),
+    _file("tls-peer-key", (ROUTER,), "private key for --tls-peer-cert (PEM)"),
+    Setting(
+        "plaintext", (NODE,), "allow listening without TLS on an address that other machines can reach", read=_flag,
+        of=bool, default=False,
     ),
     Setting(
         "plaintext", (ROUTER,), "allow connections with other machines without TLS", read=_flag, of=bool, default=False
     ),
     Setting(
-        "meta-silence", (ROUTER,), "admit nothing new when the meta group was not heard for so long", "SECONDS",
+        "meta-silence", (ROUTER,), "reject new work after this many seconds without the meta group", "SECONDS",
         read=_seconds(0), of=float, default=META_SILENCE_S, variable="HOLDFAST_META_SILENCE_S",
     ),
     Setting(
         "redis-url", (ROUTER,),
-        "a Redis through which routers share rates. No option has it, because all users can see those",
+        "URL of a Redis server through which routers share rate limits; not an option, since it may hold a password",
         "URL", default="", secret=True, may_be_empty=True, variable="HOLDFAST_REDIS_URL",
     ),
-    Setting("url", (AGENT,), "of the routers: holdfast://HOST:PORT[,HOST:PORT]", "URL", variable="HOLDFAST_URL"),
-    _file("ca", (AGENT,), "authorities to trust with TLS", variable="HOLDFAST_CA"),
+    Setting("url", (AGENT,), "router addresses: holdfast://HOST:PORT[,HOST:PORT]", "URL", variable="HOLDFAST_URL"),
+    _file("ca", (AGENT,), "CA certificates to trust when connecting to routers (PEM)", variable="HOLDFAST_CA"),
     Setting(
         "listen", (AGENT,),
-        "the agent's socket; else that of the URL, or holdfast-agent.sock in $XDG_RUNTIME_DIR, or "
+        "path of the agent's socket; defaults to the one in the URL, then $XDG_RUNTIME_DIR/holdfast-agent.sock, then "
         "/run/holdfast/agent.sock", "PATH", read=Path, placed=_file_of,
     ),
-    Setting("mode", (AGENT,), "who may connect: the mode of the socket", "OCTAL", read=_mode, default="600"),
+    Setting("mode", (AGENT,), "file mode of the socket, for access control", "OCTAL", read=_mode, default="600"),
     Setting(
-        "key-file", (AGENT,), "processes of this user may do without a key: FILE holds theirs; repeatable", "UID:FILE",
+        "key-file", (AGENT,), "use the API key in FILE for processes of user UID that send no key; repeatable",
+        "UID:FILE",
         read=_key_file, several=True, default=(), placed=_key_file_of,
     ),
     Setting(
-        "idle-locks", (AGENT,), "free locks kept for the next process that asks, of each API key", "N", read=_count,
+        "idle-locks", (AGENT,), "maximum number of released locks to keep for reuse, per API key", "N", read=_count,
         of=int, default=IDLE_LOCKS,
     ),
     Setting(
-        "max-hold", (AGENT,), "how long a stopped process keeps its locks", "SECONDS",
+        "max-hold", (AGENT,), "seconds for which a suspended process keeps its locks", "SECONDS",
         read=_seconds(0, MAX_HOLD_MS_MAX / 1000), of=float, default=MAX_HOLD_MS_DEFAULT // 1000,
     ),
-    _file("tls-cert", (AGENT,), "certificate chain for /metrics, PEM"),
-    _file("tls-key", (AGENT,), "its key, PEM"),
-    _file("tls-ca", (AGENT,), "whoever asks for /metrics must show a certificate of this authority"),
+    _file("tls-cert", (AGENT,), "TLS certificate chain for /metrics (PEM)"),
+    _file("tls-key", (AGENT,), "private key for --tls-cert (PEM)"),
+    _file("tls-ca", (AGENT,), "require /metrics clients to present a certificate signed by this CA (PEM)"),
     Setting(
-        "plaintext", (AGENT,), "serve /metrics without TLS where other machines can connect", read=_flag, of=bool,
-        default=False,
+        "plaintext", (AGENT,), "allow /metrics without TLS on an address that other machines can reach", read=_flag,
+        of=bool, default=False,
     ),
     Setting(
         "otlp-endpoint", SERVERS,
-        "send telemetry to this collector, by OTLP over HTTP; else to $OTEL_EXPORTER_OTLP_ENDPOINT, if that is set",
+        "URL of the collector that receives telemetry by OTLP over HTTP; defaults to $OTEL_EXPORTER_OTLP_ENDPOINT",
         "URL", read=collector_url,
     ),
     Setting(
         "trace-ratio", (ROUTER,),
-        "the part of requests without a trace context to trace, 0 to 1; else by $OTEL_TRACES_SAMPLER, or none",
+        "fraction (0 to 1) of requests without a trace context to trace; defaults to $OTEL_TRACES_SAMPLER, or 0",
         "RATIO", read=ratio, of=float,
     ),
     Setting(
-        "trace-rate", (ROUTER, AGENT), "traces a second of one tenant at most; 0 turns tracing off", "N", read=_count,
+        "trace-rate", (ROUTER, AGENT), "maximum traces per second per tenant; 0 disables tracing", "N", read=_count,
         of=int, default=TRACES_PER_SECOND,
     ),
-    Setting("log-level", SERVERS, "log messages from this level on: " + ", ".join(LOG_LEVELS), "LEVEL", read=_log_level,
+    Setting("log-level", SERVERS, "lowest level to log: " + ", ".join(LOG_LEVELS), "LEVEL", read=_log_level,
             default="info"),
 )  # fmt: skip
 
-CONFIG_HELP: Final = "a TOML file with settings; variables and options win over it"
-SHOW_HELP: Final = "print the settings in force as TOML, say where each comes from, and end"
+CONFIG_HELP: Final = "read settings from this TOML file; variables and options override it"
+SHOW_HELP: Final = "print the effective settings as TOML, with the source of each, and exit"
 
 
 def settings_of(server: str) -> list[Setting]:
@@ -285,7 +298,7 @@ def settings_of(server: str) -> list[Setting]:
 
 
 def add_options(parser: argparse.ArgumentParser, server: str) -> None:
-    """All options as text, which :func:`configure` reads as it does variables and the file."""
+    """Add the server's options to the parser. Values stay strings, which :func:`configure` parses."""
     for setting in settings_of(server):
         if setting.secret:
             continue
@@ -300,19 +313,19 @@ def add_options(parser: argparse.ArgumentParser, server: str) -> None:
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """The settings in force of one server, by :attr:`Setting.attribute`, and where each comes from."""
+    """The effective settings of one server and the source of each, keyed by :attr:`Setting.attribute`."""
 
     server: str
     values: Mapping[str, Any]
     origins: Mapping[str, str]
 
     def missing(self) -> list[str]:
-        """Options that are required and were not said in any way."""
+        """Return the options of the required settings that have no value."""
         needed = (setting for setting in settings_of(self.server) if setting.required)
         return [f"--{setting.name}" for setting in needed if self.values[setting.attribute] is None]
 
     def toml(self) -> str:
-        """For :func:`configure`, from wherever it is read, but for secrets."""
+        """Return the settings, except secrets, as a TOML file that :func:`configure` can read from any directory."""
         lines = [f"[{self.server}]"]
         for setting in settings_of(self.server):
             value, origin = self.values[setting.attribute], self.origins[setting.attribute]
@@ -325,7 +338,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return "\n".join(lines)
 
     def shown(self) -> dict[str, Any]:
-        """What was set, for the log."""
+        """Return the settings that have a value, with secrets redacted, for the log."""
         found = {}
         for setting in settings_of(self.server):
             value = self.values[setting.attribute]
@@ -335,7 +348,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 def _whole(setting: Setting, value: Any) -> Any:
-    """Files with their whole path."""
+    """Return the value with its file paths made absolute."""
     if setting.placed is None:
         return list(value) if setting.several else value
     here = Path.cwd()
@@ -348,8 +361,11 @@ def _toml(value: Any) -> str:
 
 
 def configure(server: str, options: Mapping[str, Any], environment: Mapping[str, str] = os.environ) -> Configuration:
-    """``options``: text, or several, by :attr:`Setting.attribute`, None for what was not given; ``config`` names the
-    file. Raises :class:`SettingError`."""
+    """Combine a server's options, environment variables and configuration file. Raises :class:`SettingError`.
+
+    ``options`` maps each :attr:`Setting.attribute` to a string, a list of strings, or None if the option was not given.
+    Its key ``config`` names the file.
+    """
     _check_variables(server, environment)
     file = options.get("config")
     said = _read_file(Path(file), server) if file else {}
@@ -373,7 +389,7 @@ def configure(server: str, options: Mapping[str, Any], environment: Mapping[str,
 def apply(
     parser: argparse.ArgumentParser, server: str, options: argparse.Namespace, unknown: list[str]
 ) -> Configuration:
-    """Put the settings in force into ``options``. Ends the process as argparse does if they cannot be used."""
+    """Store the effective settings in ``options``. If they are invalid, exit with an argparse error."""
     try:
         configuration = configure(server, vars(options))
     except SettingError as error:
@@ -399,11 +415,11 @@ def _check_variables(server: str, environment: Mapping[str, str]) -> None:
     for name in environment:
         rest = name.removeprefix(begin)
         if name.startswith(begin) and name not in known.values() and not _NO_SETTING.fullmatch(rest):
-            raise SettingError(f"no setting has the variable {name}{_nearest(rest, known, known.__getitem__)}")
+            raise SettingError(f"unknown variable {name}{_nearest(rest, known, known.__getitem__)}")
 
 
 def _read_file(path: Path, server: str) -> dict[str, Any]:
-    """What it says for this server. The names for others are checked, too."""
+    """Return this server's table from the file. The keys in other servers' tables are validated too."""
     import tomllib  # noqa: PLC0415 - most servers have no file
 
     try:
@@ -412,7 +428,7 @@ def _read_file(path: Path, server: str) -> dict[str, Any]:
     except OSError as error:
         raise SettingError(f"argument --config: cannot read {path}: {error.strerror or error}") from None
     except UnicodeDecodeError:
-        raise SettingError(f"{path} is not in UTF-8: save it in that encoding") from None
+        raise SettingError(f"{path} is not valid UTF-8: save it in that encoding") from None
     except tomllib.TOMLDecodeError as error:
         raise SettingError(f"{path} is not valid TOML: {error}") from None
     for name, table in tables.items():
@@ -438,13 +454,13 @@ def _nearest(name: str, known: Iterable[str], shown: Callable[[str], str] = str)
     from difflib import get_close_matches  # noqa: PLC0415 - seldom needed
 
     near = get_close_matches(name, list(known), 1)
-    return f": is {shown(near[0])} meant?" if near else f"; there are {', '.join(map(shown, known))}"
+    return f": did you mean {shown(near[0])}?" if near else f"; expected one of {', '.join(map(shown, known))}"
 
 
 _IN_FILE: Final[Mapping[type, tuple[tuple[type, ...], str]]] = {
-    str: ((str,), "text in quotes"),
+    str: ((str,), "a quoted string"),
     bool: ((bool,), "true or false"),
-    int: ((int,), "a whole number"),
+    int: ((int,), "an integer"),
     float: ((int, float), "a number"),
 }
 
@@ -454,7 +470,7 @@ def _from_file(setting: Setting, value: Any, path: Path, server: str) -> Any:
     kinds, meant = _IN_FILE[setting.of]
     said = value if setting.several else [value]
     if not isinstance(said, list) or any(type(one) not in kinds for one in said):
-        raise SettingError(f"{source} has to be {'a list of ' if setting.several else ''}{meant}")
+        raise SettingError(f"{source} must be {'a list, each item ' if setting.several else ''}{meant}")
     if "" in said and not setting.may_be_empty:
         raise SettingError(f"{source} is empty: leave it out")
 

@@ -133,7 +133,7 @@ def test_a_port_that_is_taken(up: Up, tmp_path: Path) -> None:
     ("arguments", "code", "says"),
     [
         (["--nodes", "2", "--replicas", "3"], 78, "replicas"),
-        (["--nodes", "0"], 64, "at least one node"),
+        (["--nodes", "0"], 64, "--nodes must be at least 1"),
         (["--replicas", "2"], 78, "even number"),
         (["--listen", "nowhere"], 78, "HOST:PORT"),
         (["--listen", "::1"], 78, "[::1]:8420"),

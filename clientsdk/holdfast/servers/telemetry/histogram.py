@@ -1,4 +1,4 @@
-"""How long things took, counted so cheaply that a server may do it for every entry of its log."""
+"""Duration histograms and recent samples, cheap enough to update for every log entry."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-"""Upper bounds: from an entry that changes one lock to a disk that hangs."""
+"""The default upper bounds of the buckets. They range from applying a single operation to a hanging disk."""
 RECENT_MAX: Final = 256
 
 
 class Exemplar(NamedTuple):
-    """One duration, and the span that shows it."""
+    """One measured duration and the span that recorded it."""
 
     seconds: float
     trace_id: int
@@ -22,34 +22,34 @@ class Exemplar(NamedTuple):
 
 
 class Durations:
-    """A histogram. One thread adds, any may read."""
+    """A histogram of durations. One thread may add values, and any thread may read them."""
 
     __slots__ = ("bounds_s", "counts", "exemplars", "sum_s")
 
     def __init__(self, bounds_s: Sequence[float] = BOUNDS_S) -> None:
         self.bounds_s = bounds_s
         self.counts = [0] * (len(bounds_s) + 1)
-        """Of each bucket alone; the last has no bound."""
+        """The count of each bucket, not cumulative. The last bucket has no upper bound."""
         self.sum_s = 0.0
         self.exemplars: dict[int, Exemplar] = {}
-        """The latest of each bucket."""
+        """The latest exemplar of each bucket."""
 
     def add(self, seconds: float) -> None:
         self.counts[bisect_left(self.bounds_s, seconds)] += 1
         self.sum_s += seconds
 
     def keep(self, exemplar: Exemplar) -> None:
-        """Of a duration that is added, too."""
+        """Store an exemplar for its bucket. The caller must also :meth:`add` the duration."""
         self.exemplars[bisect_left(self.bounds_s, exemplar.seconds)] = exemplar
 
 
 def recent_durations() -> deque[float]:
-    """Append seconds to it."""
+    """Return an empty buffer for the latest durations, in seconds, which ``holdfast status`` summarizes."""
     return deque(maxlen=RECENT_MAX)
 
 
 def percentiles_ms(recent: deque[float]) -> tuple[float, float] | None:
-    """The median and the 99th percentile, or None if nothing was measured yet."""
+    """Return the median and the 99th percentile in milliseconds, or None if there are no samples."""
     if not recent:
         return None
     ordered = sorted(recent)

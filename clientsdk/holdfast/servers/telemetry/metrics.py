@@ -1,7 +1,8 @@
-"""What the metrics of routers and nodes have in common: OpenTelemetry's instruments, for Prometheus and for OTLP.
+"""The metric instruments that all servers share, exported to Prometheus and by OTLP.
 
-Every value is read from where it is kept anyway, at the moment in which somebody asks: operations pay nothing for it.
-OpenTelemetry has no histograms that are read so, hence :class:`Durations` are converted here.
+Values are read from the server's own data structures at collection time, so operations pay nothing for them.
+OpenTelemetry has no observable histogram, so this module converts :class:`Durations` itself. It also writes the
+Prometheus text format itself, because prometheus-client needs about 11 times the CPU per scrape.
 """
 
 from __future__ import annotations
@@ -41,29 +42,34 @@ from .histogram import Durations, recent_durations
 
 MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text"
-"""The format that has exemplars."""
+"""The media type of the exposition format that supports exemplars."""
 _ESCAPED: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 _PROC: Final = Path("/proc/self")
 
 LOOP_LOOK_S: Final = 0.2
 CLOCK_STEP_S: Final = 0.1
-"""Corrections that are spread over time move the clock by less between two looks."""
+"""The smallest change that counts as a clock step. Gradual NTP corrections move the clock less between two checks."""
 
 Observed = Iterator[Observation]
 Observe = Callable[[], Observed]
 Measured = Iterable[tuple[Mapping[str, object], Durations]]
-"""Labels, the same ones for each, and durations."""
+"""The data of a histogram: pairs of labels and durations. All pairs have the same label names."""
 
 
 def single(value: Callable[[], float]) -> Observe:
-    """Of an instrument without labels."""
+    """Return the callback for an instrument that has one value and no labels."""
     return lambda: iter([Observation(value())])
 
 
 class Instruments:
-    """Create it on the event loop of the server. ``points_max``: values of one instrument. ``certificates``: the files
-    in use. ``look`` runs on the event loop before each collection; the instruments' callbacks run in a thread."""
+    """The metrics of one server. Create it on the server's event loop.
+
+    Args:
+        points_max: The maximum number of data points per instrument.
+        certificates: Returns the certificate files in use.
+        look: Runs on the event loop before each collection. The instruments' callbacks run in a thread.
+    """
 
     def __init__(
         self,
@@ -86,7 +92,7 @@ class Instruments:
         if _PROC.exists():
             self._observe_process()
         self.histogram(
-            "event_loop.late_seconds", lambda: [({}, self.loop_watch.late)], "How late the event loop runs what is due"
+            "event_loop.late_seconds", lambda: [({}, self.loop_watch.late)], "Delay of timers on the event loop"
         )
         self.counter("clock.steps", single(lambda: self.loop_watch.clock_steps), "Jumps of the machine's wall clock")
         self.gauge(
@@ -94,7 +100,7 @@ class Instruments:
             lambda: (
                 Observation(end.timestamp(), {"file": str(file)}) for file, end in certificate_ends(certificates())
             ),
-            "When the first certificate of a file ends, in Unix time",
+            "Earliest certificate expiry in each file, in Unix time",
         )
 
     def counter(self, name: str, observe: Observe, description: str, of: str = "holdfast") -> None:
@@ -112,31 +118,31 @@ class Instruments:
 
         labels = dict(zip(("major", "minor", "patchlevel"), platform.python_version_tuple(), strict=True))
         labels |= {"implementation": platform.python_implementation(), "version": platform.python_version()}
-        self.gauge("info", lambda: iter([Observation(1, labels)]), "The interpreter", "python")
+        self.gauge("info", lambda: iter([Observation(1, labels)]), "Python interpreter version", "python")
         self.counter("gc.collections", of_generations("collections"), "Runs of the garbage collector", "python")
-        self.counter("gc.objects_collected", of_generations("collected"), "Objects that it freed", "python")
-        self.counter("gc.objects_uncollectable", of_generations("uncollectable"), "Objects that it left", "python")
+        self.counter("gc.objects_collected", of_generations("collected"), "Objects freed by the collector", "python")
+        self.counter("gc.objects_uncollectable", of_generations("uncollectable"), "Uncollectable objects", "python")
 
     def _observe_process(self) -> None:
-        """Under the names that all clients of Prometheus use."""
+        """Register the process metrics, under the names that all Prometheus client libraries use."""
         started = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + _stat(22) / os.sysconf("SC_CLK_TCK")
         gauge = partial(self.gauge, of="process")
-        self.counter("cpu_seconds", single(time.process_time), "User and system time", "process")
-        gauge("start_time_seconds", single(lambda: started), "When it started, in Unix time")
-        gauge("virtual_memory_bytes", single(lambda: _stat(23)), "Address space")
-        gauge("resident_memory_bytes", single(lambda: _stat(24) * resource.getpagesize()), "Memory in use")
+        self.counter("cpu_seconds", single(time.process_time), "User and system CPU time", "process")
+        gauge("start_time_seconds", single(lambda: started), "Start time of the process, in Unix time")
+        gauge("virtual_memory_bytes", single(lambda: _stat(23)), "Virtual memory size")
+        gauge("resident_memory_bytes", single(lambda: _stat(24) * resource.getpagesize()), "Resident memory size")
         gauge("open_fds", single(lambda: len(os.listdir(_PROC / "fd"))), "Open files and connections")
-        gauge("max_fds", single(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0]), "How many may be open")
+        gauge("max_fds", single(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0]), "Limit on open files")
 
     async def page(self, accept: str) -> tuple[str, bytes]:
-        """Media type and body of the answer to a request with this ``Accept``."""
+        """Return the media type and body of the response to a scrape with this ``Accept`` header."""
         self.look()
         openmetrics = OPENMETRICS in accept
         body = await asyncio.to_thread(self.exposition, openmetrics=openmetrics)
         return f"{OPENMETRICS}; version=1.0.0; charset=utf-8" if openmetrics else MEDIA_TYPE, body
 
     def exposition(self, *, openmetrics: bool = False) -> bytes:
-        """In the text format of Prometheus. With thousands of tenants it takes a while: to be called in a thread."""
+        """Return all metrics in the Prometheus text format. Call this in a thread: it is slow with many tenants."""
         lines: list[str] = []
         for metric in self._observed():
             lines += _metric_lines(metric, openmetrics)
@@ -147,7 +153,7 @@ class Instruments:
         return "".join(lines).encode(errors="replace")
 
     def collect(self, source: Resource) -> MetricsData:
-        """For an exporter; likewise in a thread."""
+        """Return all metrics for an OTLP exporter. Call this in a thread."""
         metrics = list(self._observed())
         for name, measured, description in self._histograms:
             points = [_histogram_point(labels, durations, self._started_ns) for labels, durations in measured()]
@@ -167,7 +173,7 @@ class Instruments:
 
 
 def _stat(field: int) -> int:
-    """By its number in proc_pid_stat(5). The second is the program's name, which may hold anything."""
+    """Return a field of /proc/self/stat by its number in proc_pid_stat(5). Field 2, the name, may contain spaces."""
     return int((_PROC / "stat").read_bytes().rpartition(b")")[2].split()[field - 3])
 
 
@@ -185,7 +191,7 @@ def _histogram_lines(name: str, measured: Measured, description: str, exemplars:
     yield f"# HELP {name} {description}\n# TYPE {name} histogram\n"
     for labels, durations in measured:
         counts = list(accumulate(durations.counts))
-        # Labels are formatted once for all buckets: a thousand tenants have 70,000.
+        # Format the labels once for all buckets, because a thousand tenants have 70,000 buckets.
         bucket = f"{name}_bucket{{{_pairs(labels)}{',' if labels else ''}le="
         for at, bound in enumerate(_bounds(tuple(durations.bounds_s))):
             line = f'{bucket}"{bound}"}} {counts[at]}.0\n'
@@ -231,7 +237,7 @@ def _sample(name: str, labels: Mapping[str, object], value: float) -> str:
 
 
 class LoopWatch:
-    """Notices when the running event loop is late, and when the wall clock jumps."""
+    """Measures the lag of the running event loop, and counts jumps of the wall clock."""
 
     def __init__(self) -> None:
         self.late = Durations()
@@ -242,7 +248,7 @@ class LoopWatch:
         self._arm()
 
     def _arm(self) -> None:
-        # Not by the loop's own clock, which may stand still during a turn.
+        # Do not use the loop's own clock, which may be cached during an iteration.
         self._due = time.monotonic() + LOOP_LOOK_S
         self._timer = self._loop.call_later(LOOP_LOOK_S, self._look)
 
@@ -252,7 +258,7 @@ class LoopWatch:
         self.recent.append(late_s)
         ahead_s = _wall_ahead_s()
         if abs(ahead_s - self._ahead_s) > CLOCK_STEP_S:
-            # Once more: the process may have been held up between the two clocks.
+            # Measure again, because the process may have been descheduled between reading the two clocks.
             ahead_s = _wall_ahead_s()
             self.clock_steps += abs(ahead_s - self._ahead_s) > CLOCK_STEP_S
         self._ahead_s = ahead_s

@@ -1,4 +1,4 @@
-"""The port where Prometheus gets the metrics of a node or an agent."""
+"""The HTTP server from which Prometheus scrapes the metrics of a node or an agent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .metrics import Instruments
 CALLERS_MAX: Final = 16
 HEAD_BYTES_MAX: Final = 8192
 REQUEST_S: Final = 10.0
-"""How long one request may take, from the connection to the end of the answer."""
+"""The time limit for one request, from accepting the connection to the end of the response."""
 
 _ACCEPT: Final = re.compile(rb"\r\naccept:([^\r]*)", re.IGNORECASE)
 
@@ -25,8 +25,8 @@ log = logging.getLogger("holdfast.telemetry")
 
 
 class MetricsServer:
-    """Answers ``GET /metrics``, one request per connection. With TLS, callers need a certificate of the cluster's
-    authority."""
+    """Serves ``GET /metrics``, one request per connection. With TLS, clients need a certificate from the cluster's
+    CA."""
 
     def __init__(self, instruments: Instruments, tls: Certificates | None) -> None:
         self._instruments = instruments
@@ -38,7 +38,7 @@ class MetricsServer:
         self.address = ""
 
     async def listen(self, host: str, port: int) -> None:
-        """Raises ``OSError`` when the port is taken."""
+        """Start listening. Raises ``OSError`` if the port is in use."""
         self.address = join_address(*await self._acceptor.listen(host, port))
 
     def _protocol(self) -> asyncio.StreamReaderProtocol:
@@ -60,7 +60,7 @@ class MetricsServer:
                 writer.close()
                 await writer.wait_closed()
         except (EOFError, asyncio.LimitOverrunError, OSError):
-            # No request, or nobody who reads the answer. Closing would keep the page until it is read.
+            # The client sent no request or is not reading. A graceful close would keep the response buffered.
             writer.transport.abort()
         finally:
             self._callers.remove(writer)
@@ -71,7 +71,7 @@ class MetricsServer:
         if len(asked) == 3 and asked[0] == b"GET" and asked[1].split(b"?")[0] == b"/metrics":
             accept = b",".join(_ACCEPT.findall(head)).decode("latin-1")
             return _response("200 OK", *await self._instruments.page(accept))
-        return _response("404 Not Found", "text/plain", b"this port has GET /metrics alone\n")
+        return _response("404 Not Found", "text/plain", b"this port serves only GET /metrics\n")
 
     def close(self) -> None:
         self._acceptor.close()

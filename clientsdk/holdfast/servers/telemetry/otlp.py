@@ -1,6 +1,7 @@
-"""Export of traces and metrics by OTLP over HTTP. :func:`holdfast.servers.telemetry.exporting` imports it on demand.
+"""Exports traces and metrics by OTLP over HTTP. :func:`holdfast.servers.telemetry.exporting` imports it on demand.
 
-Only daemon threads talk to the collector, and their queues are bounded. So one that is dead costs nothing but the data.
+Only daemon threads with bounded queues talk to the collector, so an unreachable collector loses data but does not slow
+the server.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from .metrics import Instruments
 from .tracing import Span
 
 CLOSE_S: Final = 0.5
-"""How long a server that stops waits for its last export."""
+"""The time that a stopping server waits for its last export."""
 METRIC_INTERVAL_MS: Final = 60_000
-"""OpenTelemetry's default."""
+"""The default interval between metric exports, the same as OpenTelemetry's."""
 SPANS_PER_EXPORT: Final = 128
-"""Fewer than OpenTelemetry's default: the thread that encodes them keeps the event loop waiting."""
+"""The span batch size. It is below OpenTelemetry's default, because encoding a batch blocks the event loop."""
 
 _SAMPLED: Final = TraceFlags(TraceFlags.SAMPLED)
 _UNSET: Final = Status()
@@ -45,7 +46,7 @@ log = logging.getLogger("holdfast.telemetry")
 
 
 class _Resource(Resource):
-    """The exporter hashes the resource of every span, and the library does that by writing it as JSON."""
+    """A resource that caches its hash. The exporter hashes it for every span, and the base class does so via JSON."""
 
     def __init__(self, resource: Resource) -> None:
         super().__init__(resource.attributes, resource.schema_url)
@@ -56,7 +57,11 @@ class _Resource(Resource):
 
 
 class Otlp:
-    """``traces``, ``metrics``: the URL of each signal, or empty. Raises ``ValueError`` for unusable variables."""
+    """The OTLP exporters of one process.
+
+    ``traces`` and ``metrics`` are the URLs for each signal, or empty to disable it. Raises ``ValueError`` if an
+    ``OTEL_*`` variable is invalid.
+    """
 
     def __init__(self, server: str, instance: str, traces: str, metrics: str) -> None:
         self._server = server
@@ -65,7 +70,7 @@ class Otlp:
         self._others: dict[tuple[str, str], Resource] = {}
         self._interval_s = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or METRIC_INTERVAL_MS) / 1000
         if not 0 < self._interval_s < inf:
-            raise ValueError("OTEL_METRIC_EXPORT_INTERVAL is a number of milliseconds above 0")
+            raise ValueError("OTEL_METRIC_EXPORT_INTERVAL must be a positive number of milliseconds")
         library = logging.getLogger("opentelemetry")
         library.handlers, library.propagate = [_ThrottledLog(logging.WARNING)], False
         sized = os.environ.keys() & {"OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "OTEL_BSP_MAX_QUEUE_SIZE"}
@@ -78,7 +83,7 @@ class Otlp:
         self._timer: asyncio.TimerHandle | None = None
 
     def tracer_provider(self) -> TracerProvider:
-        """For a server that makes its spans with a tracer."""
+        """Return a tracer provider that exports its spans, for a server that uses OpenTelemetry's tracer."""
         provider = TracerProvider(resource=self._resource, shutdown_on_exit=False)
         if self._spans is not None:
             provider.add_span_processor(self._spans)
@@ -111,14 +116,14 @@ class Otlp:
             return self._resource
         key = span.service, span.instance
         if key not in self._others:
-            # It is in the same deployment, but not on the same host.
+            # The other service shares this deployment's attributes, but not this host's.
             own = self._resource.attributes
             shared = {name: own[name] for name in own if name.startswith(("deployment.", "service.namespace"))}
             self._others[key] = _Resource(Resource({**shared, **_identity(*key)}))
         return self._others[key]
 
     def send_metrics(self, instruments: Instruments) -> None:
-        """From now on, at every interval. Call it on the event loop."""
+        """Start exporting the metrics at every interval. Call this on the event loop."""
         self._instruments = instruments
         self._timer = asyncio.get_running_loop().call_later(self._interval_s, self._ring, instruments)
 
@@ -127,14 +132,15 @@ class Otlp:
         self._collect()
 
     def _collect(self) -> None:
-        """Not while the last export is still under way. Values are cumulative, so the next one makes up for it."""
+        """Start an export unless the previous one is still running. Values are cumulative, so skipping loses
+        nothing."""
         exporter, instruments = self._metrics, self._instruments
         if exporter is not None and instruments is not None and not (self._sender and self._sender.is_alive()):
             instruments.look()
             self._sender = _started(lambda: exporter.export(instruments.collect(self._resource)))
 
     async def close(self) -> None:
-        """Send what is left, for ``CLOSE_S`` at most. Close the instruments afterwards."""
+        """Export the remaining data, waiting at most ``CLOSE_S``. Close the instruments only afterwards."""
         if self._timer is not None:
             self._timer.cancel()
         self._collect()
@@ -146,7 +152,7 @@ class Otlp:
 
 @lru_cache(16)
 def _trace_state(text: str) -> TraceState:
-    """All spans of a trace have the same."""
+    """Parse a tracestate header. The result is cached, because all spans of a trace share it."""
     return TraceState.from_header([text])
 
 
@@ -156,7 +162,7 @@ def _identity(server: str, instance: str) -> dict[str, str]:
 
 @contextmanager
 def _signals_blocked() -> Iterator[None]:
-    """Threads that start here never get these signals: an agent that reloads keeps them pending for its next run."""
+    """Block signals for threads started in this context, so that they stay pending while an agent reloads."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
     try:
         yield
@@ -178,15 +184,15 @@ def _started(work: Callable[[], object]) -> threading.Thread:
 
 
 class _ThrottledLog(logging.Handler):
-    """The library logs every retry and every span that it drops. One line a minute says as much."""
+    """Logs at most one OpenTelemetry warning per minute. The library itself logs every retry and dropped span."""
 
     _quiet_until = 0.0
 
     def emit(self, record: logging.LogRecord) -> None:
-        # The library's API complains of a caller's bad tracestate, which is no trouble of the operator's.
+        # Skip warnings about a client's invalid tracestate, which the operator cannot fix.
         if time.monotonic() >= self._quiet_until and not record.name.startswith("opentelemetry.trace"):
             self._quiet_until = time.monotonic() + LINK_COMPLAINT_S
             why = record.getMessage()
-            if record.name == "opentelemetry.util.re":  # It quotes a header that it cannot read, which is a secret.
-                why = "OTEL_EXPORTER_OTLP_HEADERS is a list of NAME=VALUE, with commas"
+            if record.name == "opentelemetry.util.re":  # This message would quote the header, which is a secret.
+                why = "OTEL_EXPORTER_OTLP_HEADERS must be a comma-separated list of NAME=VALUE"
             log.warning("cannot export telemetry", extra={"why": why})

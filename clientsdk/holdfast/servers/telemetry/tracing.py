@@ -1,4 +1,4 @@
-"""What servers need for traces whether or not they export any. It does not import OpenTelemetry."""
+"""Spans, sampling and exporter setup for servers. This module does not import OpenTelemetry."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from .otlp import Otlp
 
 BUSY_TENANTS: Final = 10
-"""All tenants together get the traces of so many."""
+"""The trace budget of all tenants together, as a multiple of one tenant's budget."""
 BUCKETS_MAX: Final = 10_000
 
 log = logging.getLogger("holdfast.telemetry")
@@ -25,35 +25,39 @@ Attributes = dict[str, str | int]
 
 
 class Span(msgspec.Struct, gc=False):
+    """A finished span as plain data, which is much cheaper than a span of OpenTelemetry's tracer."""
+
     trace_id: int
     span_id: int
     parent_id: int
-    """0 for a root."""
+    """The id of the parent span, or 0 for a root span."""
     name: str
     start_ns: int
-    """Unix time, likewise the next."""
+    """The start time in Unix nanoseconds. ``end_ns`` has the same unit."""
     end_ns: int
     attributes: Attributes = {}
     kind: Literal["INTERNAL", "SERVER", "CLIENT"] = "INTERNAL"
     service: str = "router"
-    """Where it ran: ``sdk``, ``agent``, ``router`` or ``node``."""
+    """The component in which the span ran: ``sdk``, ``agent``, ``router`` or ``node``."""
     instance: str = ""
-    """Of a span that ran in a node: its number."""
+    """The node number, if the span ran in a node."""
     error: str = ""
     links: tuple[tuple[int, int], ...] = ()
-    """Trace id and span id of each."""
+    """The trace id and span id of each linked span."""
     tracestate: str = ""
 
 
 def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
-    """The export of one process; None unless the setting ``endpoint`` or a standard variable names a collector. Raises
-    :class:`SettingError`."""
-    # Routers make the spans of nodes. An idle thread for spans would still slow every system call of a node.
+    """Return the OTLP exporter of this process, or None if neither ``endpoint`` nor the environment names a collector.
+
+    Raises :class:`SettingError` if the exporter cannot be configured.
+    """
+    # Routers create the spans for nodes. Even an idle export thread would slow every system call of a node.
     traces, metrics = "" if server == "node" else _url("traces", endpoint), _url("metrics", endpoint)
     if not traces and not metrics:
         return None
     try:
-        from .otlp import Otlp  # noqa: PLC0415 - slow to import, and an extra of the agent
+        from .otlp import Otlp  # noqa: PLC0415 - slow to import, and optional for the agent
     except ImportError:
         why = "OTLP needs more packages: pip install 'holdfast-locks[telemetry]'"
         if endpoint:
@@ -68,7 +72,7 @@ def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
 
 
 def _url(signal: str, endpoint: str | None) -> str:
-    """Where a signal goes; empty for nowhere."""
+    """Return the collector URL for a signal ("traces" or "metrics"), or an empty string if it is not exported."""
     said, name = os.environ.get, signal.upper()
     if said("OTEL_SDK_DISABLED", "").lower() == "true" or "otlp" not in (said(f"OTEL_{name}_EXPORTER") or "otlp"):
         return ""
@@ -78,14 +82,14 @@ def _url(signal: str, endpoint: str | None) -> str:
         return url
     url = said(f"OTEL_EXPORTER_OTLP_{name}_ENDPOINT") or url
     if url and (said(f"OTEL_EXPORTER_OTLP_{name}_PROTOCOL") or said("OTEL_EXPORTER_OTLP_PROTOCOL")) == "grpc":
-        why = f"{signal} go by OTLP over HTTP, not gRPC: set otlp-endpoint to the collector's port 4318"
+        why = f"{signal} are exported by OTLP over HTTP, not gRPC: set otlp-endpoint to the collector's port 4318"
         log.warning("cannot export telemetry", extra={"why": why})
         return ""
     return url
 
 
 def standard_ratio(environment: Mapping[str, str] = os.environ) -> float:
-    """The part of requests without a context that ``OTEL_TRACES_SAMPLER`` wants traced."""
+    """Return the fraction of requests without a trace context that ``OTEL_TRACES_SAMPLER`` selects for tracing."""
     sampler = environment.get("OTEL_TRACES_SAMPLER", "").lower().removeprefix("parentbased_")
     if sampler != "traceidratio":
         return float(sampler == "always_on")
@@ -97,20 +101,20 @@ def standard_ratio(environment: Mapping[str, str] = os.environ) -> float:
 
 
 class TraceBudget:
-    """Token buckets that bound traces a second: one for each tenant, and one for all.
+    """Token buckets that limit the traces per second: one for each tenant, and a common one for all tenants.
 
-    The second half of the common bucket is kept for tenants that have asked for little lately.
+    Half of the common bucket is reserved for tenants that have requested few traces recently.
     """
 
     def __init__(self, per_second: float) -> None:
         self._per_second = per_second
         self._burst = per_second * TRACE_BURST_S
         self._buckets: dict[Hashable, tuple[float, float]] = {}
-        """Tokens, and when they were counted."""
+        """The token count of each tenant, and the time at which it was computed."""
         self._common = (self._burst * BUSY_TENANTS, 0.0)
 
     def take(self, tenant: Hashable, now_s: float) -> bool:
-        """Whether one more operation may be traced."""
+        """Take a token and return True if the tenant may trace another operation."""
         burst = self._burst
         own, at_s = self._buckets.get(tenant, (burst, now_s))
         own = min(own + (now_s - at_s) * self._per_second, burst)
@@ -118,7 +122,7 @@ class TraceBudget:
             return False
         if len(self._buckets) >= BUCKETS_MAX and tenant not in self._buckets:
             del self._buckets[next(iter(self._buckets))]
-        # Also when the common bucket refuses: a tenant that keeps asking must not look quiet.
+        # Charge the tenant even if the common bucket refuses, so that a busy tenant does not appear idle.
         self._buckets[tenant] = own - 1, now_s
         common, at_s = self._common
         common = min(common + (now_s - at_s) * self._per_second * BUSY_TENANTS, burst * BUSY_TENANTS)
