@@ -221,7 +221,7 @@ def test_settings_that_cannot_be_used_end_no_agent(service: LocalCluster, tmp_pa
         assert '"idle-locks": 5' in agent.said().splitlines()[0]
         settings.write_text("[agent]\nidle-lox = 5\n")
         agent.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: "is idle-locks meant?" in agent.said(), "the log")
+        wait_until(lambda: "did you mean idle-locks?" in agent.said(), "the log")
         agent.client()
 
 

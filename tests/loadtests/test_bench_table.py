@@ -49,8 +49,8 @@ def test_every_repetition_is_kept_and_their_medians_are_shown(
     [
         (["--repetitions", "0"], "--repetitions and --processes are 1 or more"),
         (["--processes", "-1"], "--repetitions and --processes are 1 or more"),
-        (["--concurrency", "0"], "concurrency is 1 to 100000, not 0"),
-        (["--seconds", "0"], "seconds is 0.1 to 3600, not 0"),
+        (["--concurrency", "0"], "concurrency must be between 1 and 100000, got 0"),
+        (["--seconds", "0"], "seconds must be between 0.1 and 3600, got 0"),
     ],
 )
 def test_what_cannot_be_measured_is_told_before_anything_starts(

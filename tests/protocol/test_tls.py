@@ -167,7 +167,7 @@ async def test_so_many_handshakes_of_an_address_and_in_all_and_room_again_when_o
             if origin in kept_out:
                 async with asyncio.timeout(10):
                     assert await loop.sock_recv(under_way[-1], 1) == b""
-        assert server.failed == [(origin, "too many TLS handshakes are under way") for origin in kept_out]
+        assert server.failed == [(origin, "too many TLS handshakes are in progress") for origin in kept_out]
         for each in under_way:
             each.close()
         security = Certificates(files(made, "router")).toward(node_name(1, CLUSTER))

@@ -403,7 +403,7 @@ def test_the_map_marks_slow_nodes_and_bad_replicas(served: Served, browser: Brow
         assert row["Node 2 slow"].startswith("follower, differs, stuck")
         assert row["Group"].endswith("0 of 2 healthy")
         assert browser.texts("[aria-label=Servers] .warn") == ["20 ms / 400 ms", "+3 s", "1970-01-02"]
-        browser.one("main .note", "a certificate that ended on 1970-01-02: replace node.pem")
+        browser.one("main .note", "a certificate that expired on 1970-01-02: replace node.pem")
         assert browser.violations() == []
 
 

@@ -150,8 +150,8 @@ def tenant(number: int, *keys: list[object]) -> list[object]:
     ("field", "value", "words"),
     [
         ("cluster", "", "no id"),
-        ("nodes", [], "names no nodes"),
-        ("nodes", [[0, "127.0.0.1:1", "a"]], "numbered from 1"),
+        ("nodes", [], "list of nodes is empty"),
+        ("nodes", [[0, "127.0.0.1:1", "a"]], "must be at least 1"),
         ("nodes", [[1, "127.0.0.1:1", "a"], [1, "127.0.0.1:2", "b"]], "node appears twice"),
         ("nodes", [[1, "127.0.0.1:1", "a"], [2, "127.0.0.1:2", "a"]], "identity appears twice"),
         ("nodes", [[1, "127.0.0.1:1", "a"], [2, "127.0.0.1:1", "b"]], "address appears twice"),

@@ -432,4 +432,4 @@ def test_an_address_that_nobody_can_connect_to_is_not_announced(arguments: list[
 
 def test_a_cluster_is_not_formed_of_addresses_that_nobody_can_connect_to(tmp_path: Path) -> None:
     refused = run("form", "--nodes", "0.0.0.0:7001", "--replicas", "1", "--out", str(tmp_path))
-    assert (refused.returncode, "nobody can connect" in refused.stderr) == (2, True)
+    assert (refused.returncode, "got the wildcard" in refused.stderr) == (2, True)

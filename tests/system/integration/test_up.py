@@ -65,7 +65,7 @@ def test_it_says_what_ended_and_goes_on_without_it(up: Up) -> None:
     found = up.credentials()
     victim = fetch_status(parse_url(found.url), found.operator_key).nodes[1].pid
     os.kill(victim, signal.SIGKILL)
-    up.await_said(f"node 2 (pid {victim}) has ended")
+    up.await_said(f"node 2 (pid {victim}) has exited")
     assert holdfast("status", environment=up.environment).returncode == 1
     assert up.process.poll() is None
 

@@ -45,7 +45,7 @@ def test_certificates_near_their_end(cluster: WatchedCluster) -> None:
         cluster.command(*certify, "--days", "29")
         for job in ("holdfast-node", "holdfast-router"):
             cluster.fires("HoldfastCertificateExpiring", job=job)
-        cluster.status_says(0, "node 1 has a certificate that ends", "the router has a certificate that ends")
+        cluster.status_says(0, "node 1 has a certificate that expires", "the router has a certificate that expires")
         cluster.command(*certify, "--days", "31")
 
 

@@ -18,7 +18,7 @@ def test_a_replica_is_cut_off(cluster: WatchedCluster) -> None:
     with cluster.expecting("HoldfastReplicaStuck", "HoldfastRedundancyLost"), cluster.cut_off(node):
         cluster.fires("HoldfastReplicaStuck", group=1, instance=cluster.metrics[node])
         cluster.fires("HoldfastRedundancyLost", group=1)
-        cluster.status_says(1, f"node {node} is stuck in group 1", f"is not connected with node {node}")
+        cluster.status_says(1, f"node {node} is stuck in group 1", f"is not connected to node {node}")
     cluster.status_says(0)
 
 

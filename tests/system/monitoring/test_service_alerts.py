@@ -28,7 +28,7 @@ def test_the_majority_is_lost(cluster: WatchedCluster) -> None:
     alerts = ("HoldfastNoQuorum", "HoldfastNoLeader", "HoldfastRouterNotAdmitting", "HoldfastTargetDown")
     with cluster.expecting(*alerts), cluster.killed(1, 2):
         cluster.fires(*alerts)
-        cluster.status_says(1, "node 1 at", "node 2 at", "group 1 has no leader that serves")
+        cluster.status_says(1, "node 1 at", "node 2 at", "group 1 has no ready leader")
         assert cluster.get(f"{cluster.http_url}/healthz").status_code == 200
         assert cluster.get(f"{cluster.http_url}/readyz").status_code == 503
     cluster.status_says(0)
