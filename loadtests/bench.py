@@ -24,10 +24,9 @@ from holdfast.bench import BenchFailed, Mode, Report, Spec, measure
 from holdfast.bench.harness import WARM_UP_S
 from holdfast.bench.work import Work
 from holdfast.cluster import ClusterError, LocalCluster
-
-from .flames import FlameFailed, record, why_no_flames
-from .markdown import figure, numbers, span, table_of, whole
-from .spread import Spread
+from loadtests.harness.flames import FlameFailed, record, why_no_flames
+from loadtests.harness.spread import Spread
+from loadtests.harness.tables import figure, numbers, span, table_of, whole
 
 CONCURRENCY = (1, 16, 64, 256, 1024)
 CONTENDED = (2, 50)

@@ -28,12 +28,11 @@ from typing import Any
 
 import msgspec
 import uvloop
+from holdfast.address import parse_url  # the old name, which every build has
 
 import holdfast
-from holdfast._transport.url import parse_url
 from holdfast.cluster import LocalCluster, fetch_status
-
-from .cpu import cpu_s
+from loadtests.harness.cpu import cpu_s
 
 PACKAGES = ("holdfast", "holdfast_router", "holdfast_shard")
 TURN_S = 0.3
@@ -110,8 +109,7 @@ class Program:
         self._every = round(1 / side.sampled) if side.sampled else 0
         if side.sampled:
             from holdfast.otel import Telemetry  # noqa: PLC0415 - other programs run without OpenTelemetry
-
-            from . import observed_program  # noqa: PLC0415
+            from loadtests.harness import observed_program  # noqa: PLC0415
 
             self._provider, self._sampled = observed_program.set_up(), observed_program.sampled
             children = Telemetry.children_per_second if side.children is None else side.children
@@ -226,7 +224,7 @@ class Build:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
         self._receiver = None
         if side.sampled:
-            from .otlp_receiver import OtlpReceiver  # noqa: PLC0415 - not in the processes that are measured
+            from loadtests.harness.otlp_receiver import OtlpReceiver  # noqa: PLC0415 - not in the processes that are measured
 
             self._receiver = OtlpReceiver()
             environment |= {

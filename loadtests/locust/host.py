@@ -22,12 +22,12 @@ import grpc
 import msgspec
 
 from holdfast.errors import HoldfastError
+from loadtests.harness.clients import grpc_client, sdk_client
 
-from . import grpc_calls, sdk_calls
 from .host_messages import CLOSE, HEAD, OPEN, Ask, Told, framed
-from .vocabulary import NotDone
+from .operations import NotDone
 
-Calls = sdk_calls.SdkCalls | grpc_calls.GrpcCalls
+Calls = sdk_client.SdkCalls | grpc_client.GrpcCalls
 
 
 class Host:
@@ -71,14 +71,14 @@ class Host:
 
 
 async def _opened(through: str, address: str, api_key: str) -> Calls:
-    return await (sdk_calls.opened if through == "sdk" else grpc_calls.opened)(address, api_key)
+    return await (sdk_client.opened if through == "sdk" else grpc_client.opened)(address, api_key)
 
 
 def _explained(error: Exception) -> NotDone:
     if isinstance(error, HoldfastError):
-        return sdk_calls.explained(error)
+        return sdk_client.explained(error)
     if isinstance(error, grpc.aio.AioRpcError):
-        return grpc_calls.explained(error)
+        return grpc_client.explained(error)
     return NotDone("load-test-error", repr(error))
 
 

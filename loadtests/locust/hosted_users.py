@@ -17,8 +17,8 @@ from gevent.queue import Queue
 from locust import User
 
 from .host_messages import CLOSE, HEAD, OPEN, Ask, Told, framed
+from .operations import NotDone
 from .user import Customer
-from .vocabulary import NotDone
 
 ROOT: Final = Path(__file__).parents[2]
 RECEIVED_MAX: Final = 1 << 16

@@ -10,8 +10,8 @@ from urllib.parse import quote
 import msgspec
 from locust import FastHttpUser
 
+from .operations import TTL_S, Grant, NotDone, Outcome
 from .user import Customer
-from .vocabulary import TTL_S, Grant, NotDone, Outcome
 
 TTL_MS: Final = int(1000 * TTL_S)
 LISTED_MAX: Final = 100

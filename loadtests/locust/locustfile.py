@@ -22,11 +22,11 @@ from loadtests.locust.catalogue import SCENARIOS, user_class
 from loadtests.locust.figures import Figures
 from loadtests.locust.hosted_users import GrpcUser, SdkUser
 from loadtests.locust.http_users import HttpUser
+from loadtests.locust.operations import Outcome
 from loadtests.locust.plans import Turn
 from loadtests.locust.shapes import SHAPES, PlannedShape
 from loadtests.locust.tenants import Administration, Made
 from loadtests.locust.timeline import Row, Timeline, period_of
-from loadtests.locust.vocabulary import Outcome
 
 WAYS: dict[str, type[User]] = {"sdk": SdkUser, "grpc": GrpcUser, "http": HttpUser}
 REPORT = "holdfast"

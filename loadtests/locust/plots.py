@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from .figures import Figures
+from .operations import Outcome
 from .timeline import Cell, together
-from .vocabulary import Outcome
 
 QUANTILES = {0.5: "p50", 0.99: "p99"}
 

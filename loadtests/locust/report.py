@@ -9,9 +9,9 @@ import msgspec
 
 from . import plots, verdict
 from .figures import Figures
+from .operations import Outcome
 from .timeline import Cell
 from .verdict import Bounds, Step
-from .vocabulary import Outcome
 
 FIGURES = "figures.json"
 CHART = "over-time.svg"

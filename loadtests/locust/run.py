@@ -23,8 +23,8 @@ from holdfast.cluster import ClusterError, LocalCluster
 
 from . import report
 from .catalogue import SCENARIOS, SHAPES, WAYS, user_classes
+from .cpu_monitor import ProcessorWatch
 from .figures import Figures
-from .processor import ProcessorWatch
 from .verdict import Bounds
 
 ROOT = Path(__file__).parents[2]

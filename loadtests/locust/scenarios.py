@@ -7,8 +7,8 @@ import random
 import time
 from typing import ClassVar, Final
 
+from .operations import Grant, NotDone, Outcome
 from .user import Customer
-from .vocabulary import Grant, NotDone, Outcome
 from .zipf import Zipf
 
 OWN_NAMES: Final = 1000

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from locust import constant_pacing
 from locust.env import Environment
 
-from .vocabulary import NotDone, Outcome, Vocabulary
+from .operations import NotDone, Outcome, Vocabulary
 from .witness import Witness
 
 

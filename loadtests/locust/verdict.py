@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
+from .cpu_monitor import OTHERS
 from .figures import Figures
+from .operations import Outcome
 from .plans import RAMP_S
-from .processor import OTHERS
 from .timeline import Cell, Row, together
-from .vocabulary import Outcome
 
 SETTLE_S: Final = RAMP_S
 """After the number of users was changed, before what happens is counted to the new number."""

@@ -21,12 +21,12 @@ import uvloop
 
 import holdfast
 from holdfast.cluster import LocalCluster
+from loadtests.compare.peers.postgresql import PostgreSQL
+from loadtests.harness.spread import Spread
+from loadtests.harness.tables import figure, span
+from loadtests.harness.workers import ANSWER_TIMEOUT_S, CpuMeter, Workers, client_each, connect_to
 
-from ..markdown import figure, span
-from ..peers.postgresql import PostgreSQL
-from ..spread import Spread
 from .report import Report, RunFailed
-from .workers import ANSWER_TIMEOUT_S, CpuMeter, Workers, client_each, connect_to
 
 NEXT_ORDER = "SELECT id FROM orders ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 OPEN, BEGUN, FINISHED = b"o", b"b", b"f"

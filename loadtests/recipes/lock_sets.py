@@ -18,9 +18,9 @@ import uvloop
 
 import holdfast
 from holdfast.cluster import LocalCluster
+from loadtests.harness.workers import CpuMeter, Workers, client_each, connect_to
 
 from .report import LATENCY_COLUMNS, Report, RunFailed, latencies
-from .workers import CpuMeter, Workers, client_each, connect_to
 
 NAMES = 5
 GROUPS = 3

@@ -13,9 +13,9 @@ import uvloop
 import holdfast
 from holdfast.cluster import LocalCluster
 from holdfast.protocol.names import folders_of
+from loadtests.harness.workers import CpuMeter, connect_to
 
 from .report import LATENCY_COLUMNS, Report, latencies
-from .workers import CpuMeter, connect_to
 
 METHODS = {
     "plain lock": lambda client, name: [client.lock(name)],

@@ -20,10 +20,10 @@ from rich.console import Console
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster
+from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.workers import Child
+from loadtests.recipes.report import RunFailed
 
-from ..markdown import numbers, table_of
-from ..recipes.report import RunFailed
-from ..recipes.workers import Child
 from .loads import FREE, LOADS, Tenant
 
 RATIO_MAX = 3.0

@@ -25,7 +25,7 @@ from holdfast.cluster.certificates import make_certificates
 from holdfast.protocol.agent import Acquire, AgentMsg, decode_held
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.tracing import Hop, Traced, format_traceparent
-from loadtests.otlp_receiver import OtlpReceiver
+from loadtests.harness.otlp_receiver import OtlpReceiver
 from tests.cli.processes import wait_until
 from tests.sdk.observed import Observed, Tracing
 from tests.sdk.service import KEY

@@ -14,7 +14,8 @@ from holdfast.bench.processes import Moved
 from holdfast.bench.work import Counts
 from holdfast.cluster import ClusterStatus
 from holdfast.cluster.status import GroupStatus, NodeStatus, RouterStatus
-from loadtests import bench, flames
+from loadtests import bench
+from loadtests.harness import flames
 
 OPTIONS = "--concurrency 1 8 --contended 2 --repetitions 2 --seconds 0.3"
 

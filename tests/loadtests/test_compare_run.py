@@ -14,12 +14,12 @@ import msgspec
 import psutil
 import pytest
 
-from loadtests.peers.clients import Refused
-from loadtests.peers.figures import Comparison
-from loadtests.peers.pair import NotExclusive, prove
-from loadtests.peers.parts import Mode, Part
-from loadtests.peers.peer import Kind
-from loadtests.peers.redis_alone import RedisInMemory
+from loadtests.compare.clients import Refused
+from loadtests.compare.messages import Mode, Part
+from loadtests.compare.peers.base import Kind
+from loadtests.compare.peers.redis import RedisInMemory
+from loadtests.compare.results import Comparison
+from loadtests.compare.two_clients import NotExclusive, prove
 from tests.router.admission.redis_server import needs_redis
 
 COMPARE = [sys.executable, "-m", "loadtests.compare"]

@@ -10,16 +10,16 @@ import pytest
 from rich.console import Console
 
 from holdfast.bench.report import Machine, Quantiles
-from loadtests.peers.chart import bars, svg
-from loadtests.peers.comparing import Options, cells_of
-from loadtests.peers.figures import Comparison, FailOvers, HandOffs, ratios
-from loadtests.peers.loaders import LoadFailed
-from loadtests.peers.measuring import Cell, Gap, Sample, gap_of, shares
-from loadtests.peers.parts import Mode, Part
-from loadtests.peers.peer import Kind, Shape
-from loadtests.peers.servers import Fault
-from loadtests.peers.table import show
-from loadtests.spread import Spread
+from loadtests.compare.chart import bars, svg
+from loadtests.compare.load_processes import LoadFailed
+from loadtests.compare.measuring import Cell, Gap, Sample, gap_of, shares
+from loadtests.compare.messages import Mode, Part
+from loadtests.compare.peers.base import Kind, Shape
+from loadtests.compare.results import Comparison, FailOvers, HandOffs, ratios
+from loadtests.compare.runner import Options, cells_of
+from loadtests.compare.tables import show
+from loadtests.harness.servers import Fault
+from loadtests.harness.spread import Spread
 
 TITLES = {"holdfast": "Holdfast", "etcd": "etcd & co"}
 

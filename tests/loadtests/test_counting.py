@@ -16,9 +16,9 @@ import msgspec
 import pytest
 
 from loadtests.locust.figures import Figures
+from loadtests.locust.operations import Outcome
 from loadtests.locust.run import LOCUSTFILE, ROOT
 from loadtests.locust.verdict import verbs_of
-from loadtests.locust.vocabulary import Outcome
 
 TOKEN = 7
 

@@ -1,4 +1,4 @@
-"""``loadtests.http_cost``, for a moment: the router's HTTP, a bare endpoint and the SDK are asked in turn."""
+"""``loadtests.compare.http_cost``, for a moment: the router's HTTP, a bare endpoint and the SDK are asked in turn."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from loadtests import http_cost
-from loadtests.http_cost import BARE, BATCHED, HTTP, SDK, Measured
+from loadtests.compare import http_cost
+from loadtests.compare.http_cost import BARE, BATCHED, HTTP, SDK, Measured
 
 OPTIONS = "--connections 2 --batches 1 --repetitions 2 --seconds 0.2"
 

@@ -7,8 +7,8 @@ import random
 import msgspec
 import pytest
 
+from loadtests.locust.operations import Outcome
 from loadtests.locust.timeline import GROWTH, Cell, Row, Timeline, period_of, together
-from loadtests.locust.vocabulary import Outcome
 
 
 def test_quantiles_are_right_within_a_bucket() -> None:

@@ -9,10 +9,10 @@ import pytest
 
 from loadtests.locust import report, verdict
 from loadtests.locust.figures import Figures, Used
+from loadtests.locust.operations import Outcome
 from loadtests.locust.plans import Turn
 from loadtests.locust.timeline import Row, Timeline
 from loadtests.locust.verdict import Bounds, Breaking, Step
-from loadtests.locust.vocabulary import Outcome
 from tests.support.optional import module, needs
 
 BOUNDS = Bounds(p99_ms=100.0, refused=0.01)

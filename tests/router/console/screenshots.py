@@ -23,7 +23,7 @@ import holdfast.admin
 import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.otel import Telemetry
-from loadtests.local_agent import local_agent
+from loadtests.harness.local_agent import local_agent
 
 from .browser import DESKTOP, PHONE, Browser, browsing
 

@@ -19,7 +19,7 @@ ANSWER_BYTES_MAX: Final = 64
 HOLDFAST: Final = str(Path(sys.executable).with_name("holdfast"))
 MODULES: Final = ("holdfast_shard", "holdfast_router", "holdfast.bench.load")
 HOLDERS: Final = tuple(f"tests.system.holders.programs.{name}" for name in ("sdk", "over_http", "over_grpc"))
-SCRIPTS: Final = ("loadtests.compare", "loadtests.peers.load", "tests.chaos.worker", *HOLDERS)
+SCRIPTS: Final = ("loadtests.compare", "loadtests.compare.load", "tests.chaos.worker", *HOLDERS)
 """What is run by a copy: this command, and these behind ``python -m``. Scripts are not loaded before."""
 
 ROOM: Final = "-" * 8192

@@ -23,8 +23,8 @@ from holdfast.cluster import LocalCluster, Shape
 from holdfast.otel import Telemetry
 from holdfast.v1.locks_pb2 import AcquireRequest
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
-from loadtests.local_agent import local_agent
-from loadtests.otlp_receiver import OtlpReceiver
+from loadtests.harness.local_agent import local_agent
+from loadtests.harness.otlp_receiver import OtlpReceiver
 
 PARENT = "00f067aa0ba902b7"
 BELOW_THE_ROUTER = {

@@ -1,0 +1,15 @@
+"""All peers, in the order in which they are shown."""
+
+from __future__ import annotations
+
+from .base import Peer
+from .etcd import Etcd
+from .holdfast_cluster import Holdfast
+from .postgresql import PostgreSQL
+from .redis import RedisInMemory, RedisOnDisk
+from .redlock import Redlock
+from .zookeeper import ZooKeeper
+
+PEERS: dict[str, type[Peer]] = {
+    peer.name: peer for peer in (Holdfast, RedisInMemory, RedisOnDisk, Redlock, Etcd, ZooKeeper, PostgreSQL)
+}

@@ -1,0 +1,1 @@
+"""Load clients for the SDK, gRPC and HTTP. They share their method signatures, ``Grant`` and ``RequestFailed``."""

@@ -1,0 +1,151 @@
+"""Workers in forked processes. They keep their connections, and run one function after the other on request."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import multiprocessing
+import os
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from multiprocessing.connection import Connection
+from typing import Any, Self
+
+import uvloop
+
+import holdfast
+from holdfast.cluster import LocalCluster
+from loadtests.recipes.report import RunFailed
+
+from .cpu import cpu_s
+
+ANSWER_TIMEOUT_S = 60.0
+
+Connect = Callable[[AsyncExitStack, range], Awaitable[list[Any]]]
+"""Makes the workers of one process, given their numbers."""
+
+
+class Child:
+    """Runs ``main(pipe, *arguments)`` in a forked process, which does not outlive this one."""
+
+    def __init__(self, main: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        context = multiprocessing.get_context("fork")
+        self.pipe, theirs = context.Pipe()
+        self.process = context.Process(target=_run, args=(main, theirs, *arguments), daemon=True)
+        self.process.start()
+        theirs.close()
+
+    def answer(self, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
+        if not self.pipe.poll(timeout_s):
+            raise RunFailed(f"a client process did not answer within {timeout_s:g} s")
+        try:
+            return self.pipe.recv()
+        except (EOFError, ConnectionError):
+            raise RunFailed("a client process has failed; its error is above") from None
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.join()
+        self.pipe.close()
+
+
+def _run(main: Callable[..., Awaitable[None]], *arguments: object) -> None:
+    def end_with_parent() -> None:
+        multiprocessing.parent_process().join()
+        os._exit(1)
+
+    gc.freeze()  # a collection would copy the parent's memory in the middle of a measurement
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    uvloop.run(main(*arguments))
+
+
+class Workers:
+    def __init__(self, connect: Connect, count: int, processes: int) -> None:
+        self._children = [Child(_serve, connect, range(at, count, processes)) for at in range(min(count, processes))]
+        self.pids = [child.process.pid for child in self._children]
+
+    def __enter__(self) -> Self:
+        try:
+            self.results()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        for child in self._children:
+            child.close()
+
+    def start(self, work: Callable[..., Awaitable[Any]], *arguments: object) -> None:
+        """Each worker runs ``work(worker, *arguments)`` in a task."""
+        for child in self._children:
+            child.pipe.send((work, arguments))
+
+    def cancel(self) -> None:
+        """Cancels the tasks. They must catch that and return their results."""
+        for child in self._children:
+            if child.process.is_alive():
+                child.pipe.send(None)
+
+    def results(self, after_s: float = 0.0) -> list[Any]:
+        """One for each worker. ``after_s``: how long they are meant to work."""
+        return [result for child in self._children for result in child.answer(after_s + ANSWER_TIMEOUT_S)]
+
+
+async def _serve(pipe: Connection, connect: Connect, numbers: range) -> None:
+    started: asyncio.Queue[Any] = asyncio.Queue()
+    tasks: list[asyncio.Task[Any]] = []
+    loop = asyncio.get_running_loop()
+
+    def cancel() -> None:
+        for task in tasks:
+            task.cancel()
+
+    def receive() -> None:
+        if request := pipe.recv():
+            work, arguments = request
+            tasks[:] = [loop.create_task(work(worker, *arguments)) for worker in workers]
+            started.put_nowait(asyncio.gather(*tasks))
+        else:
+            loop.call_soon(cancel)  # after the tasks' first step
+
+    async with AsyncExitStack() as stack:
+        workers = await connect(stack, numbers)
+        loop.add_reader(pipe.fileno(), receive)
+        os.set_blocking(pipe.fileno(), True)  # uvloop has changed that, and results can exceed the pipe's buffer
+        pipe.send([])
+        while True:
+            pipe.send(await (await started.get()))
+
+
+class CpuMeter:
+    """Processor time of some processes, from now on."""
+
+    def __init__(self, pids: Iterable[int]) -> None:
+        self._before = _read_cpu(pids)
+
+    @classmethod
+    def of_all(cls, cluster: LocalCluster, workers: Workers) -> Self:
+        return cls([*cluster.pids.values(), *workers.pids])
+
+    def seconds(self) -> float:
+        return sum(used - self._before[pid] for pid, used in _read_cpu(self._before).items())
+
+
+def _read_cpu(pids: Iterable[int]) -> dict[int, float]:
+    used = {}
+    for pid in pids:
+        try:
+            used[pid] = cpu_s(pid)
+        except OSError:
+            pass  # PostgreSQL's autovacuum workers come and go
+    return used
+
+
+async def client_each(cluster: LocalCluster, stack: AsyncExitStack, numbers: range) -> list[holdfast.Client]:
+    return [await stack.enter_async_context(connect_to(cluster)) for _ in numbers]
+
+
+def connect_to(cluster: LocalCluster) -> AbstractAsyncContextManager[holdfast.Client]:
+    return holdfast.connect(cluster.url, cluster.api_key, timeout=ANSWER_TIMEOUT_S / 2)

@@ -1,0 +1,134 @@
+"""Processes behind an agent: what idle holders cost, and how soon the lock of one that is killed goes to the next."""
+
+from __future__ import annotations
+
+import multiprocessing
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from multiprocessing.connection import Connection
+
+import msgspec
+
+import holdfast.sync
+from holdfast.cluster import LocalCluster
+from loadtests.harness.cpu import cpu_s
+from loadtests.harness.local_agent import local_agent
+from loadtests.harness.spread import Spread
+
+from .holders import HoldersFailed
+from .sessions import RENEWALS_PER_TTL
+
+ANSWER_S = 120.0
+QUIET_S = 0.1
+"""Before a kill, so that nobody is still busy with the start of the next process."""
+
+
+class BehindAgent(msgspec.Struct, frozen=True):
+    """``empty``, ``holding``: percent of a core, by part, without clients and while the locks are held.
+    ``next_ms``: from just before kill -9 of a holder until the acquire of the waiting process has returned."""
+
+    processes: int
+    locks_each: int
+    ttl_s: float
+    seconds: float
+    empty: dict[str, float]
+    holding: dict[str, float]
+    still_held: int
+    next_ms: list[float]
+
+    @property
+    def line(self) -> str:
+        empty, holding = (used["router"] + used["nodes"] for used in (self.empty, self.holding))
+        line = (
+            f"{self.processes} idle processes with {self.locks_each} locks of {self.ttl_s:g} s each: "
+            f"router and nodes {holding:.2f} % of a core, {empty:.2f} without clients ({holding - empty:+.2f}); "
+            f"agent {self.holding['agent']:.2f}; {self.still_held:,} still held"
+        )
+        if took := Spread.of(self.next_ms):
+            line += f"; from kill -9 to the next holder: median {took.median:.1f} ms, max {took.max:.1f} ms"
+            line += f" of {len(self.next_ms)}"
+        return line
+
+
+def _hold(line: Connection, url: str, api_key: str, names: Sequence[str], ttl_s: float) -> None:
+    client = holdfast.sync.connect(url, api_key)
+    locks = [client.lock(name, ttl=ttl_s, wait=ANSWER_S).acquire() for name in names]
+    line.send(time.monotonic())
+    with suppress(EOFError):  # whoever measures is gone
+        line.recv()
+        line.send(sum(lock.held for lock in locks))
+
+
+class _Holder:
+    """A process that acquires the names and then does nothing. Raises :class:`HoldersFailed`."""
+
+    def __init__(self, url: str, api_key: str, names: Sequence[str], ttl_s: float) -> None:
+        # Copies of one process start within milliseconds.
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload([__name__, "holdfast._sync.agent_process"])
+        self._line, theirs = context.Pipe()
+        self.process = context.Process(target=_hold, args=(theirs, url, api_key, names, ttl_s))
+        with theirs:
+            self.process.start()
+
+    def await_held(self) -> float:
+        """When it had them all, by CLOCK_MONOTONIC."""
+        return self._answer()
+
+    def still_held(self) -> int:
+        self._line.send(None)
+        return int(self._answer())
+
+    def _answer(self) -> float:
+        with suppress(EOFError):
+            if self._line.poll(ANSWER_S):
+                return float(self._line.recv())
+        raise HoldersFailed("a process has ended or does not answer")
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.join()
+        self._line.close()
+
+
+def _percent(parts: Mapping[str, Sequence[int]], settle_s: float, seconds: float) -> dict[str, float]:
+    time.sleep(settle_s)
+    began, before = time.monotonic(), {part: sum(map(cpu_s, pids)) for part, pids in parts.items()}
+    time.sleep(seconds)
+    took_s = time.monotonic() - began
+    return {part: round(100 * (sum(map(cpu_s, pids)) - before[part]) / took_s, 3) for part, pids in parts.items()}
+
+
+def _next_ms(client: holdfast.sync.Client, url: str, api_key: str, name: str, ttl_s: float) -> float:
+    with closing(_Holder(url, api_key, [name], ttl_s)) as holder:
+        holder.await_held()
+        with closing(_Holder(url, api_key, [name], ttl_s)) as waiter:
+            deadline = time.monotonic() + ANSWER_S
+            while not client.get(name).waiters:
+                if time.monotonic() > deadline:
+                    raise HoldersFailed("the next process does not wait")
+                time.sleep(0.01)
+            time.sleep(QUIET_S)
+            killed = time.monotonic()
+            holder.process.kill()
+            return round(1000 * (waiter.await_held() - killed), 2)
+
+
+def behind_agent(
+    cluster: LocalCluster, processes: int, locks: int, ttl_s: float, seconds: float, kills: int
+) -> BehindAgent:
+    """Renewals come in bursts, so ``seconds`` should be a multiple of a third of the TTL."""
+    key, settle_s = cluster.api_key, ttl_s / RENEWALS_PER_TTL
+    servers = {"router": [cluster.router.pid], "nodes": [node.pid for node in cluster.nodes.values()]}
+    empty = _percent(servers, settle_s, seconds)
+    with local_agent(cluster) as (agent, url), ExitStack() as running:
+        names = [[f"idle/{process}/{lock}" for lock in range(locks)] for process in range(processes)]
+        holders = [running.enter_context(closing(_Holder(url, key, own, ttl_s))) for own in names]
+        for holder in holders:
+            holder.await_held()
+        holding = _percent({**servers, "agent": [agent.pid]}, settle_s, seconds)
+        with holdfast.sync.connect(cluster.url, key) as client:
+            next_ms = [_next_ms(client, url, key, f"killed/{number}", ttl_s) for number in range(kills)]
+        still_held = sum(holder.still_held() for holder in holders)
+    return BehindAgent(processes, locks, ttl_s, seconds, empty, holding, still_held, next_ms)
