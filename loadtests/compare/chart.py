@@ -3,20 +3,15 @@ as SVG."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from html import escape
+import io
+from collections.abc import Mapping
 
 from loadtests.harness.spread import Spread
 
 from .results import OURS, Comparison, best_of, throughput
 
-WIDTH, LABEL_WIDTH, VALUE_WIDTH = 760, 290, 130
-BAR_HEIGHT, STEP, TOP, BOTTOM = 16, 26, 52, 34
-OURS_COLOUR, PEER_COLOUR, FLOOR_COLOUR = "#1a7f5a", "#8c959f", "#c9d1d9"
-INK = "#1f2328"
-FONT = 'font-family="system-ui, sans-serif"'
-TITLE = "Lock cycles per second, best of each"
-FLOOR = "floor"
+OURS_COLOUR, PEER_COLOUR = "#1a7f5a", "#8c959f"
+TITLE = "Lock cycles per second at the best concurrency of each client"
 
 Bar = tuple[str, str, Spread]
 """A peer's name, what stands beside its bar, and how long it is."""
@@ -35,37 +30,31 @@ def bars(found: Comparison, titles: Mapping[str, str]) -> list[Bar]:
 
 def svg(found: Comparison, titles: Mapping[str, str]) -> str:
     """Bars are medians of the repetitions, whiskers their range."""
+    import matplotlib  # noqa: PLC0415 - only the "load" extra installs it
+    from matplotlib.figure import Figure  # noqa: PLC0415
+
     drawn = bars(found, titles)
-    height = TOP + STEP * len(drawn) + BOTTOM
-    scale = (WIDTH - LABEL_WIDTH - VALUE_WIDTH) / max((bar[2].max for bar in drawn), default=1.0)
-    size = f'width="{WIDTH}" height="{height}"'
-    lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" {size} {FONT} font-size="13">',
-        f'<rect {size} rx="6" fill="#ffffff"/>',
-        f'<text x="16" y="28" font-size="16" font-weight="600" fill="{INK}">{TITLE}</text>',
-    ]
-    for number, bar in enumerate(drawn):
-        lines += _bar(bar, TOP + STEP * number, scale)
-    lines.append(f'<text x="16" y="{height - 12}" font-size="11" fill="#59636e">{escape(_foot(found))}</text>')
-    return "\n".join([*lines, "</svg>", ""])
-
-
-def _bar(bar: Bar, y: int, scale: float) -> Sequence[str]:
-    peer, label, spread = bar
-    colour = {OURS: OURS_COLOUR, FLOOR: FLOOR_COLOUR}.get(peer, PEER_COLOUR)
-    weight = ' font-weight="600"' if peer == OURS else ""
-    middle = y + BAR_HEIGHT / 2
-    low, end, high = (LABEL_WIDTH + value * scale for value in (spread.min, spread.median, spread.max))
-    width = max(1.0, end - LABEL_WIDTH)
-    return [
-        f'<text x="{LABEL_WIDTH - 10}" y="{y + 13}" text-anchor="end" fill="{INK}"{weight}>{escape(label)}</text>',
-        f'<rect x="{LABEL_WIDTH}" y="{y}" width="{width:.1f}" height="{BAR_HEIGHT}" rx="2" fill="{colour}"/>',
-        f'<path d="M{low:.1f} {middle}H{high:.1f}" stroke="{INK}" stroke-width="1"/>',
-        f'<text x="{high + 8:.1f}" y="{y + 13}" fill="{INK}"{weight}>{spread.median:,.0f}</text>',
-    ]
+    figure = Figure(figsize=(9, 1.3 + 0.28 * len(drawn)), layout="constrained")
+    axes = figure.subplots()
+    for peer, label, spread in drawn:
+        whiskers = [[spread.median - spread.min], [spread.max - spread.median]]
+        bar = axes.barh(label, spread.median, xerr=whiskers, color=OURS_COLOUR if peer == OURS else PEER_COLOUR)
+        axes.bar_label(bar, fmt="{:,.0f}", padding=4)
+    axes.invert_yaxis()
+    axes.margins(x=0.12)
+    axes.xaxis.set_major_formatter("{x:,.0f}")
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.suptitle(TITLE)
+    figure.supxlabel(_foot(found), fontsize="small")
+    image = io.StringIO()
+    # Keep text as text, and leave out random IDs and the date, so that the same results give the same file.
+    with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "holdfast"}):
+        figure.savefig(image, format="svg", metadata={"Date": None})
+    return image.getvalue()
 
 
 def _foot(found: Comparison) -> str:
     machine = found.machine
     where = f"{machine.cores} cores of {machine.processor}, servers and clients on one machine"
-    return f"{where}; {found.repetitions} repetitions of {found.seconds:g} s, {found.at[:10]}"
+    runs = f"{found.repetitions} repetitions of {found.seconds:g} s, {found.at[:10]}"
+    return f"{where}; {runs}; Holdfast {found.servers.get(OURS, 'not measured')}"

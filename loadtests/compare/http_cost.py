@@ -11,17 +11,15 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import itertools
-import json
+import os
 import secrets
 import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,10 +35,12 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 import holdfast
-from holdfast.bench.processes import TICK_S, seconds_of
 from holdfast.cluster import ClusterError, LocalCluster
 from holdfast_router.http.connection import IDLE_S
-from loadtests.harness.clients.http_client import HttpConnection, head_of, post
+from loadtests.harness.clients.base import TTL_MS, TTL_S
+from loadtests.harness.clients.http_client import HttpCalls
+from loadtests.harness.cpu import CpuMeter
+from loadtests.harness.cycles import CycleLog, SdkLocks, TaskClient, lock_names, run_cycles
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import figure, numbers, table_of, whole
 
@@ -48,7 +48,6 @@ CONNECTIONS = (1, 16, 64)
 BATCHES = (1, 4)
 BATCH = 100
 WARM_UP_S = 0.5
-TTL_MS = 30_000
 WIDE = 240
 """Columns where nobody looks: no line of a table is to be broken in a file."""
 
@@ -124,105 +123,85 @@ class Target:
     nodes: list[int]
 
 
-Cycle = Callable[[str], Awaitable[int]]
-"""Takes and lets go of what has this prefix, for its own use alone; how many operations that was."""
+class AcquireAndRelease:
+    """A cycle of two requests."""
+
+    operations = 2
+
+    def __init__(self, http: HttpCalls) -> None:
+        self._http = http
+
+    async def acquire(self, name: str) -> Any:
+        return await self._http.acquire(name)
+
+    async def release(self, held: Any) -> None:
+        await self._http.release(held.name, held.token, held.lock_id)
 
 
-async def measured(what: str, at_once: int, cycles: Sequence[Cycle], target: Target, seconds: float) -> Measured:
-    """``cycles``: those that are gone round at the same time, each for itself."""
-    done = 0
-    run = secrets.token_hex(5)
+class AcquireOnly(AcquireAndRelease):
+    """A cycle of one request, for the bare endpoint."""
 
-    async def go_round(cycle: Cycle, number: int) -> None:
-        nonlocal done
-        for count in itertools.count():
-            operations = await cycle(f"http-cost/{run}/{number}/{count}")
-            done += operations
+    operations = 1
 
-    going = [asyncio.create_task(go_round(cycle, number)) for number, cycle in enumerate(cycles)]
+    async def release(self, held: Any) -> None:
+        """Do nothing, because the bare endpoint holds no locks."""
+
+
+class Batches(AcquireAndRelease):
+    """A cycle of two requests: a batch of acquires and a batch of their releases."""
+
+    operations = 2 * BATCH
+
+    async def acquire(self, name: str) -> Any:
+        return await self._batch([{"op": "acquire", "name": f"{name}/{at}", "ttl_ms": TTL_MS} for at in range(BATCH)])
+
+    async def release(self, held: Any) -> None:
+        await self._batch([{"op": "release", "lock_id": grant["lock_id"]} for grant in held])
+
+    async def _batch(self, operations: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        response = await self._http.post("/v1/batch", {"operations": operations})
+        return [each["result"] for each in response["results"]]
+
+
+async def measure(
+    what: str, clients: Sequence[TaskClient], operations: int, target: Target, seconds: float
+) -> Measured:
+    """Run one worker for each client. ``operations`` is the number of operations in a cycle."""
+    log, prefix = CycleLog(), f"http-cost/{secrets.token_hex(5)}"
+    workers = [
+        asyncio.create_task(run_cycles(client, number, lock_names(f"{prefix}/{number}"), log))
+        for number, client in enumerate(clients)
+    ]
     try:
         await asyncio.sleep(WARM_UP_S)
-        since, used, did = time.perf_counter(), _used_s(target), done
-        await asyncio.wait(going, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        took_s, ended, counted = time.perf_counter() - since, _used_s(target), done - did
+        since, meters = time.monotonic(), [CpuMeter(pids) for pids in (target.servers, target.nodes, [os.getpid()])]
+        await asyncio.wait(workers, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        until, used_s = time.monotonic(), [meter.seconds() for meter in meters]
     finally:
-        for task in going:
+        for task in workers:
             task.cancel()
-        results = await asyncio.gather(*going, return_exceptions=True)
+        results = await asyncio.gather(*workers, return_exceptions=True)
     for result in results:
         if isinstance(result, Exception):
             raise result
-    # What took less than a tick may have taken none: ratios need a number.
-    cost_us = (1e6 * max(after - before, TICK_S) / counted for after, before in zip(ended, used, strict=True))
-    return Measured(what, at_once, counted / took_s, *cost_us)
-
-
-def _used_s(target: Target) -> tuple[float, float, float]:
-    servers, nodes = seconds_of(target.servers), seconds_of(target.nodes)
-    assert servers is not None, "these processes are this machine's"
-    assert nodes is not None, "these processes are this machine's"
-    return servers, nodes, time.process_time()
-
-
-class HttpClient:
-    """One connection."""
-
-    def __init__(self, connection: HttpConnection, target: Target) -> None:
-        self._connection = connection
-        self._head = head_of(target.address[0], target.key)
-
-    async def one_by_one(self, name: str) -> int:
-        """An acquire and a release."""
-        granted = await self._post("/v1/acquire", {"name": name, "ttl_ms": TTL_MS})
-        await self._post("/v1/release", {"lock_id": granted["lock_id"]})
-        return 2
-
-    async def bare(self, name: str) -> int:
-        await self._post("/v1/acquire", {"name": name, "ttl_ms": TTL_MS})
-        return 1
-
-    async def batch(self, prefix: str) -> int:
-        """``BATCH`` acquires, and as many releases."""
-        acquires = [{"op": "acquire", "name": f"{prefix}/{at}", "ttl_ms": TTL_MS} for at in range(BATCH)]
-        granted = await self._batch(acquires)
-        await self._batch([{"op": "release", "lock_id": one["lock_id"]} for one in granted])
-        return 2 * BATCH
-
-    async def _batch(self, operations: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        answer = await self._post("/v1/batch", {"operations": operations})
-        return [one["result"] for one in answer["results"]]
-
-    async def _post(self, path: str, given: dict[str, Any]) -> Any:
-        status, answer = await self._connection.ask(post(path, self._head, json.dumps(given)))
-        if status != 200:
-            raise RuntimeError(f"{path} was answered with {status}: {answer.decode()}")
-        return json.loads(answer)
+    count = operations * len(log.between(since, until))
+    return Measured(what, len(clients), count / (until - since), *(1e6 * each / count for each in used_s))
 
 
 async def over_http(
-    what: str, connections: int, cycle: Callable[[HttpClient, str], Awaitable[int]], target: Target, seconds: float
+    what: str, connections: int, cycle: type[AcquireAndRelease], target: Target, seconds: float
 ) -> Measured:
-    loop = asyncio.get_running_loop()
-    opened = [(await loop.create_connection(HttpConnection, *target.address))[1] for _ in range(connections)]
-    clients = [HttpClient(connection, target) for connection in opened]
+    clients = [HttpCalls(target.address, target.key) for _ in range(connections)]
     try:
-        cycles = [partial(cycle, client) for client in clients]
-        return await measured(what, connections, cycles, target, seconds)
+        return await measure(what, [cycle(client) for client in clients], cycle.operations, target, seconds)
     finally:
-        for connection in opened:
-            connection.close()
+        for client in clients:
+            await client.close()
 
 
 async def through_sdk(url: str, at_once: int, target: Target, seconds: float) -> Measured:
     async with await holdfast.connect(url, target.key) as client:
-
-        async def cycle(name: str) -> int:
-            lock = client.lock(name, ttl=TTL_MS / 1000)
-            await lock.acquire()
-            await lock.release()
-            return 2
-
-        return await measured(SDK, at_once, [cycle] * at_once, target, seconds)
+        return await measure(SDK, [SdkLocks(client, TTL_S)] * at_once, 2, target, seconds)
 
 
 # The run.
@@ -246,11 +225,11 @@ async def repetition(cluster: LocalCluster, bare: Target, options: argparse.Name
     target = Target((host, int(port)), cluster.api_key, [router], list(pids.values()))
     found = []
     for connections in options.connections:
-        found.append(await over_http(BARE, connections, HttpClient.bare, bare, options.seconds))
-        found.append(await over_http(HTTP, connections, HttpClient.one_by_one, target, options.seconds))
+        found.append(await over_http(BARE, connections, AcquireOnly, bare, options.seconds))
+        found.append(await over_http(HTTP, connections, AcquireAndRelease, target, options.seconds))
         found.append(await through_sdk(cluster.url, connections, target, options.seconds))
     for connections in options.batches:
-        found.append(await over_http(BATCHED, connections, HttpClient.batch, target, options.seconds))
+        found.append(await over_http(BATCHED, connections, Batches, target, options.seconds))
         found.append(await through_sdk(cluster.url, connections * BATCH, target, options.seconds))
     return found
 

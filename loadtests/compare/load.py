@@ -8,88 +8,50 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import mmap
 import multiprocessing
 import os
 import select
 import sys
 import threading
-import time
-from array import array
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from typing import Any
 
 import msgspec
 import uvloop
 
-from .clients import ClientModule, TaskClient, ThreadClient, module_of
+from loadtests.harness.cycles import CycleLog, lock_names, run_cycles, run_cycles_blocking
+
+from .clients import ClientModule, module_of
 from .messages import Mode, Part, Seen
 from .two_clients import hand_offs, prove
 
-PAUSE_AFTER_ERROR_S = 0.02
+
+def names_of(part: Part, worker: int) -> Iterator[str]:
+    return lock_names(f"{part.run}/{worker}", part.names_each)
 
 
-class Record:
-    """Of all workers of this process: whose cycle ended when, and how long its acquire and the whole of it took."""
-
-    def __init__(self, part: Part) -> None:
-        self.part = part
-        self.stopping: bool | Asked | Flag = False
-        self.workers = array("I")
-        self.ended = array("d")
-        self.acquires = array("d")
-        self.cycles = array("d")
-        self.errors: Counter[str] = Counter()
-
-    def names(self, number: int) -> Callable[[int], str]:
-        prefix, each = f"{self.part.run}/{number}", self.part.names_each
-        return (lambda count: f"{prefix}/{count % each}") if each else (lambda count: f"{prefix}/{count}")
-
-    def seen(self, since: float, until: float) -> Seen:
-        # Threads append the four one after the other, and may be between two of them.
-        rows = list(zip(self.workers, self.ended, self.acquires, self.cycles, strict=False))
-        rows = [row for row in rows if since <= row[1] < until]
-        granted: dict[int, list[float]] = {}
-        for worker, ended, acquire, cycle in rows:
-            granted.setdefault(worker, []).append(ended - cycle + acquire)
-        acquires, cycles = sorted(row[2] for row in rows), sorted(row[3] for row in rows)
-        return Seen(acquires, cycles, list(granted.values()), errors=dict(self.errors))
-
-
-async def work(client: TaskClient, number: int, record: Record, errors: tuple[type[Exception], ...]) -> None:
-    clock, name_of = time.monotonic, record.names(number)
-    workers = record.workers.append
-    ended, acquires, cycles = record.ended.append, record.acquires.append, record.cycles.append
-    count = 0
-    while not record.stopping:
-        count += 1
-        try:
-            began = clock()
-            held = await client.acquire(name_of(count))
-            acquired = clock()
-            await client.release(held)
-            now = clock()
-        except errors as error:
-            record.errors[type(error).__name__] += 1
-            await asyncio.sleep(PAUSE_AFTER_ERROR_S)
-        else:
-            workers(number)
-            ended(now)
-            acquires(acquired - began)
-            cycles(now - began)
+def timings_of(log: CycleLog, since: float, until: float) -> Seen:
+    cycles = log.between(since, until)
+    granted: dict[int, list[float]] = {}
+    for cycle in cycles:
+        granted.setdefault(cycle.worker, []).append(cycle.ended - cycle.cycle_s + cycle.acquire_s)
+    acquires_s, cycles_s = sorted(each.acquire_s for each in cycles), sorted(each.cycle_s for each in cycles)
+    return Seen(acquires_s, cycles_s, list(granted.values()), errors=dict(log.errors))
 
 
 async def run_tasks(module: ClientModule, part: Part) -> Seen:
     each = -(-part.workers // part.clients)
     clients = [await module.connect(part.target, each) for _ in range(part.clients)]
-    record = Record(part)
+    log = CycleLog()
     window = asyncio.get_running_loop().run_in_executor(None, read_window)
     print("ready", flush=True)
     tasks = [
-        asyncio.create_task(work(clients[number % part.clients], part.first_worker + number, record, module.ERRORS))
-        for number in range(part.workers)
+        asyncio.create_task(run_cycles(client, worker, names_of(part, worker), log, module.ERRORS))
+        for worker, client in zip(part.worker_numbers, itertools.cycle(clients))
     ]
     # A worker ends only by an error that its peer's clients do not know: then there is nothing to measure.
     everything: set[asyncio.Future[Any]] = {window, *tasks}
@@ -98,54 +60,31 @@ async def run_tasks(module: ClientModule, part: Part) -> Seen:
         if task.done():
             task.result()
     # Clients of some libraries swallow being cancelled, and look at this next.
-    record.stopping = True
+    log.stopping = True
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-    return record.seen(*window.result())
-
-
-def work_in_thread(client: ThreadClient, number: int, record: Record, errors: tuple[type[Exception], ...]) -> None:
-    clock, name_of, hold_s = time.monotonic, record.names(number), record.part.hold_s
-    count = 0
-    while not record.stopping:
-        count += 1
-        try:
-            began = clock()
-            held = client.acquire(name_of(count))
-            acquired = clock()
-            if hold_s:
-                time.sleep(hold_s)
-            client.release(held)
-            now = clock()
-        except errors as error:
-            record.errors[type(error).__name__] += 1
-            time.sleep(PAUSE_AFTER_ERROR_S)
-        else:
-            record.workers.append(number)
-            record.ended.append(now)
-            record.acquires.append(acquired - began)
-            record.cycles.append(now - began)
+    return timings_of(log, *window.result())
 
 
 def run_threads(module: ClientModule, part: Part) -> Seen:
     each = -(-part.workers // part.clients)
     clients: list[Any] = [module.connect(part.target, each) for _ in range(part.clients)]
-    record = Record(part)
-    for number in range(part.workers):
-        arguments = (clients[number % part.clients], part.first_worker + number, record, module.ERRORS)
-        threading.Thread(target=work_in_thread, args=arguments, daemon=True).start()
+    log = CycleLog()
+    for worker, client in zip(part.worker_numbers, itertools.cycle(clients)):
+        arguments = (client, worker, names_of(part, worker), log, module.ERRORS, part.hold_s)
+        threading.Thread(target=run_cycles_blocking, args=arguments, daemon=True).start()
     print("ready", flush=True)
-    return record.seen(*read_window())
+    return timings_of(log, *read_window())
 
 
 def run_alone(module: ClientModule, part: Part) -> Seen:
     """The one caller is the main thread, and there is no other, as in most programs."""
-    client, record = module.connect(part.target, 1), Record(part)
+    client, worker, log = module.connect(part.target, 1), part.first_worker, CycleLog()
     print("ready", flush=True)
-    record.stopping = Asked()
-    work_in_thread(client, part.first_worker, record, module.ERRORS)
-    return record.seen(*read_window())
+    log.stopping = Asked()
+    run_cycles_blocking(client, worker, names_of(part, worker), log, module.ERRORS, part.hold_s)
+    return timings_of(log, *read_window())
 
 
 class Asked:
@@ -172,29 +111,28 @@ class Flag:
         return self._memory[0] == 1
 
 
-def work_in_child(module: ClientModule, number: int, record: Record, parent: Connection) -> None:
-    client = module.connect(record.part.target, 1)
-    name_of = record.names(number)
+def work_in_child(module: ClientModule, part: Part, worker: int, log: CycleLog, parent: Connection) -> None:
+    client = module.connect(part.target, 1)
     # Names have come back before anything counts, however slow the service and short the warm-up.
-    for count in range(2 * record.part.names_each):
-        client.release(client.acquire(name_of(count)))
+    for name in itertools.islice(names_of(part, worker), 2 * part.names_each):
+        client.release(client.acquire(name))
     parent.send(None)
     parent.recv()  # all are connected: under load that would take long
-    work_in_thread(client, number, record, module.ERRORS)
-    parent.send(record.seen(*parent.recv()))
+    run_cycles_blocking(client, worker, names_of(part, worker), log, module.ERRORS, part.hold_s)
+    parent.send(timings_of(log, *parent.recv()))
     os._exit(0)
 
 
 def run_forked(module: ClientModule, part: Part) -> Seen:
     """As a web server starts its workers. Importing the library in each would take longer than the measurement."""
-    context, record = multiprocessing.get_context("fork"), Record(part)
-    stopping = record.stopping = Flag()
+    context, log = multiprocessing.get_context("fork"), CycleLog()
+    stopping = log.stopping = Flag()
     gc.freeze()  # or each child copies all pages at its first full collection
     children = []
     for number in range(part.workers):
         ours, theirs = context.Pipe()
         with theirs:
-            context.Process(target=work_in_child, args=(module, number, record, theirs), daemon=True).start()
+            context.Process(target=work_in_child, args=(module, part, number, log, theirs), daemon=True).start()
         children.append(ours)
     for child in children:
         child.recv()

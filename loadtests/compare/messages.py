@@ -40,6 +40,10 @@ class Part(msgspec.Struct, frozen=True):
     hold_s: float = 0.0
     seconds: float = 0.0
 
+    @property
+    def worker_numbers(self) -> range:
+        return range(self.first_worker, self.first_worker + self.workers)
+
 
 class Seen(msgspec.Struct):
     """Times in seconds: of the cycles that ended within the window (sorted), of hand-offs. ``granted``: of each worker

@@ -7,7 +7,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from .clients import ClientModule, InThreads, Refused, TaskClient
+from loadtests.harness.cycles import TaskClient
+
+from .clients import ClientModule, InThreads, Refused
 from .messages import Part, Seen
 
 EXCLUDED_S = 0.3

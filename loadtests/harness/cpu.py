@@ -1,13 +1,43 @@
-"""Processor time of other processes, to the nanosecond: ticks are too coarse for those that do little."""
+"""Read the CPU time of processes in nanoseconds. Clock ticks are too coarse for processes that do little."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 
 _SCHEDULER_CLOCK = 2
 
 
 def cpu_s(pid: int) -> float:
-    """Of all its threads, without its children. Linux only. Raises OSError when there is no such process."""
-    # What clock_getcpuclockid(3) returns, which Python does not offer.
+    """Return the CPU seconds of all threads of a process, without its children.
+
+    Only Linux supports this. Raises OSError if the process does not exist.
+    """
+    # This is the clock ID that clock_getcpuclockid(3) returns. Python does not expose that function.
     return time.clock_gettime(~pid << 3 | _SCHEDULER_CLOCK)
+
+
+class CpuMeter:
+    """The CPU time that a set of processes has used since the meter was created."""
+
+    def __init__(self, pids: Iterable[int]) -> None:
+        self._started = time.monotonic()
+        self._before = _read(pids)
+
+    def seconds(self) -> float:
+        """Return the CPU seconds used so far. Processes that have exited are not counted."""
+        return sum(used - self._before[pid] for pid, used in _read(self._before).items())
+
+    def cores(self) -> float:
+        """Return the mean number of cores that the processes have kept busy."""
+        return self.seconds() / (time.monotonic() - self._started)
+
+
+def _read(pids: Iterable[int]) -> dict[int, float]:
+    used = {}
+    for pid in pids:
+        try:
+            used[pid] = cpu_s(pid)
+        except OSError:
+            pass  # The process has exited, as PostgreSQL's autovacuum workers do.
+    return used

@@ -7,7 +7,7 @@ import gc
 import multiprocessing
 import os
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from multiprocessing.connection import Connection
 from typing import Any, Self
@@ -16,14 +16,15 @@ import uvloop
 
 import holdfast
 from holdfast.cluster import LocalCluster
-from loadtests.recipes.report import RunFailed
-
-from .cpu import cpu_s
 
 ANSWER_TIMEOUT_S = 60.0
 
 Connect = Callable[[AsyncExitStack, range], Awaitable[list[Any]]]
 """Makes the workers of one process, given their numbers."""
+
+
+class RunFailed(Exception):
+    """The measurement could not be carried out to its end."""
 
 
 class Child:
@@ -117,30 +118,6 @@ async def _serve(pipe: Connection, connect: Connect, numbers: range) -> None:
         pipe.send([])
         while True:
             pipe.send(await (await started.get()))
-
-
-class CpuMeter:
-    """Processor time of some processes, from now on."""
-
-    def __init__(self, pids: Iterable[int]) -> None:
-        self._before = _read_cpu(pids)
-
-    @classmethod
-    def of_all(cls, cluster: LocalCluster, workers: Workers) -> Self:
-        return cls([*cluster.pids.values(), *workers.pids])
-
-    def seconds(self) -> float:
-        return sum(used - self._before[pid] for pid, used in _read_cpu(self._before).items())
-
-
-def _read_cpu(pids: Iterable[int]) -> dict[int, float]:
-    used = {}
-    for pid in pids:
-        try:
-            used[pid] = cpu_s(pid)
-        except OSError:
-            pass  # PostgreSQL's autovacuum workers come and go
-    return used
 
 
 async def client_each(cluster: LocalCluster, stack: AsyncExitStack, numbers: range) -> list[holdfast.Client]:

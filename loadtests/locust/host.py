@@ -18,14 +18,12 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
-import grpc
 import msgspec
 
-from holdfast.errors import HoldfastError
 from loadtests.harness.clients import grpc_client, sdk_client
+from loadtests.harness.clients.base import NotDone
 
 from .host_messages import CLOSE, HEAD, OPEN, Ask, Told, framed
-from .operations import NotDone
 
 Calls = sdk_client.SdkCalls | grpc_client.GrpcCalls
 
@@ -53,7 +51,7 @@ class Host:
             value = await self._carry_out(ask)
         except Exception as error:  # noqa: BLE001 - whatever it is, the user that waits for it counts it
             took_ms = 1000 * (time.perf_counter() - began)
-            why = _explained(error)
+            why = error if isinstance(error, NotDone) else NotDone("load-test-error", repr(error))
             told = Told(ask.number, took_ms, None, why.code, str(why), why.retry_after_ms)
         else:
             told = Told(ask.number, 1000 * (time.perf_counter() - began), value)
@@ -72,14 +70,6 @@ class Host:
 
 async def _opened(through: str, address: str, api_key: str) -> Calls:
     return await (sdk_client.opened if through == "sdk" else grpc_client.opened)(address, api_key)
-
-
-def _explained(error: Exception) -> NotDone:
-    if isinstance(error, HoldfastError):
-        return sdk_client.explained(error)
-    if isinstance(error, grpc.aio.AioRpcError):
-        return grpc_client.explained(error)
-    return NotDone("load-test-error", repr(error))
 
 
 async def _serve(descriptor: int) -> None:

@@ -16,8 +16,9 @@ from gevent.lock import BoundedSemaphore
 from gevent.queue import Queue
 from locust import User
 
+from loadtests.harness.clients.base import NotDone
+
 from .host_messages import CLOSE, HEAD, OPEN, Ask, Told, framed
-from .operations import NotDone
 from .user import Customer
 
 ROOT: Final = Path(__file__).parents[2]

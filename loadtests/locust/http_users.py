@@ -10,11 +10,9 @@ from urllib.parse import quote
 import msgspec
 from locust import FastHttpUser
 
-from .operations import TTL_S, Grant, NotDone, Outcome
-from .user import Customer
+from loadtests.harness.clients.base import LISTED_MAX, TTL_MS, Grant, NotDone, Outcome
 
-TTL_MS: Final = int(1000 * TTL_S)
-LISTED_MAX: Final = 100
+from .user import Customer
 
 Request = tuple[str, str, dict[str, Any] | None]
 

@@ -17,12 +17,12 @@ from locust.argument_parser import LocustArgumentParser
 from locust.env import Environment
 from locust.runners import MasterRunner, WorkerRunner
 
+from loadtests.harness.clients.base import Outcome
 from loadtests.locust import scenarios
 from loadtests.locust.catalogue import SCENARIOS, user_class
 from loadtests.locust.figures import Figures
 from loadtests.locust.hosted_users import GrpcUser, SdkUser
 from loadtests.locust.http_users import HttpUser
-from loadtests.locust.operations import Outcome
 from loadtests.locust.plans import Turn
 from loadtests.locust.shapes import SHAPES, PlannedShape
 from loadtests.locust.tenants import Administration, Made

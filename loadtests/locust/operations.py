@@ -2,64 +2,19 @@
 
 from __future__ import annotations
 
-import enum
 import random
 import time
 from typing import Any, Final
 
 import msgspec
 
+from loadtests.harness.clients.base import Grant, NotDone, Outcome
+
 from .witness import Witness
 
-TTL_S: Final = 30.0
 RELEASE_ATTEMPTS: Final = 5
 REST_AFTER_FAILURE_S: Final = 0.1
 JITTER: Final = 0.25
-
-TOO_MUCH: Final = frozenset({"throttled", "quota-exceeded"})
-"""Refused with 429: the tenant has used up what is its own."""
-NOT_NOW: Final = frozenset({"overloaded", "unavailable", "rejected"})
-"""Refused with 503: the service cannot at the moment, and did nothing."""
-BUSY: Final = frozenset({"lock-timeout"})
-
-
-class Outcome(enum.StrEnum):
-    DONE = "done"
-    BUSY = "busy"
-    """Others held the lock for as long as the user would wait: an answer like any other."""
-    TOO_MUCH = "refused 429"
-    NOT_NOW = "refused 503"
-    FAILED = "failed"
-
-
-class NotDone(Exception):
-    """``code`` is the service's stable code of an error, the same whatever way it came."""
-
-    def __init__(self, code: str, text: str = "", retry_after_ms: int = 0) -> None:
-        super().__init__(f"{code}: {text}" if text else code)
-        self.code = code
-        self.retry_after_ms = retry_after_ms
-
-    @property
-    def outcome(self) -> Outcome:
-        if self.code in BUSY:
-            return Outcome.BUSY
-        if self.code in TOO_MUCH:
-            return Outcome.TOO_MUCH
-        return Outcome.NOT_NOW if self.code in NOT_NOW else Outcome.FAILED
-
-    @property
-    def refused(self) -> bool:
-        return self.outcome in (Outcome.TOO_MUCH, Outcome.NOT_NOW)
-
-
-class Grant(msgspec.Struct, frozen=True):
-    name: str
-    token: int
-    lock_id: str
-    until_s: float
-    """Until when it was believed held at the time of the grant, of CLOCK_MONOTONIC, which all processes of a machine
-    share."""
 
 
 class Vocabulary:

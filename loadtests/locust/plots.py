@@ -10,8 +10,9 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+from loadtests.harness.clients.base import Outcome
+
 from .figures import Figures
-from .operations import Outcome
 from .timeline import Cell, together
 
 QUANTILES = {0.5: "p50", 0.99: "p99"}

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import msgspec
 
+from loadtests.harness.clients.base import Outcome
+
 from . import plots, verdict
 from .figures import Figures
-from .operations import Outcome
 from .timeline import Cell
 from .verdict import Bounds, Step
 

@@ -7,7 +7,8 @@ import random
 import time
 from typing import ClassVar, Final
 
-from .operations import Grant, NotDone, Outcome
+from loadtests.harness.clients.base import Grant, NotDone, Outcome
+
 from .user import Customer
 from .zipf import Zipf
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from .operations import Outcome
+from loadtests.harness.clients.base import Outcome
 
 GROWTH = 1.02
 """From one bucket of times to the next: what a quantile can be off by."""

@@ -11,7 +11,9 @@ from typing import Any, ClassVar
 from locust import constant_pacing
 from locust.env import Environment
 
-from .operations import NotDone, Outcome, Vocabulary
+from loadtests.harness.clients.base import NotDone, Outcome
+
+from .operations import Vocabulary
 from .witness import Witness
 
 

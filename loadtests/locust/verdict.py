@@ -8,9 +8,10 @@ from typing import Final
 
 import msgspec
 
+from loadtests.harness.clients.base import Outcome
+
 from .cpu_monitor import OTHERS
 from .figures import Figures
-from .operations import Outcome
 from .plans import RAMP_S
 from .timeline import Cell, Row, together
 

@@ -12,10 +12,11 @@ from types import ModuleType
 from rich.console import Console
 
 from holdfast.cluster import LocalCluster, Shape
+from loadtests.harness.workers import RunFailed
 from tests.chaos.cluster import ChaosCluster
 
 from . import claims, leader, lock_sets, once, tree
-from .report import Report, RunFailed
+from .report import Report
 
 WIDE = 200
 BROKEN_SHOWN = 20

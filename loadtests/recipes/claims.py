@@ -22,11 +22,12 @@ import uvloop
 import holdfast
 from holdfast.cluster import LocalCluster
 from loadtests.compare.peers.postgresql import PostgreSQL
+from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import figure, span
-from loadtests.harness.workers import ANSWER_TIMEOUT_S, CpuMeter, Workers, client_each, connect_to
+from loadtests.harness.workers import ANSWER_TIMEOUT_S, RunFailed, Workers, client_each, connect_to
 
-from .report import Report, RunFailed
+from .report import Report
 
 NEXT_ORDER = "SELECT id FROM orders ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 OPEN, BEGUN, FINISHED = b"o", b"b", b"f"

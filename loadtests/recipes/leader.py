@@ -14,9 +14,9 @@ from typing import NamedTuple
 import uvloop
 
 from holdfast.cluster import LocalCluster
-from loadtests.harness.workers import ANSWER_TIMEOUT_S, Child, connect_to
+from loadtests.harness.workers import ANSWER_TIMEOUT_S, Child, RunFailed, connect_to
 
-from .report import LATENCY_COLUMNS, Report, RunFailed, latencies
+from .report import LATENCY_COLUMNS, Report, latencies
 
 ELECTION = "scheduler"
 CANDIDATES = 3

@@ -18,9 +18,10 @@ import uvloop
 
 import holdfast
 from holdfast.cluster import LocalCluster
-from loadtests.harness.workers import CpuMeter, Workers, client_each, connect_to
+from loadtests.harness.cpu import CpuMeter
+from loadtests.harness.workers import RunFailed, Workers, client_each, connect_to
 
-from .report import LATENCY_COLUMNS, Report, RunFailed, latencies
+from .report import LATENCY_COLUMNS, Report, latencies
 
 NAMES = 5
 GROUPS = 3
@@ -120,7 +121,8 @@ def measure(cluster: LocalCluster, clients: int, processes: int, pools: Sequence
             totals = {method: Totals([[] for _ in range(clients)]) for method in TITLES}
             # lock_all runs without a break, which would free a starving client.
             for method, part_s in ((by_hand, seconds / 2), (lock_all, seconds), (by_hand, seconds / 2)):
-                total, cpu, began_s = totals[method], CpuMeter.of_all(cluster, workers), time.monotonic()
+                total, began_s = totals[method], time.monotonic()
+                cpu = CpuMeter([*cluster.pids.values(), *workers.pids])
                 workers.start(_cycle, method, pool, part_s)
                 for grants, more in zip(total.by_client, workers.results(part_s), strict=True):
                     grants += more

@@ -13,11 +13,12 @@ from contextlib import ExitStack
 import msgspec
 
 from holdfast.cluster import ServerProcess
+from loadtests.harness.workers import RunFailed
 from tests.chaos.cluster import ChaosCluster, libfaketime
 
 from . import once_host
 from .once_host import JOB_S, JOBS, TRY_LOCK, Plan, Run
-from .report import Report, RunFailed
+from .report import Report
 
 INTERFACES = ("threads", "asyncio", "threads", "asyncio", "threads", "command")
 """From the slowest clock to the fastest. The command needs its lead: it starts Python for each call."""

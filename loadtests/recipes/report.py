@@ -13,10 +13,6 @@ from loadtests.harness.tables import numbers, table_of
 LATENCY_COLUMNS = ("p50 ms", "p99 ms", "max ms")
 
 
-class RunFailed(Exception):
-    """The measurement could not be carried out to its end."""
-
-
 @dataclass
 class Report:
     tables: list[Table] = field(default_factory=list)

@@ -13,7 +13,8 @@ import uvloop
 import holdfast
 from holdfast.cluster import LocalCluster
 from holdfast.protocol.names import folders_of
-from loadtests.harness.workers import CpuMeter, connect_to
+from loadtests.harness.cpu import CpuMeter
+from loadtests.harness.workers import connect_to
 
 from .report import LATENCY_COLUMNS, Report, latencies
 

@@ -12,7 +12,7 @@ import msgspec
 
 import holdfast.sync
 from holdfast.cluster import LocalCluster
-from loadtests.harness.cpu import cpu_s
+from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.spread import Spread
 
@@ -94,10 +94,9 @@ class _Holder:
 
 def _percent(parts: Mapping[str, Sequence[int]], settle_s: float, seconds: float) -> dict[str, float]:
     time.sleep(settle_s)
-    began, before = time.monotonic(), {part: sum(map(cpu_s, pids)) for part, pids in parts.items()}
+    meters = {part: CpuMeter(pids) for part, pids in parts.items()}
     time.sleep(seconds)
-    took_s = time.monotonic() - began
-    return {part: round(100 * (sum(map(cpu_s, pids)) - before[part]) / took_s, 3) for part, pids in parts.items()}
+    return {part: round(100 * meter.cores(), 3) for part, meter in meters.items()}
 
 
 def _next_ms(client: holdfast.sync.Client, url: str, api_key: str, name: str, ttl_s: float) -> float:

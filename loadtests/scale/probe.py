@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import threading
 import time
-from array import array
 from types import TracebackType
 from typing import Self
 
@@ -16,8 +15,10 @@ import uvloop
 import holdfast
 from holdfast.bench.report import Quantiles, quantiles
 from holdfast.cluster import LocalCluster
+from loadtests.harness.cycles import CycleLog, SdkLocks, lock_names, run_cycles
 
 NAMES_EACH = 1000
+TTL_S = 60.0
 PATIENCE_S = 30.0
 
 
@@ -40,9 +41,7 @@ class Probe:
         self._workers = workers
         self._metadata = bytes(metadata)
         self._name = name
-        self._ended = array("d")
-        self._took = array("d")
-        self._over = threading.Event()
+        self._log = CycleLog()
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -51,7 +50,7 @@ class Probe:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._over.set()
+        self._log.stopping = True
         self._thread.join()
         # What failed has measured nothing since: then the whole has failed.
         if self._error is not None and error is None:
@@ -65,27 +64,20 @@ class Probe:
 
     async def _cycles(self) -> None:
         async with holdfast.connect(self._cluster.url, self._cluster.api_key, timeout=PATIENCE_S) as client:
-            await asyncio.gather(*(self._cycle(client, number) for number in range(self._workers)))
-
-    async def _cycle(self, client: holdfast.Client, number: int) -> None:
-        count = 0
-        while not self._over.is_set():
-            name = f"{self._name}/{number}/{count % NAMES_EACH}"
-            began = time.monotonic()
-            async with client.lock(name, ttl=60, metadata=self._metadata):
-                pass
-            now = time.monotonic()
-            self._ended.append(now)
-            self._took.append(now - began)
-            count += 1
+            locks = SdkLocks(client, TTL_S, self._metadata)
+            await asyncio.gather(
+                *(
+                    run_cycles(locks, worker, lock_names(f"{self._name}/{worker}", NAMES_EACH), self._log)
+                    for worker in range(self._workers)
+                )
+            )
 
     def look(self, since: float, until: float) -> Look:
         """At the cycles that ended between two moments of CLOCK_MONOTONIC that have passed."""
-        # The thread may be between its two notes of a cycle.
-        seen = [(at, took) for at, took in zip(self._ended[:], self._took[:], strict=False) if since <= at < until]
-        moments = [since, *(at for at, _ in seen), until]
+        cycles = self._log.between(since, until)
+        moments = [since, *(cycle.ended for cycle in cycles), until]
         pause_s = max(after - before for before, after in itertools.pairwise(moments))
-        return Look(len(seen), quantiles(sorted(took for _, took in seen)), round(1000 * pause_s, 1))
+        return Look(len(cycles), quantiles(sorted(cycle.cycle_s for cycle in cycles)), round(1000 * pause_s, 1))
 
     def watch(self, seconds: float) -> Look:
         """At the next ``seconds``."""

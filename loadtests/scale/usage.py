@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterable
 
 import msgspec
 import psutil
 
-from holdfast.bench.processes import seconds_of
 from holdfast.cluster import LocalCluster
+from loadtests.harness.cpu import CpuMeter
 
 
 class Cores(msgspec.Struct, frozen=True):
@@ -29,22 +28,15 @@ class Usage:
     """Of a cluster's processes and of ``clients`` (process ids), from when it was made."""
 
     def __init__(self, cluster: LocalCluster, clients: Iterable[int] = ()) -> None:
-        pids = cluster.pids
-        self._parts = [list(clients), [pids["router"]], [pid for name, pid in pids.items() if name != "router"]]
-        self._began = time.monotonic()
-        self._before = self._seconds()
-
-    def _seconds(self) -> list[float]:
-        return [used if (used := seconds_of(part)) is not None else 0.0 for part in self._parts]
+        nodes = [node.pid for node in cluster.nodes.values()]
+        self._meters = [CpuMeter(pids) for pids in (clients, [cluster.router.pid], nodes)]
 
     def cores(self) -> Cores:
-        took = time.monotonic() - self._began
-        return Cores(*(round((now - then) / took, 4) for now, then in zip(self._seconds(), self._before, strict=True)))
+        return Cores(*(round(meter.cores(), 4) for meter in self._meters))
 
     def us_per(self, count: int) -> float:
         """Processor microseconds of all of them for each of ``count`` things that were done meanwhile."""
-        used = sum(self._seconds()) - sum(self._before)
-        return round(1e6 * used / count, 1) if count else 0.0
+        return round(1e6 * sum(meter.seconds() for meter in self._meters) / count, 1) if count else 0.0
 
 
 def memory_mib(cluster: LocalCluster) -> dict[str, float]:

@@ -21,8 +21,7 @@ import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster
 from loadtests.harness.tables import numbers, table_of
-from loadtests.harness.workers import Child
-from loadtests.recipes.report import RunFailed
+from loadtests.harness.workers import Child, RunFailed
 
 from .loads import FREE, LOADS, Tenant
 

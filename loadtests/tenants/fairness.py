@@ -22,7 +22,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, cast
 
@@ -31,10 +31,13 @@ import uvloop
 
 import holdfast.admin
 from holdfast.cluster import LocalCluster
+from loadtests.harness.clients import grpc_client, sdk_client
+from loadtests.harness.clients.base import LockClient
+from loadtests.harness.clients.http_client import HttpCalls
 
-from .client_line import FrontLine, GrpcLine, HttpLine, SdkLine
+from .client_line import FrontLine
 from .frame_line import Line, Tally
-from .holders import FrameHolder, Holder, Holds
+from .holders import FrameHolder, Holder
 from .sinks import SINKS
 
 PATIENCE_S = 1.0
@@ -53,32 +56,28 @@ class Way:
     quota: int
     """Operations a second that the second tenant may; it asks to acquire ``TIMES`` as many."""
     flood_size: int
-    line: Callable[[int, int], Line | FrontLine]
-    """Made from its number and its size."""
-    holder: Callable[[int], Holds]
-    """Made from its tenant."""
-    first: Callable[[], FrontLine] | None = None
-    """A line of the first tenant, where it is another."""
 
 
-def _nothing(line: object) -> None:
-    """Whatever becomes of a cycle, the next begins when it is due."""
+WAYS = {"frames": Way(100, 8), "http": Way(5, 1), "grpc": Way(5, 1), "sdk": Way(100, 8)}
 
 
-def _frame_line(number: int, size: int) -> Line:
-    return Line(number, size, PATIENCE_S, _nothing)
+async def connect(through: str, address: tuple[str, int], key: str, tenant: int) -> LockClient:
+    """Open a load client with a connection of its own."""
+    host, port = address
+    if through == "http":
+        return HttpCalls(address, key)
+    if through == "grpc":
+        return await grpc_client.opened(f"{host}:{port}", key)
+    if through == "sdk":
+        return await sdk_client.opened(f"holdfast://{host}:{port}", key)
+    client = FrameHolder(tenant)
+    await client.open(address, key)
+    return client
 
 
-WAYS = {
-    "frames": Way(100, 8, _frame_line, FrameHolder),
-    "http": Way(
-        5, 1, lambda number, size: HttpLine(PATIENCE_S, _nothing), lambda tenant: HttpLine(PATIENCE_S, _nothing)
-    ),
-    "grpc": Way(
-        5, 1, lambda number, size: GrpcLine(PATIENCE_S, _nothing), lambda tenant: GrpcLine(PATIENCE_S, _nothing)
-    ),
-    "sdk": Way(100, 8, _frame_line, FrameHolder, lambda: SdkLine(PATIENCE_S, _nothing)),
-}
+def without_sdk(through: str) -> str:
+    """Return the interface for floods and holders. They avoid the SDK, because its retries would hide rejections."""
+    return "frames" if through == "sdk" else through
 
 
 async def pace(lines: Sequence[Line | FrontLine], rate: float, seconds: float, *, obeys: bool = False) -> Tally:
@@ -99,21 +98,23 @@ async def pace(lines: Sequence[Line | FrontLine], rate: float, seconds: float, *
     return tally
 
 
-async def opened(
-    way: Way, address: tuple[str, int], key: str, tenant: int, count: int, size: int, *, first: bool = False
+async def open_lines(
+    through: str, address: tuple[str, int], key: str, tenant: int, count: int, size: int
 ) -> Sequence[Line | FrontLine]:
-    lines = [way.first() if first and way.first else way.line(number, size) for number in range(count)]
+    if through != "frames":
+        return [FrontLine(await connect(through, address, key, tenant), PATIENCE_S) for _ in range(count)]
+    lines = [Line(number, size, PATIENCE_S, lambda line: None) for number in range(count)]
     for line in lines:
         await line.open(address, key)
-        if isinstance(line, Line):
-            line.place(tenant)
+        line.place(tenant)
     return lines
 
 
-async def flood(way: Way, target: list[str], seconds: float, *, obeys: bool) -> None:
+async def flood(through: str, target: list[str], seconds: float, *, obeys: bool) -> None:
     """The second tenant, in a process of its own."""
     host, port, key, tenant = target
-    lines = await opened(way, (host, int(port)), key, int(tenant), SECOND_LINES, way.flood_size)
+    way = WAYS[through]
+    lines = await open_lines(without_sdk(through), (host, int(port)), key, int(tenant), SECOND_LINES, way.flood_size)
     print("ready", flush=True)
     tally = await pace(lines, TIMES * way.quota / way.flood_size, seconds, obeys=obeys)
     await asyncio.sleep(2 * PATIENCE_S)
@@ -188,10 +189,11 @@ async def measure(cluster: LocalCluster, options: Options) -> dict[str, object]:
     host, _, port = at.get(options.through, "{}:{}".format(*cluster.address)).rpartition(":")
     await asyncio.sleep(SETTLE_S)  # until the router has heard of both
     address = host, int(port)
-    first = await opened(way, address, one.api_key, one.tenant.number, FIRST_LINES, 1, first=True)
-    holders = {"first": Holder(way.holder(one.tenant.number)), "second": Holder(way.holder(two.tenant.number))}
-    for holder, made in zip(holders.values(), (one, two), strict=True):
-        await holder.begin(address, made.api_key)
+    first = await open_lines(options.through, address, one.api_key, one.tenant.number, FIRST_LINES, 1)
+    holders = {}
+    for name, made in (("first", one), ("second", two)):
+        holders[name] = Holder(await connect(without_sdk(options.through), address, made.api_key, made.tenant.number))
+        await holders[name].begin()
     at_cluster = [host, port, two.api_key, str(two.tenant.number)]
     with child("--sink", "--through", options.through) as process:
         at_sink = ["127.0.0.1", next_line(process).strip(), "none", "1"]
@@ -248,9 +250,9 @@ def main() -> None:
     parser.add_argument("--sink", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args(namespace=Options())
     if options.sink:
-        uvloop.run(SINKS[options.through]())
+        uvloop.run(SINKS[without_sdk(options.through)]())
     elif options.flood:
-        uvloop.run(flood(WAYS[options.through], options.flood, options.seconds, obeys=options.obeys))
+        uvloop.run(flood(options.through, options.flood, options.seconds, obeys=options.obeys))
     else:
         with LocalCluster() as cluster:
             print(json.dumps(uvloop.run(measure(cluster, options)), indent=1))

@@ -9,7 +9,6 @@ import asyncio
 import secrets
 import time
 from dataclasses import dataclass, field
-from typing import Any, Protocol
 
 import msgspec
 
@@ -19,20 +18,12 @@ from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Request, Role, decode_refusal, decode_table
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.stream import Connection
+from loadtests.harness.clients.base import Grant, LockClient, NotDone
 
-from .client_line import Refused
 from .frame_line import TTL_MS
 
 RENEW_EVERY_S = 0.5
 PATIENCE_MS = 5_000
-
-
-class Holds(Protocol):
-    """A way in which a lock is held. All raise :class:`Refused`."""
-
-    async def open(self, address: tuple[str, int], key: str) -> None: ...
-    async def acquire(self, name: str) -> Any: ...
-    async def renew(self, grant: Any) -> None: ...
 
 
 class FrameHolder:
@@ -53,27 +44,31 @@ class FrameHolder:
         self._connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key=key, agent="loadtest")))
         await asyncio.wait_for(asyncio.shield(self._groups), PATIENCE_MS / 1000)
 
-    async def acquire(self, name: str) -> tuple[str, int]:
+    async def acquire(self, name: str) -> Grant:
         slot = slot_of(self._tenant, name)
         self._group = int.from_bytes(self._groups.result()[2 * slot : 2 * slot + 2], "little")
         self._client = (await self._ask(Kind.REGISTER, "")).tokens[0]
-        return name, (await self._ask(Kind.ACQUIRE, name)).tokens[0]
+        until_s = time.monotonic() + TTL_MS / 1000
+        return Grant(name, (await self._ask(Kind.ACQUIRE, name)).tokens[0], "", until_s)
 
-    async def renew(self, grant: tuple[str, int]) -> None:
-        await self._ask(Kind.RENEW, *grant)
+    async def renew(self, name: str, token: int, lock_id: str) -> None:
+        await self._ask(Kind.RENEW, name, token)
+
+    async def release(self, name: str, token: int, lock_id: str) -> None:
+        await self._ask(Kind.RELEASE, name, token)
 
     async def _ask(self, kind: Kind, name: str, token: int = 0) -> Answers:
         assert self._connection is not None
         self._answer = asyncio.get_running_loop().create_future()
         seq = self._asked if self._client else 0
-        ttl_ms = TTL_MS if name else 0
+        ttl_ms = TTL_MS if kind in (Kind.ACQUIRE, Kind.RENEW) else 0
         section = OperationBatch(self._client, seq, bytes([kind]), [seq], [name], [0], [token], [ttl_ms], [0], {})
         self._asked += 1
         body = encode(Request(PATIENCE_MS, msgspec.Raw(encode(section))))
         self._connection.send(Msg.OPS, self._group, self._asked, body)
         answers = decode_answers(await self._answer)
         if answers.statuses != bytes([Status.OK]):
-            raise Refused(Status(answers.statuses[0]).name, 0)
+            raise NotDone(Status(answers.statuses[0]).name)
         return answers
 
     def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
@@ -84,7 +79,7 @@ class FrameHolder:
             self._answer.set_result(body)
         elif kind == Msg.REFUSED:
             refusal = decode_refusal(body)
-            self._answer.set_exception(Refused(Code(refusal.code).name, refusal.retry_after_ms))
+            self._answer.set_exception(NotDone(Code(refusal.code).name, "", refusal.retry_after_ms))
         elif kind == Msg.PING:
             connection.send(Msg.PONG, 0, request, b"")
 
@@ -104,14 +99,13 @@ class Renewals:
 class Holder:
     """Holds a lock of its own from :meth:`begin` to :meth:`end`."""
 
-    def __init__(self, way: Holds) -> None:
-        self._way = way
+    def __init__(self, client: LockClient) -> None:
+        self._client = client
         self._renewals = Renewals()
         self._task: asyncio.Task[None] | None = None
 
-    async def begin(self, address: tuple[str, int], key: str) -> None:
-        await self._way.open(address, key)
-        grant = await self._way.acquire(f"held/{secrets.token_hex(6)}")
+    async def begin(self) -> None:
+        grant = await self._client.acquire(f"held/{secrets.token_hex(6)}")
         self._task = asyncio.create_task(self._renew(grant))
 
     def end(self) -> None:
@@ -125,13 +119,13 @@ class Holder:
         taken, self._renewals = self._renewals, Renewals()
         return taken
 
-    async def _renew(self, grant: Any) -> None:
+    async def _renew(self, grant: Grant) -> None:
         while True:
             begun = time.perf_counter()
             try:
-                await self._way.renew(grant)
+                await self._client.renew(grant.name, grant.token, grant.lock_id)
                 self._renewals.done += 1
-            except Refused as refused:
+            except NotDone as refused:
                 self._renewals.refused[refused.code] = self._renewals.refused.get(refused.code, 0) + 1
             took_ms = round(1000 * (time.perf_counter() - begun), 2)
             self._renewals.slowest_ms = max(self._renewals.slowest_ms, took_ms)

@@ -21,6 +21,7 @@ import psutil
 import uvloop
 
 from holdfast.cluster import LocalCluster
+from loadtests.harness.cpu import CpuMeter
 
 from .frame_line import Line, Tally
 
@@ -115,22 +116,19 @@ class Load:
         tally = Tally()
         for line in self.lines:
             line.tally = tally
-        cpu_s = self._cpu_s()
+        cpu = CpuMeter(process.pid for process in self._processes.values())
         began = time.perf_counter()
         rss: dict[str, float] = {}
         looking = asyncio.create_task(self._look(rss))
         await work  # type: ignore[misc]
         looking.cancel()
-        return Phase(time.perf_counter() - began, tally, self._cpu_s() - cpu_s, rss)
+        return Phase(time.perf_counter() - began, tally, cpu.seconds(), rss)
 
     async def _look(self, rss: dict[str, float]) -> None:
         while True:
             for name, process in self._processes.items():
                 rss[name] = max(rss.get(name, 0.0), round(process.memory_info().rss / 2**20, 1))
             await asyncio.sleep(LOOK_S)
-
-    def _cpu_s(self) -> float:
-        return sum(sum(process.cpu_times()[:2]) for process in self._processes.values())
 
 
 async def recovery_s(load: Load, rate: float, usual_s: float) -> float:

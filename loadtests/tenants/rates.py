@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -25,6 +24,7 @@ import uvloop
 
 import holdfast
 from holdfast.errors import HoldfastError, Throttled
+from loadtests.harness.servers import free_ports
 
 RATE, BURST = 1500, 3000
 ROUTERS = 3
@@ -32,20 +32,14 @@ CLIENTS_PER_ROUTER = 4
 WORKERS_PER_CLIENT = 32
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port: int = taken.getsockname()[1]
-        return port
-
-
 class Processes:
     """One node, three routers, one Redis."""
 
     def __init__(self, root: Path) -> None:
-        self.redis_port = free_port()
+        self.redis_port, node_port = free_ports(2)
         self.redis = self.start_redis()
         cluster = root / "cluster"
-        self._node_address = f"127.0.0.1:{free_port()}"
+        self._node_address = f"127.0.0.1:{node_port}"
         formed = _holdfast_shard("form", "--nodes", self._node_address, "--groups", "2", "--replicas", "1",
                                  "--out", str(cluster))  # fmt: skip
         self.key: str = json.loads(formed.stdout)["api_key"]

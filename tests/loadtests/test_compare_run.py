@@ -21,6 +21,7 @@ from loadtests.compare.peers.redis import RedisInMemory
 from loadtests.compare.results import Comparison
 from loadtests.compare.two_clients import NotExclusive, prove
 from tests.router.admission.redis_server import needs_redis
+from tests.support.optional import module, needs
 
 COMPARE = [sys.executable, "-m", "loadtests.compare"]
 CHECKOUT = Path(__file__).parents[2]
@@ -33,10 +34,10 @@ LIMIT_S = 100.0
 @pytest.mark.skipif(sys.platform != "linux", reason="processes are measured by what Linux tells of them")
 @pytest.mark.long
 def test_holdfast_and_redis_are_compared_and_nothing_is_left(tmp_path: Path) -> None:
-    temporary, kept, chart = tmp_path / "tmp", tmp_path / "kept.json", tmp_path / "chart.svg"
+    temporary, kept = tmp_path / "tmp", tmp_path / "kept.json"
     temporary.mkdir()
     done = subprocess.run(
-        [*COMPARE, *OPTIONS.split(), "--json", str(kept), "--chart", str(chart)],
+        [*COMPARE, *OPTIONS.split(), "--json", str(kept)],
         cwd=CHECKOUT,
         env={**os.environ, "TMPDIR": str(temporary)},
         capture_output=True,
@@ -60,9 +61,17 @@ def test_holdfast_and_redis_are_compared_and_nothing_is_left(tmp_path: Path) -> 
     assert all(sample and sample.cycle_ms and sample.cycle_ms.p50 >= 10 and sample.clients_us > 0 for sample in working)
     assert {each.peer for each in found.hand_offs if each.times_s[0]} == {"holdfast", "redis"}
     assert "Redis in memory" in done.stdout
-    assert chart.read_text().startswith("<svg")
     assert list(temporary.iterdir()) == []
     assert processes_that_name(str(temporary)) == []
+
+
+@needs(module("matplotlib"))
+def test_saved_results_are_shown_and_drawn_again(tmp_path: Path) -> None:
+    chart = tmp_path / "chart.svg"
+    command = [*COMPARE, "--again", "loadtests/compare/results.json", "--chart", str(chart)]
+    done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, timeout=LIMIT_S, check=True)
+    assert "Redis in memory" in done.stdout
+    assert "<svg" in chart.read_text()
 
 
 def processes_that_name(path: str) -> list[list[str]]:

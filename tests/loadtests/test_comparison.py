@@ -20,6 +20,7 @@ from loadtests.compare.runner import Options, cells_of
 from loadtests.compare.tables import show
 from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
+from tests.support.optional import module, needs
 
 TITLES = {"holdfast": "Holdfast", "etcd": "etcd & co"}
 
@@ -162,6 +163,7 @@ def test_tables_name_the_services_and_show_medians(found: Comparison) -> None:
     assert any("apt install zookeeper" in line for line in lines)
 
 
+@needs(module("matplotlib"))
 def test_the_chart_is_well_formed_and_the_longest_bar_is_first(found: Comparison) -> None:
     assert [bar[0] for bar in bars(found, TITLES)] == ["holdfast", "etcd"]
     drawn = ElementTree.fromstring(svg(found, TITLES))

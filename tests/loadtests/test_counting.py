@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from loadtests.harness.clients.base import Outcome
 from loadtests.locust.figures import Figures
-from loadtests.locust.operations import Outcome
 from loadtests.locust.run import LOCUSTFILE, ROOT
 from loadtests.locust.verdict import verbs_of
 

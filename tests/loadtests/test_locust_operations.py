@@ -11,7 +11,8 @@ from google.rpc import error_details_pb2, status_pb2
 
 from holdfast.errors import LockTimeout, OutcomeUnknown, Overloaded, QuotaExceeded, Throttled
 from loadtests.harness.clients import grpc_client, sdk_client
-from loadtests.locust.operations import Grant, NotDone, Outcome, Vocabulary
+from loadtests.harness.clients.base import Grant, NotDone, Outcome
+from loadtests.locust.operations import Vocabulary
 from loadtests.locust.witness import Witness
 
 GRANT = Grant("a", 7, "hf1_x", 130.0)

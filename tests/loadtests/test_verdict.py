@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from loadtests.harness.clients.base import Outcome
 from loadtests.locust import report, verdict
 from loadtests.locust.figures import Figures, Used
-from loadtests.locust.operations import Outcome
 from loadtests.locust.plans import Turn
 from loadtests.locust.timeline import Row, Timeline
 from loadtests.locust.verdict import Bounds, Breaking, Step

@@ -5,33 +5,14 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-from collections.abc import Awaitable, Mapping
+from collections.abc import Mapping
 from typing import Any, Protocol, cast
+
+from loadtests.harness.cycles import ThreadClient
 
 
 class Refused(Exception):
     """A name is another's, and this kind of client does not wait."""
-
-
-class TaskClient(Protocol):
-    """What ``connect`` of a module of `Shape.TASKS` gives, awaited."""
-
-    async def acquire(self, name: str) -> Any:
-        """What to release. Waits for its turn, or raises :class:`Refused`."""
-
-    def release(self, held: Any) -> Awaitable[object]: ...
-
-    async def close(self) -> None: ...
-
-
-class ThreadClient(Protocol):
-    """The same with calls that block (`Shape.THREADS`)."""
-
-    def acquire(self, name: str) -> Any: ...
-
-    def release(self, held: Any) -> object: ...
-
-    def close(self) -> None: ...
 
 
 class ClientModule(Protocol):
@@ -55,6 +36,3 @@ class InThreads:
 
     async def release(self, held: Any) -> None:
         await asyncio.to_thread(self._client.release, held)
-
-    async def close(self) -> None:
-        await asyncio.to_thread(self._client.close)

@@ -24,9 +24,6 @@ class Advisory:
         released = await self._connection.fetchval("SELECT pg_advisory_unlock($1)", held)
         assert released, "the lock was not this connection's"
 
-    async def close(self) -> None:
-        await self._connection.close()
-
 
 async def connect(target: Mapping[str, Any], workers: int) -> Advisory:
     return Advisory(await asyncpg.connect(host="127.0.0.1", port=target["port"], user="holdfast", database="postgres"))

@@ -53,11 +53,6 @@ class Session:
             yield MESSAGES.LeaseKeepAliveRequest(ID=self.lease)
             await asyncio.sleep(KEEPALIVE_S)
 
-    async def close(self) -> None:
-        if self._keeping is not None:
-            self._keeping.cancel()
-        await self._channel.close()
-
 
 async def session(target: Mapping[str, Any]) -> Session:
     # Each session its own connection: equal channels of a process would share one.

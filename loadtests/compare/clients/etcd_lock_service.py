@@ -25,9 +25,6 @@ class LockService:
     def release(self, held: bytes) -> Awaitable[Any]:
         return self._unlock(MESSAGES.UnlockRequest(key=held), timeout=self._session.call_timeout_s)
 
-    async def close(self) -> None:
-        await self._session.close()
-
 
 async def connect(target: Mapping[str, Any], workers: int) -> LockService:
     return LockService(await session(target))

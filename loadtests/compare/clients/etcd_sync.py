@@ -39,9 +39,6 @@ class Transactions:
     def release(self, held: tuple[bytes, int]) -> None:
         self._transact(deleting(*held), timeout=self._timeout_s)
 
-    def close(self) -> None:
-        self._channel.close()
-
 
 def connect(target: Mapping[str, Any], workers: int) -> Transactions:
     return Transactions(target["ports"][0], target["call_timeout_s"])

@@ -24,9 +24,6 @@ class Sync:
     def release(self, held: holdfast.sync.Lock) -> None:
         held.release()
 
-    def close(self) -> None:
-        self._client.close()
-
 
 def connect(target: Mapping[str, Any], workers: int) -> Sync:
     return Sync(holdfast.sync.connect(target["url"], target["api_key"]))

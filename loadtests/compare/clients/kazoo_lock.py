@@ -34,10 +34,6 @@ class Kazoo:
         released: bool = held.release()
         return released
 
-    def close(self) -> None:
-        self._client.stop()
-        self._client.close()
-
 
 def connect(target: Mapping[str, Any], workers: int) -> Kazoo:
     return Kazoo(",".join(f"127.0.0.1:{port}" for port in target["ports"]))

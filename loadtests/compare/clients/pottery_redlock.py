@@ -27,10 +27,6 @@ class Pottery:
         released: Awaitable[None] = held.release()
         return released
 
-    async def close(self) -> None:
-        for master in self._masters:
-            await master.aclose()
-
 
 async def connect(target: Mapping[str, Any], workers: int) -> Pottery:
     return Pottery({Redis(host="127.0.0.1", port=port, max_connections=workers) for port in target["ports"]})

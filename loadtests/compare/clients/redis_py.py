@@ -25,9 +25,6 @@ class RedisPy:
     def release(self, held: Lock) -> Awaitable[None]:
         return held.release()
 
-    async def close(self) -> None:
-        await self._redis.aclose()
-
 
 async def connect(target: Mapping[str, Any], workers: int) -> RedisPy:
     # Its pool refuses what goes beyond, by default a hundred.

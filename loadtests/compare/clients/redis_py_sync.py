@@ -26,9 +26,6 @@ class RedisPy:
     def release(self, held: Lock) -> None:
         held.release()
 
-    def close(self) -> None:
-        self._redis.close()
-
 
 def connect(target: Mapping[str, Any], workers: int) -> RedisPy:
     return RedisPy(Redis(host="127.0.0.1", port=target["ports"][0]))

@@ -14,9 +14,9 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2, types_pb2
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from holdfast.v1.sessions_pb2_grpc import SessionServiceStub
-from loadtests.locust.operations import TTL_S, Grant, NotDone
 
-LISTED_MAX: Final = 100
+from .base import LISTED_MAX, TTL_S, Grant, NotDone
+
 PATIENCE_S: Final = 5.0
 """Deadline of a call, beyond what it may wait for a lock."""
 WITHOUT_REASON: Final = {grpc.StatusCode.RESOURCE_EXHAUSTED: "throttled", grpc.StatusCode.UNAVAILABLE: "unavailable"}
@@ -32,7 +32,9 @@ class GrpcCalls:
         self._locks = LockServiceStub(channel)
         self._sessions = SessionServiceStub(channel)
 
-    async def acquire(self, name: str, wait_s: float, permits: int, capacity: int, session: str) -> Grant:
+    async def acquire(
+        self, name: str, wait_s: float = 0.0, permits: int = 0, capacity: int = 0, session: str = ""
+    ) -> Grant:
         request = pb.AcquireRequest(name=name, wait=_duration(wait_s), session=session)
         if not session:
             request.ttl.CopyFrom(_duration(TTL_S))
@@ -68,7 +70,10 @@ class GrpcCalls:
         await self._channel.close()
 
     async def _call(self, method: Any, request: Any, wait_s: float = 0.0) -> Any:
-        return await method(request, metadata=self._metadata, timeout=wait_s + PATIENCE_S)
+        try:
+            return await method(request, metadata=self._metadata, timeout=wait_s + PATIENCE_S)
+        except grpc.aio.AioRpcError as error:
+            raise explained(error) from None
 
 
 async def opened(address: str, api_key: str) -> GrpcCalls:

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import time
 from typing import Any
+
+from .base import TTL_MS, Grant, NotDone
 
 
 class HttpConnection(asyncio.Protocol):
@@ -44,11 +48,43 @@ class HttpConnection(asyncio.Protocol):
             self._answer.set_exception(error or ConnectionError("the server hung up"))
 
 
-def head_of(host: str, key: str) -> str:
-    """Header fields of a request with a JSON body, but its length."""
-    return f"Host: {host}\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
+class HttpCalls:
+    """A client that keeps its connections open, and opens another one whenever all are in use."""
 
+    def __init__(self, address: tuple[str, int], api_key: str) -> None:
+        self._address = address
+        self._head = f"Host: {address[0]}\r\nAuthorization: Bearer {api_key}\r\nContent-Type: application/json\r\n"
+        self._connections: list[HttpConnection] = []
+        self._idle: list[HttpConnection] = []
 
-def post(path: str, head: str, body: str) -> bytes:
-    """The whole request. ``body``: ASCII."""
-    return f"POST {path} HTTP/1.1\r\n{head}Content-Length: {len(body)}\r\n\r\n{body}".encode()
+    async def acquire(self, name: str) -> Grant:
+        sent_s = time.monotonic()
+        grant = await self.post("/v1/acquire", {"name": name, "ttl_ms": TTL_MS})
+        return Grant(name, grant["token"], grant["lock_id"], sent_s + grant["expires_in_ms"] / 1000)
+
+    async def release(self, name: str, token: int, lock_id: str) -> None:
+        await self.post("/v1/release", {"lock_id": lock_id})
+
+    async def renew(self, name: str, token: int, lock_id: str) -> None:
+        await self.post("/v1/renew", {"lock_id": lock_id, "ttl_ms": TTL_MS})
+
+    async def post(self, path: str, fields: dict[str, Any]) -> Any:
+        """Send a JSON object, and return the decoded response. Raises :class:`NotDone` unless the status is 200."""
+        body = json.dumps(fields)
+        request = f"POST {path} HTTP/1.1\r\n{self._head}Content-Length: {len(body)}\r\n\r\n{body}"
+        connection = self._idle.pop() if self._idle else await self._connect()
+        status, content = await connection.ask(request.encode())
+        self._idle.append(connection)
+        response = json.loads(content)
+        if status != 200:
+            raise NotDone(response["code"], response.get("detail", ""), response.get("retry_after_ms", 0))
+        return response
+
+    async def close(self) -> None:
+        for connection in self._connections:
+            connection.close()
+
+    async def _connect(self) -> HttpConnection:
+        _, connection = await asyncio.get_running_loop().create_connection(HttpConnection, *self._address)
+        self._connections.append(connection)
+        return connection

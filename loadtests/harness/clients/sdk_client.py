@@ -4,12 +4,28 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, ParamSpec, TypeVar
 
 import holdfast
 from holdfast.errors import HoldfastError
-from loadtests.locust.operations import TTL_S, Grant, NotDone
 
-LISTED_MAX = 100
+from .base import LISTED_MAX, TTL_S, Grant, NotDone
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _translating(method: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Make a coroutine function raise :class:`NotDone` instead of the SDK's errors."""
+
+    async def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return await method(*args, **kwargs)
+        except HoldfastError as error:
+            raise explained(error) from None
+
+    return call
 
 
 class SdkCalls:
@@ -19,7 +35,10 @@ class SdkCalls:
         self._sessions: dict[str, holdfast.Session] = {}
         self._of_session: dict[str, list[tuple[str, int]]] = {}
 
-    async def acquire(self, name: str, wait_s: float, permits: int, capacity: int, session: str) -> Grant:
+    @_translating
+    async def acquire(
+        self, name: str, wait_s: float = 0.0, permits: int = 0, capacity: int = 0, session: str = ""
+    ) -> Grant:
         within = self._sessions[session] if session else None
         lock: holdfast.Lock
         if capacity:
@@ -33,20 +52,25 @@ class SdkCalls:
             self._of_session[session].append((name, grant.token))
         return grant
 
+    @_translating
     async def release(self, name: str, token: int, lock_id: str) -> None:
         # Asked again, there is nothing to do: a release that got no answer is carried on by the SDK itself.
         if lock := self._locks.pop((name, token), None):
             await lock.release()
 
+    @_translating
     async def renew(self, name: str, token: int, lock_id: str) -> None:
         await self._locks[name, token].renew()
 
+    @_translating
     async def check(self, name: str, token: int, lock_id: str) -> bool:
         return await self._client.check(name, token)
 
+    @_translating
     async def get(self, name: str) -> int:
         return (await self._client.get(name)).holder_count
 
+    @_translating
     async def list(self, prefix: str) -> int:
         found = 0
         async for _ in self._client.list(prefix, page=LISTED_MAX):
@@ -55,12 +79,14 @@ class SdkCalls:
                 break
         return found
 
+    @_translating
     async def open_session(self) -> str:
         session = self._client.session(ttl=TTL_S)
         self._sessions[session.id] = session
         self._of_session[session.id] = []
         return session.id
 
+    @_translating
     async def end_session(self, session: str) -> None:
         for held in self._of_session.pop(session):
             self._locks.pop(held, None)
@@ -70,6 +96,7 @@ class SdkCalls:
         await self._client.close()
 
 
+@_translating
 async def opened(address: str, api_key: str) -> SdkCalls:
     return SdkCalls(await holdfast.connect(address, api_key))
 
