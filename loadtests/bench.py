@@ -24,20 +24,20 @@ from holdfast.bench import BenchFailed, Mode, Report, Spec, measure
 from holdfast.bench.harness import WARM_UP_S
 from holdfast.bench.work import Work
 from holdfast.cluster import ClusterError, LocalCluster
-from loadtests.harness.flames import FlameFailed, record, why_no_flames
+from loadtests.harness.flames import FlameFailed, missing_requirement, record
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, numbers, span, table_of, whole
+from loadtests.harness.tables import figure, integer_median, numbers, span, table_of
 
 CONCURRENCY = (1, 16, 64, 256, 1024)
 CONTENDED = (2, 50)
 FLAME_CONCURRENCY = 256
 SPARE_S = 3.0
 """For the load processes to start, and py-spy."""
-WIDE = 240
+FILE_WIDTH = 240
 """Columns where nobody looks: no line of a table is to be broken in a file."""
 
 
-def options_of(words: Sequence[str] | None) -> argparse.Namespace:
+def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--concurrency", nargs="*", type=int, default=CONCURRENCY, help="locks cycled at once")
     parser.add_argument("--contended", nargs="*", type=int, default=CONTENDED, help="clients of one lock")
@@ -49,7 +49,7 @@ def options_of(words: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(words)
     if min(options.repetitions, options.processes) < 1:
         parser.error("--repetitions and --processes are 1 or more")
-    if options.flame and (missing := why_no_flames()):
+    if options.flame and (missing := missing_requirement()):
         parser.error(f"--flame needs {missing}")
     try:
         for spec in specs(options):
@@ -115,7 +115,7 @@ def cycles_table(reports: Sequence[Report]) -> Table:
         table.add_row(
             f"{some[0].spec.concurrency:,}",
             str(some[0].spec.processes),
-            whole(rate),
+            integer_median(rate),
             span(rate),
             figure(of(lambda report: report.acquire_ms.p50 if report.acquire_ms else None), 2),
             figure(of(lambda report: report.acquire_ms.p99 if report.acquire_ms else None), 2),
@@ -128,7 +128,7 @@ def cycles_table(reports: Sequence[Report]) -> Table:
             figure(work(lambda done: done.syncs), 3),
             figure(work(lambda done: done.messages), 2),
             figure(work(lambda done: done.calls), 2),
-            whole(work(lambda done: done.written_bytes)),
+            integer_median(work(lambda done: done.written_bytes)),
             errors_of(some),
         )
     return table
@@ -141,7 +141,7 @@ def hand_off_table(reports: Sequence[Report]) -> Table:
         rate = Spread.of(report.cycles_per_s for report in some)
         p50 = Spread.of(report.handoff_ms.p50 if report.handoff_ms else None for report in some)
         p99 = Spread.of(report.handoff_ms.p99 if report.handoff_ms else None for report in some)
-        row = (whole(rate), span(rate), figure(p50, 2), span(p50, 2), figure(p99, 2), errors_of(some))
+        row = (integer_median(rate), span(rate), figure(p50, 2), span(p50, 2), figure(p99, 2), errors_of(some))
         table.add_row(f"{some[0].spec.concurrency:,}", *row)
     return table
 
@@ -151,7 +151,7 @@ def errors_of(reports: Sequence[Report]) -> str:
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    options = options_of(words)
+    options = parse_options(words)
     # So that a run that is told to end stops its servers.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     reports: list[Report] = []
@@ -176,7 +176,7 @@ def keep(reports: Sequence[Report], path: Path | None) -> None:
 
 
 def show(reports: Sequence[Report]) -> None:
-    console = Console() if sys.stdout.isatty() else Console(width=WIDE)
+    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
     for table in (cycles_table(reports), hand_off_table(reports)):
         if table.row_count:
             console.print(table)

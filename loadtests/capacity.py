@@ -227,7 +227,7 @@ def page_with(page: str, measured: Measured) -> str:
     return page
 
 
-def options_of(words: Sequence[str] | None) -> argparse.Namespace:
+def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m loadtests.capacity", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -245,7 +245,7 @@ def options_of(words: Sequence[str] | None) -> argparse.Namespace:
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    options = options_of(words)
+    options = parse_options(words)
     try:
         measured = measured_of(options.bench) if options.bench else kept()
     except (OSError, ValueError) as error:

@@ -28,7 +28,7 @@ from typing import Any
 
 import msgspec
 import uvloop
-from holdfast.address import parse_url  # the old name, which every build has
+from holdfast.address import parse_url  # type: ignore[import-not-found]  # the old name, which every build has
 
 import holdfast
 from holdfast.cluster import LocalCluster, fetch_status

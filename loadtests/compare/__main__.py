@@ -23,11 +23,11 @@ from .results import Comparison
 from .runner import Options, Run
 from .tables import show
 
-WIDE = 260
+FILE_WIDTH = 260
 """Columns where nobody looks: no line of a table is to be broken in a file."""
 
 
-def options_of(words: list[str] | None) -> tuple[Options, argparse.Namespace]:
+def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]:
     usual = Options()
     parser = argparse.ArgumentParser(
         prog="python -m loadtests.compare", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -85,7 +85,7 @@ def measured(options: Options, keep: Path | None) -> Comparison:
 
 
 def main(words: list[str] | None = None) -> None:
-    options, chosen = options_of(words)
+    options, chosen = parse_options(words)
     # So that a run that is told to end stops its servers.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     if chosen.again:
@@ -93,7 +93,7 @@ def main(words: list[str] | None = None) -> None:
     else:
         found = measured(options, chosen.json)
     titles = {name: peer.title for name, peer in PEERS.items()}
-    console = Console() if sys.stdout.isatty() else Console(width=WIDE)
+    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
     show(found, titles, console)
     if chosen.chart:
         chosen.chart.parent.mkdir(parents=True, exist_ok=True)

@@ -38,17 +38,17 @@ import holdfast
 from holdfast.cluster import ClusterError, LocalCluster
 from holdfast_router.http.connection import IDLE_S
 from loadtests.harness.clients.base import TTL_MS, TTL_S
-from loadtests.harness.clients.http_client import HttpCalls
+from loadtests.harness.clients.http_client import HttpClient
 from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.cycles import CycleLog, SdkLocks, TaskClient, lock_names, run_cycles
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, numbers, table_of, whole
+from loadtests.harness.tables import figure, integer_median, numbers, table_of
 
 CONNECTIONS = (1, 16, 64)
 BATCHES = (1, 4)
 BATCH = 100
 WARM_UP_S = 0.5
-WIDE = 240
+FILE_WIDTH = 240
 """Columns where nobody looks: no line of a table is to be broken in a file."""
 
 BARE, HTTP, BATCHED, SDK = "bare", "http", "batch", "sdk"
@@ -128,7 +128,7 @@ class AcquireAndRelease:
 
     operations = 2
 
-    def __init__(self, http: HttpCalls) -> None:
+    def __init__(self, http: HttpClient) -> None:
         self._http = http
 
     async def acquire(self, name: str) -> Any:
@@ -191,7 +191,7 @@ async def measure(
 async def over_http(
     what: str, connections: int, cycle: type[AcquireAndRelease], target: Target, seconds: float
 ) -> Measured:
-    clients = [HttpCalls(target.address, target.key) for _ in range(connections)]
+    clients = [HttpClient(target.address, target.key) for _ in range(connections)]
     try:
         return await measure(what, [cycle(client) for client in clients], cycle.operations, target, seconds)
     finally:
@@ -207,7 +207,7 @@ async def through_sdk(url: str, at_once: int, target: Target, seconds: float) ->
 # The run.
 
 
-def options_of(words: Sequence[str] | None) -> argparse.Namespace:
+def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--connections", nargs="*", type=int, default=CONNECTIONS, help="one request at a time each")
     parser.add_argument("--batches", nargs="*", type=int, default=BATCHES, help=f"connections, of {BATCH} at once each")
@@ -235,7 +235,7 @@ async def repetition(cluster: LocalCluster, bare: Target, options: argparse.Name
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    options = options_of(words)
+    options = parse_options(words)
     if options.serve_bare:
         serve_bare()
         return
@@ -253,7 +253,7 @@ def main(words: Sequence[str] | None = None) -> None:
                     options.json.write_bytes(msgspec.json.format(msgspec.json.encode(rounds), indent=1))
     except ClusterError as error:
         sys.exit(str(error))
-    console = Console() if sys.stdout.isatty() else Console(width=WIDE)
+    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
     for table in (one_by_one_table(rounds, options.connections), batch_table(rounds, options.batches)):
         if table.row_count:
             console.print(table)
@@ -278,15 +278,15 @@ def one_by_one_table(rounds: Sequence[Sequence[Measured]], connections: Sequence
         bare, http, sdk = (BARE, at), (HTTP, at), (SDK, at)
         table.add_row(
             f"{at:,}",
-            whole(spread_of(rounds, lambda one: one.operations_per_s, bare)),
-            whole(spread_of(rounds, lambda one: one.operations_per_s, http)),
+            integer_median(spread_of(rounds, lambda one: one.operations_per_s, bare)),
+            integer_median(spread_of(rounds, lambda one: one.operations_per_s, http)),
             _percent(spread_of(rounds, lambda one, other: one.operations_per_s / other.operations_per_s, http, bare)),
             figure(spread_of(rounds, lambda one: one.server_us, bare), 1),
             figure(spread_of(rounds, lambda one: one.server_us, http), 1),
             _percent(spread_of(rounds, lambda one, other: other.server_us / one.server_us, http, bare)),
             figure(spread_of(rounds, lambda one: one.nodes_us, http), 1),
             figure(spread_of(rounds, lambda one: one.client_us, http), 1),
-            whole(spread_of(rounds, lambda one: one.operations_per_s, sdk)),
+            integer_median(spread_of(rounds, lambda one: one.operations_per_s, sdk)),
             figure(spread_of(rounds, lambda one: one.server_us, sdk), 1),
             figure(spread_of(rounds, lambda one: one.total_us, sdk), 1),
         )
@@ -307,7 +307,7 @@ def batch_table(rounds: Sequence[Sequence[Measured]], batches: Sequence[int]) ->
         batch, sdk = (BATCHED, at), (SDK, at * BATCH)
         row = [f"{at:,}"]
         for name in (batch, sdk):
-            row.append(whole(spread_of(rounds, lambda one: one.operations_per_s, name)))
+            row.append(integer_median(spread_of(rounds, lambda one: one.operations_per_s, name)))
             row += [figure(spread_of(rounds, value, name), 1) for value in values]
         row.append(figure(spread_of(rounds, lambda one, other: one.server_us / other.server_us, batch, sdk), 2))
         row.append(figure(spread_of(rounds, lambda one, other: one.total_us / other.total_us, batch, sdk), 2))

@@ -1,7 +1,8 @@
-"""One load process, ``python -m loadtests.compare.load``. Reads a `Part`, then, in cycles, a window; writes a `Seen`.
+"""A load process of the comparison: ``python -m loadtests.compare.load``.
 
-Cycles run from the moment it says ``ready`` until it is told the window (``SINCE UNTIL``, seconds of CLOCK_MONOTONIC);
-only then does it look at what it recorded. The same for every peer: what differs is behind `clients`.
+The process reads a `Part` from standard input, prints ``ready`` and runs lock cycles until it receives the measurement
+window (``SINCE UNTIL``, in seconds of CLOCK_MONOTONIC). It then writes the `Timings` of that window to standard output.
+This code is the same for every service; the differences are in `clients`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import uvloop
 from loadtests.harness.cycles import CycleLog, lock_names, run_cycles, run_cycles_blocking
 
 from .clients import ClientModule, module_of
-from .messages import Mode, Part, Seen
+from .messages import Mode, Part, Timings
 from .two_clients import hand_offs, prove
 
 
@@ -34,16 +35,16 @@ def names_of(part: Part, worker: int) -> Iterator[str]:
     return lock_names(f"{part.run}/{worker}", part.names_each)
 
 
-def timings_of(log: CycleLog, since: float, until: float) -> Seen:
+def timings_of(log: CycleLog, since: float, until: float) -> Timings:
     cycles = log.between(since, until)
     granted: dict[int, list[float]] = {}
     for cycle in cycles:
         granted.setdefault(cycle.worker, []).append(cycle.ended - cycle.cycle_s + cycle.acquire_s)
     acquires_s, cycles_s = sorted(each.acquire_s for each in cycles), sorted(each.cycle_s for each in cycles)
-    return Seen(acquires_s, cycles_s, list(granted.values()), errors=dict(log.errors))
+    return Timings(acquires_s, cycles_s, list(granted.values()), errors=dict(log.errors))
 
 
-async def run_tasks(module: ClientModule, part: Part) -> Seen:
+async def run_tasks(module: ClientModule, part: Part) -> Timings:
     each = -(-part.workers // part.clients)
     clients = [await module.connect(part.target, each) for _ in range(part.clients)]
     log = CycleLog()
@@ -67,7 +68,7 @@ async def run_tasks(module: ClientModule, part: Part) -> Seen:
     return timings_of(log, *window.result())
 
 
-def run_threads(module: ClientModule, part: Part) -> Seen:
+def run_threads(module: ClientModule, part: Part) -> Timings:
     each = -(-part.workers // part.clients)
     clients: list[Any] = [module.connect(part.target, each) for _ in range(part.clients)]
     log = CycleLog()
@@ -78,24 +79,24 @@ def run_threads(module: ClientModule, part: Part) -> Seen:
     return timings_of(log, *read_window())
 
 
-def run_alone(module: ClientModule, part: Part) -> Seen:
+def run_alone(module: ClientModule, part: Part) -> Timings:
     """The one caller is the main thread, and there is no other, as in most programs."""
     client, worker, log = module.connect(part.target, 1), part.first_worker, CycleLog()
     print("ready", flush=True)
-    log.stopping = Asked()
+    log.stopping = StdinReadable()
     run_cycles_blocking(client, worker, names_of(part, worker), log, module.ERRORS, part.hold_s)
     return timings_of(log, *read_window())
 
 
-class Asked:
+class StdinReadable:
     """Whether the window has been told, looked at now and then."""
 
     def __init__(self) -> None:
-        self._looks = 0
+        self._checks = 0
 
     def __bool__(self) -> bool:
-        self._looks += 1
-        return self._looks % 16 == 0 and bool(select.select([sys.stdin], [], [], 0)[0])
+        self._checks += 1
+        return self._checks % 16 == 0 and bool(select.select([sys.stdin], [], [], 0)[0])
 
 
 class Flag:
@@ -123,7 +124,7 @@ def work_in_child(module: ClientModule, part: Part, worker: int, log: CycleLog, 
     os._exit(0)
 
 
-def run_forked(module: ClientModule, part: Part) -> Seen:
+def run_forked(module: ClientModule, part: Part) -> Timings:
     """As a web server starts its workers. Importing the library in each would take longer than the measurement."""
     context, log = multiprocessing.get_context("fork"), CycleLog()
     stopping = log.stopping = Flag()
@@ -143,13 +144,13 @@ def run_forked(module: ClientModule, part: Part) -> Seen:
     stopping.set()
     for child in children:
         child.send(window)
-    every: list[Seen] = [child.recv() for child in children]
+    every: list[Timings] = [child.recv() for child in children]
     for process in multiprocessing.active_children():
         process.join()
-    return Seen(
-        sorted(took for seen in every for took in seen.acquires),
-        sorted(took for seen in every for took in seen.cycles),
-        errors=dict(sum((Counter(seen.errors) for seen in every), Counter[str]())),
+    return Timings(
+        sorted(took for timings in every for took in timings.acquires),
+        sorted(took for timings in every for took in timings.cycles),
+        errors=dict(sum((Counter(timings.errors) for timings in every), Counter[str]())),
     )
 
 
@@ -165,20 +166,20 @@ def main() -> None:
     part = msgspec.json.decode(sys.stdin.buffer.readline(), type=Part)
     module = module_of(part.module)
     if part.mode is Mode.HAND_OFF:
-        seen = uvloop.run(hand_offs(module, part))
+        timings = uvloop.run(hand_offs(module, part))
     elif part.mode is Mode.PROOF:
-        seen = uvloop.run(prove(module, part))
+        timings = uvloop.run(prove(module, part))
     elif part.mode is Mode.FORKED:
-        seen = run_forked(module, part)
+        timings = run_forked(module, part)
     elif part.threads and part.workers == 1:
-        seen = run_alone(module, part)
+        timings = run_alone(module, part)
     elif part.threads:
-        seen = run_threads(module, part)
+        timings = run_threads(module, part)
     else:
-        seen = uvloop.run(run_tasks(module, part))
+        timings = uvloop.run(run_tasks(module, part))
     # Not through sys.stdout: with PYTHONUNBUFFERED that may write a part, and says so only in its result.
     with open(sys.stdout.fileno(), "wb", closefd=False) as output:
-        output.write(msgspec.msgpack.encode(seen))
+        output.write(msgspec.msgpack.encode(timings))
     # Locks that are held end with their servers; threads that wait for one would keep this process.
     os._exit(0)
 

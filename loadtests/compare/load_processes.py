@@ -18,9 +18,9 @@ import msgspec
 
 from holdfast.cluster import Guardian
 
-from .messages import Part, Seen
+from .messages import Part, Timings
 
-ANSWER_TIMEOUT_S = 60.0
+RESPONSE_TIMEOUT_S = 60.0
 LOAD_S_MAX = 600.0
 """Then a load process that hangs is killed, so that the rest of a comparison goes on."""
 CHECKOUT = Path(__file__).parents[2]
@@ -36,7 +36,7 @@ class Loader:
     """One process to be. ``says``: its first line of input. ``program``: it is `rawload`, which answers in arrays."""
 
     command: Sequence[str]
-    says: bytes
+    first_line: bytes
     program: bool
 
     @classmethod
@@ -47,12 +47,12 @@ class Loader:
     def of_program(cls, command: Sequence[str]) -> Loader:
         return cls(command, b"", program=True)
 
-    def decode(self, output: bytes) -> Seen:
+    def decode(self, output: bytes) -> Timings:
         if not self.program:
-            return msgspec.msgpack.decode(output, type=Seen)
+            return msgspec.msgpack.decode(output, type=Timings)
         (count,) = _COUNT.unpack_from(output)
         values = struct.unpack_from(f"={2 * count}d", output, _COUNT.size)
-        return Seen(sorted(values[:count]), sorted(values[count:]))
+        return Timings(sorted(values[:count]), sorted(values[count:]))
 
 
 class Loaders:
@@ -80,10 +80,10 @@ class Loaders:
                     preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
                 )
                 self._processes.append(process)
-                _tell(process, loader.says)
+                _send(process, loader.first_line)
             for process in self._processes:
                 if _pipe(process.stdout).readline() != b"ready\n":
-                    raise LoadFailed(f"a load process ended with code {process.wait(ANSWER_TIMEOUT_S)}")
+                    raise LoadFailed(f"a load process ended with code {process.wait(RESPONSE_TIMEOUT_S)}")
         except BaseException:
             self._end()
             raise
@@ -92,20 +92,20 @@ class Loaders:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._end()
 
-    def collect(self, since: float, until: float) -> list[Seen]:
+    def collect(self, since: float, until: float) -> list[Timings]:
         """Tell them the window, in seconds of CLOCK_MONOTONIC. Raises :class:`LoadFailed`."""
         for process in self._processes:
-            _tell(process, b"%r %r\n" % (since, until))
-        return [self._answer(number) for number in range(len(self._processes))]
+            _send(process, b"%r %r\n" % (since, until))
+        return [self._result(number) for number in range(len(self._processes))]
 
-    def collect_unasked(self) -> Seen:
+    def collect_single(self) -> Timings:
         """Of the one process, whose work ends by itself. Raises :class:`LoadFailed`."""
-        return self._answer(0)
+        return self._result(0)
 
-    def _answer(self, number: int) -> Seen:
+    def _result(self, number: int) -> Timings:
         process = self._processes[number]
         output = _pipe(process.stdout).read()
-        if process.wait(ANSWER_TIMEOUT_S) != 0:
+        if process.wait(RESPONSE_TIMEOUT_S) != 0:
             raise LoadFailed(f"a load process ended with code {process.returncode}")
         return self._loaders[number].decode(output)
 
@@ -120,11 +120,11 @@ class Loaders:
         self._guardian.close()
 
 
-def _tell(process: subprocess.Popen[bytes], line: bytes) -> None:
+def _send(process: subprocess.Popen[bytes], line: bytes) -> None:
     try:
         _pipe(process.stdin).write(line)
     except BrokenPipeError:
-        raise LoadFailed(f"a load process ended with code {process.wait(ANSWER_TIMEOUT_S)}") from None
+        raise LoadFailed(f"a load process ended with code {process.wait(RESPONSE_TIMEOUT_S)}") from None
 
 
 def _pipe(stream: IO[bytes] | None) -> IO[bytes]:

@@ -17,7 +17,7 @@ from holdfast.bench.report import Quantiles, quantiles
 from loadtests.harness.cpu import cpu_s
 
 from .load_processes import Loader, Loaders, LoadFailed
-from .messages import NAMES_EACH, Mode, Part, Seen
+from .messages import NAMES_EACH, Mode, Part, Timings
 from .peers.base import Fault, Kind, Peer, PeerFailed, Shape
 
 FAIL_OVER_WORKERS = 16
@@ -84,9 +84,9 @@ class Bench:
         with self._loaders(kind, cell) as loaders:
             time.sleep(self._warm_up_s)
             servers = self._peer.pids()
-            before = _Used.now(servers, loaders.pids())
+            before = _CpuReading.now(servers, loaders.pids())
             time.sleep(seconds)
-            after = _Used.now(servers, loaders.pids())
+            after = _CpuReading.now(servers, loaders.pids())
             every = loaders.collect(before.at, after.at)
         if self._peer.pids() != servers:
             raise PeerFailed("a server ended while it was measured")
@@ -104,16 +104,16 @@ class Bench:
         """
         with self._loaders(kind, Cell(FAIL_OVER_WORKERS, once=True)) as loaders:
             time.sleep(self._warm_up_s + BEFORE_FAULT_S)
-            hurt = time.monotonic()
-            self._peer.hurt_leader(number, fault)
+            fault_at = time.monotonic()
+            self._peer.fail_leader(number, fault)
             time.sleep(AFTER_FAULT_S)
-            every = loaders.collect(hurt - BEFORE_FAULT_S, time.monotonic())
+            every = loaders.collect(fault_at - BEFORE_FAULT_S, time.monotonic())
         self._peer.restore()
-        return gap_of([granted for seen in every for granted in seen.granted], hurt)
+        return gap_of([granted for timings in every for granted in timings.granted], fault_at)
 
-    def _alone(self, part: Part) -> Seen:
+    def _alone(self, part: Part) -> Timings:
         with Loaders([Loader.of(part)]) as loaders:
-            return loaders.collect_unasked()
+            return loaders.collect_single()
 
     def _loaders(self, kind: Kind, cell: Cell) -> Loaders:
         names_each = 0 if cell.once else NAMES_EACH
@@ -145,12 +145,12 @@ def shares(part: Part, kind: Kind, cell: Cell) -> list[Part]:
     return found
 
 
-def gap_of(granted: Sequence[Sequence[float]], hurt: float) -> Gap:
+def gap_of(granted: Sequence[Sequence[float]], fault_at: float) -> Gap:
     """``granted``: of each worker, when, in order. Raises :class:`LoadFailed`."""
-    nobody_s = _longest(heapq.merge(*granted), hurt)
+    nobody_s = _longest(heapq.merge(*granted), fault_at)
     if not nobody_s:
         raise LoadFailed("nothing was granted any more after the leader was hurt")
-    return Gap(nobody_s, max(_longest(times, hurt) for times in granted))
+    return Gap(nobody_s, max(_longest(times, fault_at) for times in granted))
 
 
 def _longest(times: Iterable[float], since: float) -> float:
@@ -158,7 +158,7 @@ def _longest(times: Iterable[float], since: float) -> float:
     return max((later - earlier for earlier, later in itertools.pairwise(times) if later > since), default=0.0)
 
 
-class _Used(msgspec.Struct, frozen=True):
+class _CpuReading(msgspec.Struct, frozen=True):
     """Processor time until a moment, in seconds."""
 
     at: float
@@ -168,7 +168,7 @@ class _Used(msgspec.Struct, frozen=True):
     stolen: float
 
     @classmethod
-    def now(cls, servers: Iterable[int], clients: Iterable[int]) -> _Used:
+    def now(cls, servers: Iterable[int], clients: Iterable[int]) -> _CpuReading:
         # Finding processes is slow on a busy machine, and must not come between the readings.
         trees = [[_Tree(pid) for pid in pids] for pids in (servers, clients)]
         machine = psutil.cpu_times()
@@ -197,13 +197,13 @@ class _Tree:
         return total
 
 
-def _sample(before: _Used, after: _Used, every: Sequence[Seen]) -> Sample:
+def _sample(before: _CpuReading, after: _CpuReading, every: Sequence[Timings]) -> Sample:
     seconds = after.at - before.at
-    acquires = list(heapq.merge(*(seen.acquires for seen in every)))
-    cycles = list(heapq.merge(*(seen.cycles for seen in every)))
+    acquires = list(heapq.merge(*(timings.acquires for timings in every)))
+    cycles = list(heapq.merge(*(timings.cycles for timings in every)))
     errors: Counter[str] = Counter()
-    for seen in every:
-        errors.update(seen.errors)
+    for timings in every:
+        errors.update(timings.errors)
     if not cycles:
         raise LoadFailed(f"not one cycle in {seconds:.1f} s; errors: {dict(errors)}")
     servers, clients = after.servers - before.servers, after.clients - before.clients

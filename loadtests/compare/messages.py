@@ -45,7 +45,7 @@ class Part(msgspec.Struct, frozen=True):
         return range(self.first_worker, self.first_worker + self.workers)
 
 
-class Seen(msgspec.Struct):
+class Timings(msgspec.Struct):
     """Times in seconds: of the cycles that ended within the window (sorted), of hand-offs. ``granted``: of each worker
     that had any, when its grants came, by CLOCK_MONOTONIC. ``errors``: how often calls failed, by type; a failed call
     is no cycle."""

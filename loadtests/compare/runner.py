@@ -119,7 +119,7 @@ class Run:
 
     def _cycles(self, bench: Bench, peer: Peer, kind: Kind, number: int) -> None:
         for cell in cells_of(kind, self._options):
-            self._say(f"{number + 1}/{self._options.repetitions} {peer.title}, {kind.name}: {cell}")
+            self._print(f"{number + 1}/{self._options.repetitions} {peer.title}, {kind.name}: {cell}")
             entry = self.found.cycles_of(peer.name, kind.name, cell)
             entry.samples += [None] * (number - len(entry.samples))
             try:
@@ -140,7 +140,7 @@ class Run:
     def _fail_overs(self, bench: Bench, peer: Peer, kind: Kind, number: int) -> None:
         faults = [Fault.KILL] * self._options.kills + [Fault.STOP] * self._options.stops
         for turn, fault in enumerate(faults):
-            self._say(f"{number + 1}/{self._options.repetitions} {peer.title}, {fault} of a leader")
+            self._print(f"{number + 1}/{self._options.repetitions} {peer.title}, {fault} of a leader")
             entry = self.found.fail_overs_of(peer.name, kind.name, fault)
             try:
                 entry.gaps.append(bench.fail_over(kind, number * len(faults) + turn, fault))
@@ -149,8 +149,8 @@ class Run:
 
     def _leave_out(self, line: str) -> None:
         self.found.left_out.append(line)
-        self._say(f"left out: {line}")
+        self._print(f"left out: {line}")
 
     @staticmethod
-    def _say(line: str) -> None:
+    def _print(line: str) -> None:
         print(line, file=sys.stderr, flush=True)

@@ -9,7 +9,7 @@ from rich.table import Table
 
 from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, numbers, span, table_of, whole
+from loadtests.harness.tables import figure, integer_median, numbers, span, table_of
 
 from .measuring import Sample
 from .results import Comparison, Cycles, Ratio, acquire_p50_ms, by_redis_py, cpu_us, ratios, throughput
@@ -42,7 +42,7 @@ def cycles_table(cells: Sequence[Cycles], titles: Mapping[str, str]) -> Table:
             cycles.kind,
             at_once,
             str(cell.processes),
-            whole(cycles.spread(throughput)),
+            integer_median(cycles.spread(throughput)),
             span(cycles.spread(throughput)),
             figure(cycles.spread(acquire_p50_ms), 2),
             figure(cycles.spread(_acquire_p99_ms), 2),
@@ -68,12 +68,12 @@ def alone_table(found: Comparison, titles: Mapping[str, str]) -> Table:
             "used once" if cycles.cell.once else "come back",
             f"{cycles.cell.work_ms:g}",
             str(cycles.cell.processes),
-            whole(cycles.spread(throughput)),
+            integer_median(cycles.spread(throughput)),
             span(cycles.spread(throughput)),
             figure(by_redis_py(found, cycles, throughput), 2),
-            whole(cycles.spread(cpu_us)),
+            integer_median(cycles.spread(cpu_us)),
             figure(by_redis_py(found, cycles, cpu_us), 2),
-            whole(cycles.spread(lambda sample: sample.servers_us)),
+            integer_median(cycles.spread(lambda sample: sample.servers_us)),
             figure(cycles.spread(acquire_p50_ms), 2),
             figure(cycles.spread(_acquire_p99_ms), 2),
             figure(cycles.spread(lambda sample: sample.foreign_cores), 2),
@@ -99,7 +99,7 @@ def fail_over_table(found: Comparison, titles: Mapping[str, str]) -> Table:
     for each in found.fail_overs:
         nobody = Spread.of(1000 * gap.nobody_s for gap in each.gaps)
         longest = Spread.of(1000 * gap.longest_s for gap in each.gaps)
-        figures = [text for spread in (nobody, longest) for text in (whole(spread), span(spread))]
+        figures = [text for spread in (nobody, longest) for text in (integer_median(spread), span(spread))]
         table.add_row(titles.get(each.peer, each.peer), each.kind, each.fault, str(len(each.gaps)), *figures)
     return table
 

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from loadtests.harness.cycles import TaskClient
 
 from .clients import ClientModule, InThreads, Refused
-from .messages import Part, Seen
+from .messages import Part, Timings
 
 EXCLUDED_S = 0.3
 TURN_TIMEOUT_S = 30.0
@@ -66,12 +66,12 @@ class ThreadTurns:
         return await asyncio.to_thread(call)
 
 
-async def hand_offs(module: ClientModule, part: Part) -> Seen:
+async def hand_offs(module: ClientModule, part: Part) -> Timings:
     """They alternate: who holds lets go after ``hold_s``, when the other has long waited. From the release call to the
     other's grant."""
     one, other = await _two(module, part, TaskTurns, ThreadTurns)
     print("ready", flush=True)
-    seen = Seen()
+    timings = Timings()
     held, _ = await one.acquire(part.run)
     until = time.monotonic() + part.seconds
     while time.monotonic() < until:
@@ -81,12 +81,12 @@ async def hand_offs(module: ClientModule, part: Part) -> Seen:
             raise NotExclusive("granted to one while the other held it")
         released = await one.release(held)
         held, granted = await asyncio.wait_for(waiting, TURN_TIMEOUT_S)
-        seen.handoffs.append(granted - released)
+        timings.handoffs.append(granted - released)
         one, other = other, one
-    return seen
+    return timings
 
 
-async def prove(module: ClientModule, part: Part) -> Seen:
+async def prove(module: ClientModule, part: Part) -> Timings:
     """Raises :class:`NotExclusive`."""
     one, other = await _two(module, part, lambda client: client, InThreads)
     print("ready", flush=True)
@@ -102,7 +102,7 @@ async def prove(module: ClientModule, part: Part) -> Seen:
         waiting = asyncio.create_task(other.acquire(part.run))
     await other.release(await asyncio.wait_for(waiting, TURN_TIMEOUT_S))
     await one.release(await asyncio.wait_for(one.acquire(part.run), TURN_TIMEOUT_S))
-    return Seen()
+    return Timings()
 
 
 async def _two(

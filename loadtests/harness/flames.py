@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 PY_SPY: Final = Path(sys.executable).with_name("py-spy")
-LOOKS_PER_S: Final = 250
+SAMPLES_PER_S: Final = 250
 END_S: Final = 60.0
 """For writing what was seen."""
 
@@ -20,7 +20,7 @@ class FlameFailed(Exception):
     """What py-spy said."""
 
 
-def why_no_flames() -> str:
+def missing_requirement() -> str:
     """What is missing; empty when nothing is."""
     if not PY_SPY.exists():
         return f"py-spy beside this Python: {sys.executable} -m pip install py-spy"
@@ -41,23 +41,23 @@ def record(processes: Mapping[str, int], directory: Path, seconds: int) -> None:
     :class:`FlameFailed`."""
     directory.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
-        looking = []
+        recorders = []
         for name, pid in processes.items():
             out = directory / f"{name.replace(' ', '-')}.svg"
             command: list[str | Path] = [PY_SPY, "record", "--pid", str(pid), "--duration", str(seconds)]
-            command += ["--rate", str(LOOKS_PER_S), "--output", str(out)]
+            command += ["--rate", str(SAMPLES_PER_S), "--output", str(out)]
             process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
-            looking.append(stack.enter_context(process))
+            recorders.append(stack.enter_context(process))
             stack.callback(process.kill)
-        failed = [said for process in looking if (said := _ended(process, seconds + END_S))]
+        failed = [output for process in recorders if (output := _ended(process, seconds + END_S))]
     if failed:
         raise FlameFailed("\n".join(failed))
 
 
-def _ended(process: subprocess.Popen[str], patience_s: float) -> str:
+def _ended(process: subprocess.Popen[str], timeout_s: float) -> str:
     """What went wrong; empty when nothing did."""
     try:
-        _, said = process.communicate(timeout=patience_s)
+        _, output = process.communicate(timeout=timeout_s)
     except subprocess.TimeoutExpired:
-        return f"py-spy did not end within {patience_s:g} s"
-    return said.strip() or f"py-spy ended with {process.returncode}" if process.returncode else ""
+        return f"py-spy did not end within {timeout_s:g} s"
+    return output.strip() or f"py-spy ended with {process.returncode}" if process.returncode else ""

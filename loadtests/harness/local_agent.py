@@ -23,7 +23,7 @@ def local_agent(cluster: LocalCluster) -> Iterator[tuple[Server, str]]:
         agent = Server([*command, "--listen", str(socket)], socket.with_name("agent.log"), cluster.guardian)
         agent.start()
         try:
-            agent.await_that(socket.exists)
+            agent.wait_until(socket.exists)
             yield agent, f"holdfast+unix://{socket}"
         finally:
             agent.stop()

@@ -67,7 +67,7 @@ class Server:
                 preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
             )
 
-    def hurt(self, fault: Fault) -> None:
+    def inject(self, fault: Fault) -> None:
         """After a kill it is gone when this returns."""
         if fault is Fault.KILL:
             self.kill()
@@ -98,7 +98,7 @@ class Server:
             self.kill()
         self._guardian.drop(self._process.pid)
 
-    def await_that(self, serves: Callable[[], bool], timeout_s: float = 30.0) -> None:
+    def wait_until(self, serves: Callable[[], bool], timeout_s: float = 30.0) -> None:
         """Until ``serves``, which may raise OSError for as long as nobody listens. Raises :class:`PeerFailed`."""
         deadline = time.monotonic() + timeout_s
         while True:
@@ -127,7 +127,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def ask(port: int, request: bytes, timeout_s: float = 2.0) -> bytes:
+def query(port: int, request: bytes, timeout_s: float = 2.0) -> bytes:
     """What a server answers to a line of its own text protocol, up to 64 KiB. Raises OSError."""
     with socket.create_connection(("127.0.0.1", port), timeout_s) as stream:
         stream.sendall(request)

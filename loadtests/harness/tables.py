@@ -23,7 +23,7 @@ def numbers(table: Table, *columns: Iterable[str]) -> None:
         table.add_column(column, justify="right", no_wrap=True)
 
 
-def whole(spread: Spread | None) -> str:
+def integer_median(spread: Spread | None) -> str:
     """The median; empty when there is none."""
     return "" if spread is None else f"{spread.median:,.0f}"
 

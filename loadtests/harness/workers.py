@@ -17,7 +17,7 @@ import uvloop
 import holdfast
 from holdfast.cluster import LocalCluster
 
-ANSWER_TIMEOUT_S = 60.0
+RESPONSE_TIMEOUT_S = 60.0
 
 Connect = Callable[[AsyncExitStack, range], Awaitable[list[Any]]]
 """Makes the workers of one process, given their numbers."""
@@ -37,7 +37,7 @@ class Child:
         self.process.start()
         theirs.close()
 
-    def answer(self, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
+    def receive(self, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:
         if not self.pipe.poll(timeout_s):
             raise RunFailed(f"a client process did not answer within {timeout_s:g} s")
         try:
@@ -91,7 +91,7 @@ class Workers:
 
     def results(self, after_s: float = 0.0) -> list[Any]:
         """One for each worker. ``after_s``: how long they are meant to work."""
-        return [result for child in self._children for result in child.answer(after_s + ANSWER_TIMEOUT_S)]
+        return [result for child in self._children for result in child.receive(after_s + RESPONSE_TIMEOUT_S)]
 
 
 async def _serve(pipe: Connection, connect: Connect, numbers: range) -> None:
@@ -125,4 +125,4 @@ async def client_each(cluster: LocalCluster, stack: AsyncExitStack, numbers: ran
 
 
 def connect_to(cluster: LocalCluster) -> AbstractAsyncContextManager[holdfast.Client]:
-    return holdfast.connect(cluster.url, cluster.api_key, timeout=ANSWER_TIMEOUT_S / 2)
+    return holdfast.connect(cluster.url, cluster.api_key, timeout=RESPONSE_TIMEOUT_S / 2)

@@ -17,15 +17,20 @@ SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
     "inspection": ("Inspection",),
 }
 """By their names: the classes of ``scenarios``."""
-WAYS: Final = ("sdk", "grpc", "http")
+INTERFACES: Final = ("sdk", "grpc", "http")
 SHAPES: Final = ("steps", "spike", "soak")
 
 
-def user_class(way: str, scenario: str) -> str:
+def user_class(interface: str, scenario: str) -> str:
     """As it is called in Locust: ``SdkHotLocks``."""
-    return way.title() + scenario
+    return interface.title() + scenario
 
 
-def user_classes(ways: Iterable[str], scenarios: Iterable[str]) -> list[str]:
+def user_classes(interfaces: Iterable[str], scenarios: Iterable[str]) -> list[str]:
     """``scenarios``: names of ``SCENARIOS``."""
-    return [user_class(way, each) for way in ways for scenario in scenarios for each in SCENARIOS[scenario]]
+    return [
+        user_class(interface, each)
+        for interface in interfaces
+        for scenario in scenarios
+        for each in SCENARIOS[scenario]
+    ]

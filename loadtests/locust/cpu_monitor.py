@@ -16,7 +16,7 @@ OTHERS = "others"
 """What else ran on the machine."""
 
 
-class ProcessorWatch:
+class CpuMonitor:
     """Looks at the processes of ``named``, and at Locust's with all its children, while it is entered."""
 
     def __init__(self, named: dict[str, int], locust: int) -> None:
@@ -45,10 +45,10 @@ class ProcessorWatch:
                 load = []
             before = len(self.used)
             for process in (*servers, *load):
-                self._look(process)
-            self._look_at_all(sum(each.cores for each in self.used[before:]))
+                self._sample(process)
+            self._sample_machine(sum(each.cores for each in self.used[before:]))
 
-    def _look_at_all(self, ours: float) -> None:
+    def _sample_machine(self, ours: float) -> None:
         times, now_s = psutil.cpu_times(), time.time()
         busy_s = sum(times) - times.idle - getattr(times, "iowait", 0.0)
         if self._all is not None:
@@ -56,7 +56,7 @@ class ProcessorWatch:
             self.used.append(Used(round(now_s, 2), OTHERS, round(max(cores - ours, 0.0), 3)))
         self._all = now_s, busy_s
 
-    def _look(self, process: psutil.Process) -> None:
+    def _sample(self, process: psutil.Process) -> None:
         try:
             times = process.cpu_times()
             name = self._named.get(process.pid) or self._name(process)

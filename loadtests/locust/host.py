@@ -21,11 +21,11 @@ from typing import Any
 import msgspec
 
 from loadtests.harness.clients import grpc_client, sdk_client
-from loadtests.harness.clients.base import NotDone
+from loadtests.harness.clients.base import RequestFailed
 
-from .host_messages import CLOSE, HEAD, OPEN, Ask, Told, framed
+from .host_messages import CLOSE, HEAD, OPEN, Request, Result, framed
 
-Calls = sdk_client.SdkCalls | grpc_client.GrpcCalls
+Calls = sdk_client.SdkClient | grpc_client.GrpcClient
 
 
 class Host:
@@ -36,40 +36,40 @@ class Host:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self) -> None:
-        decode = msgspec.msgpack.Decoder(Ask).decode
+        decode = msgspec.msgpack.Decoder(Request).decode
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
                 (length,) = HEAD.unpack(await self._reader.readexactly(HEAD.size))
-                task = asyncio.create_task(self._answer(decode(await self._reader.readexactly(length))))
+                task = asyncio.create_task(self._respond(decode(await self._reader.readexactly(length))))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
         await asyncio.gather(*(calls.close() for calls in self._callers.values()), return_exceptions=True)
 
-    async def _answer(self, ask: Ask) -> None:
+    async def _respond(self, request: Request) -> None:
         began = time.perf_counter()
         try:
-            value = await self._carry_out(ask)
+            value = await self._execute(request)
         except Exception as error:  # noqa: BLE001 - whatever it is, the user that waits for it counts it
             took_ms = 1000 * (time.perf_counter() - began)
-            why = error if isinstance(error, NotDone) else NotDone("load-test-error", repr(error))
-            told = Told(ask.number, took_ms, None, why.code, str(why), why.retry_after_ms)
+            why = error if isinstance(error, RequestFailed) else RequestFailed("load-test-error", repr(error))
+            result = Result(request.number, took_ms, None, why.code, str(why), why.retry_after_ms)
         else:
-            told = Told(ask.number, 1000 * (time.perf_counter() - began), value)
-        self._writer.write(framed(told))
+            result = Result(request.number, 1000 * (time.perf_counter() - began), value)
+        self._writer.write(framed(result))
 
-    async def _carry_out(self, ask: Ask) -> Any:
-        if ask.verb == OPEN:
-            self._callers[ask.caller] = await _opened(**ask.arguments)
+    async def _execute(self, request: Request) -> Any:
+        if request.verb == OPEN:
+            self._callers[request.caller] = await _connect(**request.arguments)
             return None
-        if ask.verb == CLOSE:
-            if calls := self._callers.pop(ask.caller, None):
+        if request.verb == CLOSE:
+            if calls := self._callers.pop(request.caller, None):
                 await calls.close()
             return None
-        return await getattr(self._callers[ask.caller], ask.verb.replace(" ", "_"))(**ask.arguments)
+        return await getattr(self._callers[request.caller], request.verb.replace(" ", "_"))(**request.arguments)
 
 
-async def _opened(through: str, address: str, api_key: str) -> Calls:
-    return await (sdk_client.opened if through == "sdk" else grpc_client.opened)(address, api_key)
+async def _connect(through: str, address: str, api_key: str) -> Calls:
+    return await (sdk_client.connect if through == "sdk" else grpc_client.connect)(address, api_key)
 
 
 async def _serve(descriptor: int) -> None:

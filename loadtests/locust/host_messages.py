@@ -12,7 +12,7 @@ OPEN: Final = "connect"
 CLOSE: Final = "close"
 
 
-class Ask(msgspec.Struct, array_like=True, frozen=True):
+class Request(msgspec.Struct, array_like=True, frozen=True):
     number: int
     caller: int
     """The user that asks: each is a client of its own, with a connection of its own."""
@@ -20,7 +20,7 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
     arguments: dict[str, Any]
 
 
-class Told(msgspec.Struct, array_like=True, frozen=True):
+class Result(msgspec.Struct, array_like=True, frozen=True):
     number: int
     took_ms: float
     """Measured where the SDK runs; the way between the processes is not in it."""
@@ -34,6 +34,6 @@ class Told(msgspec.Struct, array_like=True, frozen=True):
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def framed(message: Ask | Told) -> bytes:
+def framed(message: Request | Result) -> bytes:
     body = _encode(message)
     return HEAD.pack(len(body)) + body

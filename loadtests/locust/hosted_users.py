@@ -16,14 +16,14 @@ from gevent.lock import BoundedSemaphore
 from gevent.queue import Queue
 from locust import User
 
-from loadtests.harness.clients.base import NotDone
+from loadtests.harness.clients.base import RequestFailed
 
-from .host_messages import CLOSE, HEAD, OPEN, Ask, Told, framed
-from .user import Customer
+from .host_messages import CLOSE, HEAD, OPEN, Request, Result, framed
+from .user import TenantUser
 
 ROOT: Final = Path(__file__).parents[2]
 RECEIVED_MAX: Final = 1 << 16
-decode = msgspec.msgpack.Decoder(Told).decode
+decode = msgspec.msgpack.Decoder(Result).decode
 
 
 class HostEnded(Exception):
@@ -40,32 +40,32 @@ class HostLink:
         self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()], cwd=ROOT, start_new_session=True)
         theirs.close()
         self._numbers = itertools.count(1)
-        self._waiting: dict[int, AsyncResult[Told]] = {}
+        self._waiting: dict[int, AsyncResult[Result]] = {}
         self._outgoing: Queue[bytes] = Queue()
         self._ended = False
         gevent.spawn(self._write)
         gevent.spawn(self._read)
 
-    def ask(self, caller: int, verb: str, arguments: dict[str, Any]) -> Told:
+    def request(self, caller: int, verb: str, arguments: dict[str, Any]) -> Result:
         """Raises :class:`HostEnded`."""
         number = next(self._numbers)
-        answer: AsyncResult[Told] = AsyncResult()
-        self._waiting[number] = answer
+        response: AsyncResult[Result] = AsyncResult()
+        self._waiting[number] = response
         try:
-            self._send(Ask(number, caller, verb, arguments))
-            told: Told = answer.get()
-            return told
+            self._send(Request(number, caller, verb, arguments))
+            result: Result = response.get()
+            return result
         finally:
             self._waiting.pop(number, None)
 
-    def tell(self, caller: int, verb: str) -> None:
+    def notify(self, caller: int, verb: str) -> None:
         """The answer is not waited for."""
-        self._send(Ask(0, caller, verb, {}))
+        self._send(Request(0, caller, verb, {}))
 
-    def _send(self, ask: Ask) -> None:
+    def _send(self, request: Request) -> None:
         if self._ended:
             raise HostEnded("the process that runs the SDK has ended")
-        self._outgoing.put(framed(ask))
+        self._outgoing.put(framed(request))
 
     def _write(self) -> None:
         # By a greenlet of its own: a user may be killed at any time, and must not leave half a message behind.
@@ -89,18 +89,18 @@ class HostLink:
                 (length,) = HEAD.unpack_from(received, at)
                 if len(received) - at < HEAD.size + length:
                     break
-                told = decode(received[at + HEAD.size : at + HEAD.size + length])
+                result = decode(received[at + HEAD.size : at + HEAD.size + length])
                 at += HEAD.size + length
-                if waiting := self._waiting.get(told.number):
-                    waiting.set(told)
+                if waiting := self._waiting.get(result.number):
+                    waiting.set(result)
             received = received[at:]
 
 
-class HostedUser(Customer, User):
+class HostedUser(TenantUser, User):
     """One client with a connection of its own."""
 
     abstract = True
-    tasks = [Customer.perform]  # noqa: RUF012 - as Locust declares it
+    tasks = [TenantUser.perform]  # noqa: RUF012 - as Locust declares it
     through: ClassVar[str]
 
     _link: ClassVar[HostLink | None] = None
@@ -118,18 +118,18 @@ class HostedUser(Customer, User):
                 HostedUser._link = HostLink()
         self._host = HostedUser._link
         self._caller = next(HostedUser._callers)
-        self.ask(OPEN, through=self.through, address=self.address(), api_key=self.api_key)
+        self.request(OPEN, through=self.through, address=self.address(), api_key=self.api_key)
 
     def disconnect(self) -> None:
-        self._host.tell(self._caller, CLOSE)
+        self._host.notify(self._caller, CLOSE)
 
-    def ask(self, verb: str, **arguments: Any) -> Any:
-        told = self._host.ask(self._caller, verb, arguments)
-        why = NotDone(told.code, told.text, told.retry_after_ms) if told.code else None
-        self.count_one(self.through.upper(), verb, told.took_ms, why)
-        if why is not None:
-            raise why
-        return told.value
+    def request(self, verb: str, **arguments: Any) -> Any:
+        result = self._host.request(self._caller, verb, arguments)
+        error = RequestFailed(result.code, result.text, result.retry_after_ms) if result.code else None
+        self.count_one(self.through.upper(), verb, result.took_ms, error)
+        if error is not None:
+            raise error
+        return result.value
 
 
 class SdkUser(HostedUser):

@@ -10,9 +10,9 @@ from urllib.parse import quote
 import msgspec
 from locust import FastHttpUser
 
-from loadtests.harness.clients.base import LISTED_MAX, TTL_MS, Grant, NotDone, Outcome
+from loadtests.harness.clients.base import LISTED_MAX, TTL_MS, Grant, Outcome, RequestFailed
 
-from .user import Customer
+from .user import TenantUser
 
 Request = tuple[str, str, dict[str, Any] | None]
 
@@ -43,24 +43,24 @@ REQUESTS: Final[dict[str, Callable[..., Request]]] = {
 }
 
 
-def _grant(told: dict[str, Any], sent_s: float) -> Grant:
-    return Grant(told["name"], told["token"], told["lock_id"], sent_s + told["expires_in_ms"] / 1000)
+def _grant(result: dict[str, Any], sent_s: float) -> Grant:
+    return Grant(result["name"], result["token"], result["lock_id"], sent_s + result["expires_in_ms"] / 1000)
 
 
 VALUES: Final[dict[str, Callable[[dict[str, Any], float], Any]]] = {
     "acquire": _grant,
-    "check": lambda told, _: told["held"],
-    "get": lambda told, _: told["holder_count"],
-    "list": lambda told, _: len(told["locks"]),
-    "open session": lambda told, _: told["session"],
+    "check": lambda result, _: result["held"],
+    "get": lambda result, _: result["holder_count"],
+    "list": lambda result, _: len(result["locks"]),
+    "open session": lambda result, _: result["session"],
 }
 
 
-class HttpUser(Customer, FastHttpUser):
+class HttpUser(TenantUser, FastHttpUser):
     """Its connection is its own. Times are Locust's: they grow when Locust's process has no more time to give."""
 
     abstract = True
-    tasks = [Customer.perform]  # noqa: RUF012 - as Locust declares it
+    tasks = [TenantUser.perform]  # noqa: RUF012 - as Locust declares it
 
     def connect(self) -> None:
         self._head = {"Authorization": f"Bearer {self.api_key}"}
@@ -68,26 +68,28 @@ class HttpUser(Customer, FastHttpUser):
     def disconnect(self) -> None:
         self.client.client.clientpool.close()
 
-    def ask(self, verb: str, **arguments: Any) -> Any:
+    def request(self, verb: str, **arguments: Any) -> Any:
         method, path, body = REQUESTS[verb](**arguments)
         sent_s = time.monotonic()
         with self.client.request(method, path, json=body, headers=self._head, catch_response=True) as response:
-            told, why = _read(response.status_code, response.content)
-            response.request_meta.update(self.row(verb, why))
-            if why is not None and why.outcome is Outcome.FAILED:
-                response.failure(why)
+            result, error = _read(response.status_code, response.content)
+            response.request_meta.update(self.row(verb, error))
+            if error is not None and error.outcome is Outcome.FAILED:
+                response.failure(error)
             else:
                 response.success()
-        if why is not None:
-            raise why
-        return VALUES[verb](told, sent_s) if verb in VALUES else None
+        if error is not None:
+            raise error
+        return VALUES[verb](result, sent_s) if verb in VALUES else None
 
 
-def _read(status: int, content: bytes | None) -> tuple[dict[str, Any], NotDone | None]:
+def _read(status: int, content: bytes | None) -> tuple[dict[str, Any], RequestFailed | None]:
     try:
-        told: dict[str, Any] = msgspec.json.decode(content or b"", type=dict[str, Any])
+        result: dict[str, Any] = msgspec.json.decode(content or b"", type=dict[str, Any])
     except msgspec.DecodeError:
-        return {}, NotDone("no-answer", f"HTTP status {status}, and no JSON")
+        return {}, RequestFailed("no-answer", f"HTTP status {status}, and no JSON")
     if 200 <= status < 300:
-        return told, None
-    return told, NotDone(told.get("code", f"status {status}"), told.get("detail", ""), told.get("retry_after_ms", 0))
+        return result, None
+    return result, RequestFailed(
+        result.get("code", f"status {status}"), result.get("detail", ""), result.get("retry_after_ms", 0)
+    )

@@ -25,16 +25,16 @@ from loadtests.locust.hosted_users import GrpcUser, SdkUser
 from loadtests.locust.http_users import HttpUser
 from loadtests.locust.plans import Turn
 from loadtests.locust.shapes import SHAPES, PlannedShape
-from loadtests.locust.tenants import Administration, Made
+from loadtests.locust.tenants import Administration, CreatedTenant
 from loadtests.locust.timeline import Row, Timeline, period_of
 
-WAYS: dict[str, type[User]] = {"sdk": SdkUser, "grpc": GrpcUser, "http": HttpUser}
+INTERFACES: dict[str, type[User]] = {"sdk": SdkUser, "grpc": GrpcUser, "http": HttpUser}
 REPORT = "holdfast"
 """Under which workers send their rows to the master."""
 
-for _way, _user in WAYS.items():
+for _interface, _user in INTERFACES.items():
     for _scenario in (getattr(scenarios, each) for several in SCENARIOS.values() for each in several):
-        _name = user_class(_way, _scenario.__name__)
+        _name = user_class(_interface, _scenario.__name__)
         globals()[_name] = type(_name, (_scenario, _user), {"abstract": False, "__doc__": _scenario.__doc__})
 
 
@@ -62,22 +62,22 @@ class Recording:
         options: Any = environment.parsed_options
         self._timeline = Timeline(period_of(options.run_time or 0))
         self._users: list[Turn] = []
-        self._made: list[Made] = []
+        self._made: list[CreatedTenant] = []
         self._ended_s = 0.0
         self._administration = Administration(environment.host or "", options.operator_key)
         # Locust sends all its options to the workers, and these have no use for it.
         options.operator_key = ""
-        hear = environment.events
-        hear.request.add_listener(self._note)
-        hear.user_error.add_listener(self._note_error)
+        hooks = environment.events
+        hooks.request.add_listener(self._note)
+        hooks.user_error.add_listener(self._note_error)
         if isinstance(environment.runner, WorkerRunner):
-            hear.report_to_master.add_listener(self._send)
+            hooks.report_to_master.add_listener(self._send)
             return
         if isinstance(environment.runner, MasterRunner):
-            hear.worker_report.add_listener(self._receive)
-        hear.test_start.add_listener(self._begin)
-        hear.test_stopping.add_listener(self._stopping)
-        hear.quitting.add_listener(self._end)
+            hooks.worker_report.add_listener(self._receive)
+        hooks.test_start.add_listener(self._begin)
+        hooks.test_stopping.add_listener(self._stopping)
+        hooks.quitting.add_listener(self._end)
         gevent.spawn(self._count_users)
 
     def _note(self, response_time: float, context: dict[str, Any], **_: Any) -> None:
@@ -123,7 +123,7 @@ class Recording:
     def _figures(self, options: Any) -> Figures:
         shape = self._environment.shape_class
         turns = shape.turns if isinstance(shape, PlannedShape) else [Turn(self._users[0].at_s, options.num_users)]
-        through = ", ".join(way for way, user in WAYS.items() if _any_of(self._environment, user))
+        through = ", ".join(interface for interface, user in INTERFACES.items() if _any_of(self._environment, user))
         rows, period_s = self._timeline.rows(), self._timeline.period_s
         return Figures(options.scenario, through, options.shape, rows, turns, self._users, self._ended_s, period_s)
 

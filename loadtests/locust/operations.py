@@ -8,29 +8,29 @@ from typing import Any, Final
 
 import msgspec
 
-from loadtests.harness.clients.base import Grant, NotDone, Outcome
+from loadtests.harness.clients.base import Grant, Outcome, RequestFailed
 
-from .witness import Witness
+from .grant_checker import GrantChecker
 
 RELEASE_ATTEMPTS: Final = 5
 REST_AFTER_FAILURE_S: Final = 0.1
 JITTER: Final = 0.25
 
 
-class Vocabulary:
-    """What scenarios are written in. Every call raises :class:`NotDone`, and is counted by whoever carries it out.
+class Operations:
+    """The lock operations that scenarios call. Each call is counted, and raises :class:`RequestFailed` if it fails.
 
-    Not an ABC, for it is mixed into Locust's users, which have a metaclass of their own.
+    This class is not an ABC, because it is mixed into Locust's users, which have their own metaclass.
     """
 
-    witness: Witness
+    checker: GrantChecker
     """Of the tenant: names of different tenants are different locks."""
 
-    def ask(self, verb: str, **arguments: Any) -> Any:
-        """Carry out one operation and count what came of it. Raises :class:`NotDone`."""
+    def request(self, verb: str, **arguments: Any) -> Any:
+        """Carry out one operation and count what came of it. Raises :class:`RequestFailed`."""
         raise NotImplementedError
 
-    def accuse(self, fault: str) -> None:
+    def report_violation(self, fault: str) -> None:
         """Count a broken promise of the service as a failure."""
         raise NotImplementedError
 
@@ -39,22 +39,22 @@ class Vocabulary:
     ) -> Grant:
         """``permits`` of a semaphore of ``capacity``; a lock when that is 0."""
         wanted = {"name": name, "wait_s": wait_s, "permits": permits, "capacity": capacity, "session": session}
-        grant = msgspec.convert(self.ask("acquire", **wanted), Grant)
-        if fault := self.witness.granted(grant.name, grant.token, grant.until_s, permits or 1, capacity or 1):
-            self.accuse(fault)
+        grant = msgspec.convert(self.request("acquire", **wanted), Grant)
+        if fault := self.checker.granted(grant.name, grant.token, grant.until_s, permits or 1, capacity or 1):
+            self.report_violation(fault)
         return grant
 
     def release(self, grant: Grant) -> None:
         """Asked again when it was refused, for what is not let go of keeps others waiting until its lease runs out."""
-        self.witness.let_go(grant.name, grant.token)
+        self.checker.release(grant.name, grant.token)
         for _ in range(RELEASE_ATTEMPTS - 1):
             try:
                 self._of("release", grant)
                 return
-            except NotDone as why:
-                if not why.refused:
+            except RequestFailed as error:
+                if not error.refused:
                     raise
-                self.pause(why)
+                self.pause(error)
         self._of("release", grant)
 
     def renew(self, grant: Grant) -> None:
@@ -65,26 +65,26 @@ class Vocabulary:
 
     def get(self, name: str) -> int:
         """How many hold it."""
-        return int(self.ask("get", name=name))
+        return int(self.request("get", name=name))
 
     def count(self, prefix: str) -> int:
         """How many names under it are in use, of the first hundred."""
-        return int(self.ask("list", prefix=prefix))
+        return int(self.request("list", prefix=prefix))
 
     def open_session(self) -> str:
-        return str(self.ask("open session"))
+        return str(self.request("open session"))
 
     def end_session(self, session: str, grants: list[Grant]) -> None:
         """``grants``: what it holds, which is let go of with it."""
         for grant in grants:
-            self.witness.let_go(grant.name, grant.token)
-        self.ask("end session", session=session)
+            self.checker.release(grant.name, grant.token)
+        self.request("end session", session=session)
 
-    def pause(self, why: NotDone) -> None:
+    def pause(self, error: RequestFailed) -> None:
         """As long as the service said, and somewhat longer, each user differently."""
-        wait_s = why.retry_after_ms / 1000 if why.refused else REST_AFTER_FAILURE_S
-        if why.outcome is not Outcome.BUSY:
+        wait_s = error.retry_after_ms / 1000 if error.refused else REST_AFTER_FAILURE_S
+        if error.outcome is not Outcome.BUSY:
             time.sleep(wait_s * (1 + random.random() * JITTER))
 
     def _of(self, verb: str, grant: Grant) -> Any:
-        return self.ask(verb, name=grant.name, token=grant.token, lock_id=grant.lock_id)
+        return self.request(verb, name=grant.name, token=grant.token, lock_id=grant.lock_id)

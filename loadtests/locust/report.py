@@ -45,11 +45,11 @@ def make(directory: Path, bounds: Bounds) -> Report:
 
 def _verdict(figures: Figures, steps: list[Step], bounds: Bounds) -> str:
     if figures.shape == "spike" and len(figures.turns) == 3:
-        return verdict.recovery_words(figures, bounds)
+        return verdict.recovery_summary(figures, bounds)
     if figures.shape == "steps":
         cores = figures.machine.get("cores") if figures.used else 0
-        return verdict.breaking_words(steps, bounds, cores if isinstance(cores, int) else 0)
-    return verdict.drift_words(figures)
+        return verdict.breaking_summary(steps, bounds, cores if isinstance(cores, int) else 0)
+    return verdict.drift_summary(figures)
 
 
 def _text(figures: Figures, report: Report, chart: str) -> str:

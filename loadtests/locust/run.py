@@ -22,8 +22,8 @@ from holdfast.bench import report as bench_report
 from holdfast.cluster import ClusterError, LocalCluster
 
 from . import report
-from .catalogue import SCENARIOS, SHAPES, WAYS, user_classes
-from .cpu_monitor import ProcessorWatch
+from .catalogue import INTERFACES, SCENARIOS, SHAPES, user_classes
+from .cpu_monitor import CpuMonitor
 from .figures import Figures
 from .verdict import Bounds
 
@@ -32,7 +32,7 @@ LOCUSTFILE = Path(__file__).with_name("locustfile.py")
 FINISH_S = 15
 """For users to end what they do, so that nothing is left held that nobody will let go of."""
 SLACK_S = 60.0
-LOOK_S = 0.1
+POLL_S = 0.1
 LOG_TAIL_LINES = 15
 
 
@@ -55,7 +55,7 @@ def run(options: argparse.Namespace, out: Path) -> report.Report:
             preexec_fn=cluster.guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
         )
         try:
-            with ProcessorWatch(cluster.pids, load.pid) as watch:
+            with CpuMonitor(cluster.pids, load.pid) as watch:
                 _await_end(load.pid, options.seconds + FINISH_S + SLACK_S, out)
         finally:
             os.killpg(load.pid, signal.SIGKILL)
@@ -73,7 +73,7 @@ def _await_end(pid: int, timeout_s: float, out: Path) -> None:
     while os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         if time.monotonic() > deadline:
             raise LoadFailed(f"Locust did not end in time{_tail(out)}")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _addresses(cluster: LocalCluster) -> dict[str, str]:
@@ -91,7 +91,7 @@ def _command(options: argparse.Namespace, out: Path) -> list[str]:
     return [*words, *user_classes(options.through, options.scenario)]
 
 
-def _complete(path: Path, watch: ProcessorWatch) -> None:
+def _complete(path: Path, watch: CpuMonitor) -> None:
     figures = msgspec.json.decode(path.read_bytes(), type=Figures)
     figures.used = watch.used
     figures.machine = msgspec.to_builtins(bench_report.machine())
@@ -104,11 +104,11 @@ def _tail(out: Path) -> str:
     return "".join(f"\n  {line}" for line in lines)
 
 
-def options_of(words: list[str] | None = None) -> argparse.Namespace:
+def parse_options(words: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m loadtests.locust.run", description=__doc__)
     add = parser.add_argument
     add("--scenario", type=_some_of(SCENARIOS), default=["uncontended"], help=f"some of {', '.join(SCENARIOS)}")
-    add("--through", type=_some_of(WAYS), default=["sdk"], help=f"some of {', '.join(WAYS)}")
+    add("--through", type=_some_of(INTERFACES), default=["sdk"], help=f"some of {', '.join(INTERFACES)}")
     add("--shape", choices=SHAPES, default="steps")
     add("--users", type=int, default=200, help="most at a time")
     add("--seconds", type=int, default=60)
@@ -139,7 +139,7 @@ def _some_of(known: Collection[str]) -> Callable[[str], list[str]]:
 
 
 def main() -> int:
-    options = options_of()
+    options = parse_options()
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     what = "-".join([*options.scenario, *options.through, options.shape])
     out = options.out or Path("load-reports") / f"{what}-{stamp}"

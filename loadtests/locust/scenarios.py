@@ -7,9 +7,9 @@ import random
 import time
 from typing import ClassVar, Final
 
-from loadtests.harness.clients.base import Grant, NotDone, Outcome
+from loadtests.harness.clients.base import Grant, Outcome, RequestFailed
 
-from .user import Customer
+from .user import TenantUser
 from .zipf import Zipf
 
 OWN_NAMES: Final = 1000
@@ -28,7 +28,7 @@ JOB_S: Final = 0.02
 RNG: Final = random.Random()
 
 
-class Uncontended(Customer):
+class Uncontended(TenantUser):
     """Locks of one's own, one after the other."""
 
     def prepare(self) -> None:
@@ -38,7 +38,7 @@ class Uncontended(Customer):
         self.release(self.acquire(next(self._names)))
 
 
-class HotLocks(Customer):
+class HotLocks(TenantUser):
     """Everybody wants the same few locks, and queues for them. An acquire's time has the wait in it."""
 
     def step(self) -> None:
@@ -47,7 +47,7 @@ class HotLocks(Customer):
         self.release(grant)
 
 
-class ZipfNames(Customer):
+class ZipfNames(TenantUser):
     """Ten thousand names, of which some are hot."""
 
     def step(self) -> None:
@@ -56,7 +56,7 @@ class ZipfNames(Customer):
         self.release(grant)
 
 
-class Semaphores(Customer):
+class Semaphores(TenantUser):
     """One to three of eight permits."""
 
     def step(self) -> None:
@@ -66,7 +66,7 @@ class Semaphores(Customer):
         self.release(grant)
 
 
-class Sessions(Customer):
+class Sessions(TenantUser):
     """Fifty locks under one session, let go of with it."""
 
     def step(self) -> None:
@@ -79,7 +79,7 @@ class Sessions(Customer):
             self.end_session(session, grants)
 
 
-class JobScheduler(Customer):
+class JobScheduler(TenantUser):
     """Workers that look for a job nobody has, without waiting; who has one renews it, does it and looks whether it is
     still theirs before they say so."""
 
@@ -87,8 +87,8 @@ class JobScheduler(Customer):
         for _ in range(JOB_TRIES):
             try:
                 grant = self.acquire(f"load/jobs/{random.randrange(JOBS)}")
-            except NotDone as why:
-                if why.outcome is not Outcome.BUSY:
+            except RequestFailed as error:
+                if error.outcome is not Outcome.BUSY:
                     raise
             else:
                 self._work(grant)
@@ -99,7 +99,9 @@ class JobScheduler(Customer):
             time.sleep(JOB_S)
             self.renew(grant)
             if not self.check(grant):
-                self.accuse(f"lost: {grant.name!r} is not held under token {grant.token} right after its renewal")
+                self.report_violation(
+                    f"lost: {grant.name!r} is not held under token {grant.token} right after its renewal"
+                )
         finally:
             self.release(grant)
 
@@ -118,11 +120,11 @@ class Flood(Uncontended):
     label: ClassVar[str] = "flood"
     pace: ClassVar[float] = 0.0
 
-    def pause(self, why: NotDone) -> None:
+    def pause(self, error: RequestFailed) -> None:
         time.sleep(0)
 
 
-class Keepalive(Customer):
+class Keepalive(TenantUser):
     """One lock each, which is renewed and not let go of."""
 
     def prepare(self) -> None:
@@ -132,7 +134,7 @@ class Keepalive(Customer):
         self.renew(self._grant)
 
 
-class Inspection(Customer):
+class Inspection(TenantUser):
     """Nine looks for each lock that is taken."""
 
     def prepare(self) -> None:

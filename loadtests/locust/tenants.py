@@ -12,7 +12,7 @@ TIMEOUT_S = 15.0
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class CreatedTenant:
     tenant: str
     api_key: str
 
@@ -24,25 +24,25 @@ class Administration:
         self._url = f"{host.rstrip('/')}/v1/admin"
         self._key = operator_key
 
-    def make(self, count: int, plan: str, rate: int) -> list[Made]:
+    def make(self, count: int, plan: str, rate: int) -> list[CreatedTenant]:
         """``rate``: operations per second of each, and at once after a rest; 0: what the plan says."""
         run = secrets.token_hex(4)
         quotas = {"rate": rate, "burst": rate} if rate else {}
         made = []
         for number in range(1, count + 1):
             tenant = f"load-{run}-{number}"
-            told = self._ask({"type": "tenant.create", "id": tenant, "plan": plan, "quotas": quotas})
-            made.append(Made(tenant, told["api_key"]))
+            result = self._post({"type": "tenant.create", "id": tenant, "plan": plan, "quotas": quotas})
+            made.append(CreatedTenant(tenant, result["api_key"]))
         return made
 
-    def remove(self, made: list[Made]) -> None:
+    def remove(self, made: list[CreatedTenant]) -> None:
         for one in made:
-            self._ask({"type": "tenant.suspend", "tenant": one.tenant})
-            self._ask({"type": "tenant.delete", "tenant": one.tenant})
+            self._post({"type": "tenant.suspend", "tenant": one.tenant})
+            self._post({"type": "tenant.delete", "tenant": one.tenant})
 
-    def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
+    def _post(self, request: dict[str, Any]) -> dict[str, Any]:
         head = {"Authorization": f"Bearer {self._key}", "Content-Type": "application/json"}
-        asking = urllib.request.Request(self._url, json.dumps(request).encode(), head)
-        with urllib.request.urlopen(asking, timeout=TIMEOUT_S) as answer:
-            result: dict[str, Any] = json.load(answer)["result"]
+        message = urllib.request.Request(self._url, json.dumps(request).encode(), head)
+        with urllib.request.urlopen(message, timeout=TIMEOUT_S) as response:
+            result: dict[str, Any] = json.load(response)["result"]
             return result

@@ -11,17 +11,17 @@ from typing import Any, ClassVar
 from locust import constant_pacing
 from locust.env import Environment
 
-from loadtests.harness.clients.base import NotDone, Outcome
+from loadtests.harness.clients.base import Outcome, RequestFailed
 
-from .operations import Vocabulary
-from .witness import Witness
+from .grant_checker import GrantChecker
+from .operations import Operations
 
 
-class BrokenPromise(Exception):
+class GuaranteeViolated(Exception):
     """The service did what it says it never does."""
 
 
-class Customer(Vocabulary):
+class TenantUser(Operations):
     """A user of one tenant, to be mixed into one of Locust's.
 
     A scenario says what a user does in ``step``, over and over, at most ``--rate`` times a second; ``prepare`` comes
@@ -37,7 +37,7 @@ class Customer(Vocabulary):
     """Part of ``--rate``; 0: as fast as it goes."""
 
     _numbers: ClassVar = itertools.count()
-    _witnesses: ClassVar[dict[str, Witness]] = defaultdict(Witness)
+    _checkers: ClassVar[dict[str, GrantChecker]] = defaultdict(GrantChecker)
 
     @property
     def options(self) -> Any:
@@ -45,7 +45,7 @@ class Customer(Vocabulary):
         return self.environment.parsed_options
 
     def connect(self) -> None:
-        """Raises :class:`NotDone`."""
+        """Raises :class:`RequestFailed`."""
         raise NotImplementedError
 
     def disconnect(self) -> None:
@@ -59,9 +59,9 @@ class Customer(Vocabulary):
 
     def on_start(self) -> None:
         keys = self.options.api_keys
-        number = next(Customer._numbers) if self.tenant is None else self.tenant
+        number = next(TenantUser._numbers) if self.tenant is None else self.tenant
         self.api_key: str = keys[number % len(keys)]
-        self.witness = Customer._witnesses[self.api_key]
+        self.checker = TenantUser._checkers[self.api_key]
         self.own = f"load/{secrets.token_hex(6)}"
         """Begins the names that no other user uses."""
         self._until_done(self.connect)
@@ -78,41 +78,41 @@ class Customer(Vocabulary):
     def perform(self) -> None:
         try:
             self.step()
-        except NotDone as why:
-            self.pause(why)
+        except RequestFailed as error:
+            self.pause(error)
 
     def _until_done(self, what: Callable[[], None]) -> None:
         while True:
             try:
                 what()
-            except NotDone as why:
-                self.pause(why)
+            except RequestFailed as error:
+                self.pause(error)
             else:
                 return
 
     # Counting.
 
-    def count_one(self, kind: str, verb: str, took_ms: float, why: NotDone | None) -> None:
+    def count_one(self, kind: str, verb: str, took_ms: float, error: RequestFailed | None) -> None:
         """One operation. Only what should not have been is a failure to Locust; refusals are rows of their own."""
         self.environment.events.request.fire(
             request_type=kind,
             response_time=took_ms,
             response_length=0,
-            **self.row(verb, why),
+            **self.row(verb, error),
         )
 
-    def row(self, verb: str, why: NotDone | None) -> dict[str, Any]:
+    def row(self, verb: str, error: RequestFailed | None) -> dict[str, Any]:
         """How Locust's event tells what came of an operation."""
-        outcome = why.outcome if why else Outcome.DONE
+        outcome = error.outcome if error else Outcome.DONE
         verb = f"{self.label} {verb}".strip()
         ordinary = outcome in (Outcome.DONE, Outcome.FAILED)
         return {
             "name": verb if ordinary else f"{verb} ({outcome})",
-            "exception": why if outcome is Outcome.FAILED else None,
+            "exception": error if outcome is Outcome.FAILED else None,
             "context": {"verb": verb, "outcome": str(outcome), "judged": not self.label},
         }
 
-    def accuse(self, fault: str) -> None:
-        row = {**self.row("promise", None), "exception": BrokenPromise(fault)}
+    def report_violation(self, fault: str) -> None:
+        row = {**self.row("promise", None), "exception": GuaranteeViolated(fault)}
         row["context"]["outcome"] = str(Outcome.FAILED)
         self.environment.events.request.fire(request_type="CHECK", response_time=0.0, response_length=0, **row)

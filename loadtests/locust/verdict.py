@@ -19,7 +19,7 @@ SETTLE_S: Final = RAMP_S
 """After the number of users was changed, before what happens is counted to the new number."""
 GENERATOR: Final = ("locust", "clients")
 """How the processes that make the load are called."""
-WORN_OUT: Final = 0.9
+GENERATOR_SATURATED: Final = 0.9
 """Of a core: beyond it a process that makes load, and has one thread, may be what is slow."""
 FULL: Final = 0.85
 """Of a machine: beyond it everything on it waits for its turn."""
@@ -115,7 +115,7 @@ def breaking_point(steps: list[Step], bounds: Bounds) -> Breaking | None:
     return None
 
 
-def breaking_words(steps: list[Step], bounds: Bounds, cores: int) -> str:
+def breaking_summary(steps: list[Step], bounds: Bounds, cores: int) -> str:
     """``cores``: of the machine, when the service and the load share it, else 0."""
     broke = breaking_point(steps, bounds)
     if not steps:
@@ -124,18 +124,18 @@ def breaking_words(steps: list[Step], bounds: Bounds, cores: int) -> str:
     summit = f"The most was {most.done_per_s:,.0f} operations/s, with {most.users} users."
     if broke is None:
         last = f"It did not break: {_holds(steps[-1])} in the last step, of {steps[-1].users} users."
-        return f"{last} {summit}{_doubts(most, cores)}"
+        return f"{last} {summit}{_caveat(most, cores)}"
     bad = steps[broke.held]
     held = "No step held"
     if broke.held:
         last_good = steps[broke.held - 1]
         held = f"Step {broke.held} held ({last_good.users} users, {_holds(last_good)})"
-    return f"{held}; with {bad.users} users {broke.why}. {summit}{_doubts(bad, cores)}"
+    return f"{held}; with {bad.users} users {broke.why}. {summit}{_caveat(bad, cores)}"
 
 
-def _doubts(step: Step, cores: int) -> str:
+def _caveat(step: Step, cores: int) -> str:
     """Whether it was the service that could do no more."""
-    if step.generator_cores > WORN_OUT:
+    if step.generator_cores > GENERATOR_SATURATED:
         return (
             f" A process that makes the load used {step.generator_cores:.0%} of a core by then: the load's own limit"
             " may be what was found. Take more workers, or machines."
@@ -149,7 +149,7 @@ def _holds(step: Step) -> str:
     return f"{step.done_per_s:,.0f} operations/s, p99 {step.p99_ms or 0:.0f} ms"
 
 
-def recovery_words(figures: Figures, bounds: Bounds) -> str:
+def recovery_summary(figures: Figures, bounds: Bounds) -> str:
     """Of a spike: how long after its end all was good again."""
     _, spike, after = figures.turns
     rows = [row for row in figures.rows if row.judged]
@@ -162,7 +162,7 @@ def recovery_words(figures: Figures, bounds: Bounds) -> str:
     return f"It did not come back within the bounds after the spike of {spike.users} users."
 
 
-def drift_words(figures: Figures) -> str:
+def drift_summary(figures: Figures) -> str:
     """Of a soak: its last third beside its first."""
     seconds = _whole(figures.turns[0].at_s + SETTLE_S, figures.ended_s, figures.period_s)
     third = max(len(seconds) // figures.period_s // 3, 1) * figures.period_s

@@ -18,7 +18,7 @@ from tests.chaos.cluster import ChaosCluster
 from . import claims, leader, lock_sets, once, tree
 from .report import Report
 
-WIDE = 200
+FILE_WIDTH = 200
 BROKEN_SHOWN = 20
 
 
@@ -28,10 +28,10 @@ def _positive(kind: type[int | float], text: str) -> float:
             return kind(text)
     except ValueError:
         pass
-    raise argparse.ArgumentTypeError(f"takes a {'whole ' * (kind is int)}number above 0, not {text!r}")
+    raise argparse.ArgumentTypeError(f"must be {'an integer' if kind is int else 'a number'} above 0, got {text!r}")
 
 
-def options_of(words: Sequence[str] | None) -> argparse.Namespace:
+def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m loadtests.recipes", description=__doc__)
     commands = parser.add_subparsers(required=True, metavar="WHAT")
 
@@ -54,7 +54,7 @@ def options_of(words: Sequence[str] | None) -> argparse.Namespace:
 
 def show(report: Report) -> int:
     """Returns the exit code."""
-    console = Console() if sys.stdout.isatty() else Console(width=WIDE)
+    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
     for table in report.tables:
         console.print(table)
     for line in report.broken[:BROKEN_SHOWN]:
@@ -64,7 +64,7 @@ def show(report: Report) -> int:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    options = vars(options_of(words))
+    options = vars(parse_options(words))
     measure, make_cluster = options.pop("measure"), options.pop("cluster")
     try:
         with make_cluster() as cluster:

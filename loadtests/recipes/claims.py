@@ -25,7 +25,7 @@ from loadtests.compare.peers.postgresql import PostgreSQL
 from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import figure, span
-from loadtests.harness.workers import ANSWER_TIMEOUT_S, RunFailed, Workers, client_each, connect_to
+from loadtests.harness.workers import RESPONSE_TIMEOUT_S, RunFailed, Workers, client_each, connect_to
 
 from .report import Report
 
@@ -173,7 +173,7 @@ class Backlog:
         figures = time.monotonic() - began_s, clients.seconds(), servers.seconds()
         if method.prefix:
             workers.cancel()
-        broken = judge([order for handled in workers.results() for order in handled], len(states))
+        broken = violations([order for handled in workers.results() for order in handled], len(states))
         if method.has_offers and (left := uvloop.run(self._offers_left(prefix))):
             broken.append(f"{left} orders are still offered")
         return Round(*figures, broken)
@@ -181,7 +181,7 @@ class Backlog:
     def _await_end(self) -> None:
         """Returns when all orders are finished, or when none has been for a long time."""
         finished, progress_s = 0, time.monotonic()
-        while finished < len(self._states) and time.monotonic() < progress_s + ANSWER_TIMEOUT_S:
+        while finished < len(self._states) and time.monotonic() < progress_s + RESPONSE_TIMEOUT_S:
             time.sleep(POLL_S)
             if (now := self._states[:].count(FINISHED)) > finished:
                 finished, progress_s = now, time.monotonic()
@@ -218,7 +218,7 @@ class Backlog:
         return [postmaster, *(child.pid for child in psutil.Process(postmaster).children())]
 
 
-def judge(handled: Sequence[int], orders: int) -> list[str]:
+def violations(handled: Sequence[int], orders: int) -> list[str]:
     times = Counter(handled)
     return [f"order {order} was handled {times[order]} times" for order in range(orders) if times[order] != 1]
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import uvloop
 
 from holdfast.cluster import LocalCluster
-from loadtests.harness.workers import ANSWER_TIMEOUT_S, Child, RunFailed, connect_to
+from loadtests.harness.workers import RESPONSE_TIMEOUT_S, Child, RunFailed, connect_to
 
 from .report import LATENCY_COLUMNS, Report, latencies
 
@@ -38,16 +38,16 @@ async def _campaign(pipe: Connection, cluster: LocalCluster, ttl_s: float) -> No
 
 
 async def _await_joined(cluster: LocalCluster, candidate: Child) -> None:
-    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    deadline = time.monotonic() + RESPONSE_TIMEOUT_S
     async with connect_to(cluster) as client:
         election = client.election(ELECTION)
         while not candidate.pipe.poll() and b"%d" % candidate.process.pid not in await election.candidates():
             if time.monotonic() > deadline:
-                raise RunFailed(f"a candidate has not joined the election after {ANSWER_TIMEOUT_S:g} s")
+                raise RunFailed(f"a candidate has not joined the election after {RESPONSE_TIMEOUT_S:g} s")
             await asyncio.sleep(0.01)
 
 
-def judge(old: Term, ended_s: float, new: Term, limit_s: float) -> list[str]:
+def violations(old: Term, ended_s: float, new: Term, limit_s: float) -> list[str]:
     broken = []
     if new.began_s < ended_s:
         broken.append("there were two leaders")
@@ -70,7 +70,7 @@ def measure(cluster: LocalCluster, terminations: int, kills: int, ttl: float) ->
 
     try:
         fill_queue()
-        term = queue[0].answer()
+        term = queue[0].receive()
         for number, count in ((signal.SIGTERM, terminations), (signal.SIGKILL, kills)):
             resigns, gaps_s = number == signal.SIGTERM, []
             # A lease that is renewed every third of its TTL cannot expire within half of it.
@@ -82,9 +82,9 @@ def measure(cluster: LocalCluster, terminations: int, kills: int, ttl: float) ->
                 signalled_s = time.monotonic()
                 os.kill(queue[0].process.pid, number)
                 # Only the next in line is asked, so a candidate that jumps the queue fails the run.
-                old, term = term, queue[1].answer(ttl + ANSWER_TIMEOUT_S)
-                ended_s = queue[0].answer() if resigns else signalled_s
-                report.broken += [f"{number.name}: {line}" for line in judge(old, ended_s, term, limit_s)]
+                old, term = term, queue[1].receive(ttl + RESPONSE_TIMEOUT_S)
+                ended_s = queue[0].receive() if resigns else signalled_s
+                report.broken += [f"{number.name}: {line}" for line in violations(old, ended_s, term, limit_s)]
                 gaps_s.append(term.began_s - signalled_s)
                 queue.popleft().close()
             table.add_row(number.name, str(count), *latencies(gaps_s))

@@ -29,7 +29,7 @@ HOLD_S = 0.001
 DEADLOCK_S = 30.0
 STARVED_SHARE = 0.25
 """A client that gets less than this part of the mean number of grants counts as starved."""
-JUDGED_GRANTS = 50
+STARVATION_MEAN_MIN = 50
 """Below this mean, chance alone makes such differences."""
 
 Method = Callable[[holdfast.Client, AsyncExitStack, list[str]], Awaitable[dict[str, int]]]
@@ -38,7 +38,7 @@ Method = Callable[[holdfast.Client, AsyncExitStack, list[str]], Awaitable[dict[s
 class Grant(NamedTuple):
     """Times are of the monotonic clock, which all processes share."""
 
-    asked_s: float
+    requested_s: float
     granted_s: float
     releasing_s: float
     tokens: dict[str, int]
@@ -71,11 +71,11 @@ async def _cycle(client: holdfast.Client, method: Method, pool: list[str], secon
         if len({at % GROUPS for at in chosen}) < GROUPS:
             continue
         async with AsyncExitStack() as stack:
-            asked_s = time.monotonic()
+            requested_s = time.monotonic()
             tokens = await method(client, stack, [pool[at] for at in chosen])
             granted_s = time.monotonic()
             await asyncio.sleep(HOLD_S)
-            grants.append(Grant(asked_s, granted_s, time.monotonic(), tokens))
+            grants.append(Grant(requested_s, granted_s, time.monotonic(), tokens))
     return grants
 
 
@@ -88,7 +88,7 @@ async def _pool_of(cluster: LocalCluster, size: int) -> list[str]:
         return [next(name for name in names if core.group_of(name) is group) for group in groups]
 
 
-def judge(by_client: Sequence[Sequence[Grant]]) -> list[str]:
+def violations(by_client: Sequence[Sequence[Grant]]) -> list[str]:
     broken = []
     by_name = defaultdict(list)
     for grant in sorted(itertools.chain(*by_client), key=lambda grant: grant.granted_s):
@@ -101,7 +101,7 @@ def judge(by_client: Sequence[Sequence[Grant]]) -> list[str]:
             if later.tokens[name] <= earlier.tokens[name]:
                 broken.append(f"{name} had token {later.tokens[name]} after {earlier.tokens[name]}")
     fewest, mean = min(map(len, by_client)), statistics.mean(map(len, by_client))
-    if mean >= JUDGED_GRANTS and fewest < STARVED_SHARE * mean:
+    if mean >= STARVATION_MEAN_MIN and fewest < STARVED_SHARE * mean:
         broken.append(f"a client starved: {fewest} grants, where the mean is {mean:.0f}")
     return broken
 
@@ -130,7 +130,7 @@ def measure(cluster: LocalCluster, clients: int, processes: int, pools: Sequence
                 total.seconds += max(grants[-1].releasing_s for grants in total.by_client) - began_s
             for method, total in totals.items():
                 table.add_row(f"{size:,}", TITLES[method], *_cells(total))
-                report.broken += [f"{TITLES[method]}, out of {size}: {line}" for line in judge(total.by_client)]
+                report.broken += [f"{TITLES[method]}, out of {size}: {line}" for line in violations(total.by_client)]
     return report
 
 
@@ -138,7 +138,7 @@ def _cells(total: Totals) -> list[str]:
     counts = [len(grants) for grants in total.by_client]
     return [
         f"{sum(counts) / total.seconds:,.0f}",
-        *latencies(grant.granted_s - grant.asked_s for grant in itertools.chain(*total.by_client)),
+        *latencies(grant.granted_s - grant.requested_s for grant in itertools.chain(*total.by_client)),
         f"{min(counts):,} to {max(counts):,}",
         f"{1e6 * total.cpu_s / sum(counts):,.0f}",
     ]

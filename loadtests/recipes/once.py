@@ -39,12 +39,12 @@ def measure(cluster: ChaosCluster, windows: int, every: float, skew: float) -> R
         hosts = [_start(stack, cluster, plan, plan.ahead_s - skew / 2) for plan in plans]
         offsets_s = [_offset_s(host, plan.ahead_s - skew / 2) for host, plan in zip(hosts, plans, strict=True)]
         first = int((time.time() + skew / 2) / every) + 1
-        judged = range(first, first + windows)
-        kills = _kill_routers(cluster, [window * every + skew / 2 for window in judged])
+        checked = range(first, first + windows)
+        kills = _kill_routers(cluster, [window * every + skew / 2 for window in checked])
         _stop(hosts)
-    runs = [run for run in msgspec.json.Decoder(Run).decode_lines(file.read_bytes()) if run.window in judged]
+    runs = [run for run in msgspec.json.Decoder(Run).decode_lines(file.read_bytes()) if run.window in checked]
 
-    report = judge(runs, judged, f"{windows} windows of {every:g} s, {kills} routers killed")
+    report = violations(runs, checked, f"{windows} windows of {every:g} s, {kills} routers killed")
     table = report.add_table("Completed runs by host", ["host"], ["clock, measured", *JOBS])
     completed = Counter((run.host, run.job) for run in runs if not run.failed)
     for plan, offset_s in zip(plans, offsets_s, strict=True):
@@ -52,7 +52,7 @@ def measure(cluster: ChaosCluster, windows: int, every: float, skew: float) -> R
     return report
 
 
-def judge(runs: Sequence[Run], windows: range, title: str) -> Report:
+def violations(runs: Sequence[Run], windows: range, title: str) -> Report:
     report = Report()
     columns = ["completed runs", "windows with one", "with none", "with more", "runs made to fail"]
     table = report.add_table(title, ["job"], columns)

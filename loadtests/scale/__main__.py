@@ -31,14 +31,14 @@ class Figures(Protocol):
         """What people want to know first."""
 
 
-def options_of(words: Sequence[str] | None) -> argparse.Namespace:
+def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m loadtests.scale", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     every = parser.add_subparsers(dest="what", required=True)
 
-    def what(name: str, said: str, **defaults: int | float) -> argparse.ArgumentParser:
-        one = every.add_parser(name, help=said, description=said)
+    def what(name: str, text: str, **defaults: int | float) -> argparse.ArgumentParser:
+        one = every.add_parser(name, help=text, description=text)
         for option, value in defaults.items():
             kind = float if isinstance(value, float) else int
             one.add_argument(f"--{option.replace('_', '-')}", type=kind, default=value, help=f"default: {value:,}")
@@ -93,7 +93,7 @@ IN_ONE_CLUSTER: dict[str, Callable[[LocalCluster, argparse.Namespace], Figures]]
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    figures = measured(options_of(words))
+    figures = measured(parse_options(words))
     print(figures.line, file=sys.stderr)
     print(msgspec.json.format(msgspec.json.encode(figures), indent=1).decode())
 

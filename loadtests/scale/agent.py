@@ -19,7 +19,7 @@ from loadtests.harness.spread import Spread
 from .holders import HoldersFailed
 from .sessions import RENEWALS_PER_TTL
 
-ANSWER_S = 120.0
+RESPONSE_TIMEOUT_S = 120.0
 QUIET_S = 0.1
 """Before a kill, so that nobody is still busy with the start of the next process."""
 
@@ -53,7 +53,7 @@ class BehindAgent(msgspec.Struct, frozen=True):
 
 def _hold(line: Connection, url: str, api_key: str, names: Sequence[str], ttl_s: float) -> None:
     client = holdfast.sync.connect(url, api_key)
-    locks = [client.lock(name, ttl=ttl_s, wait=ANSWER_S).acquire() for name in names]
+    locks = [client.lock(name, ttl=ttl_s, wait=RESPONSE_TIMEOUT_S).acquire() for name in names]
     line.send(time.monotonic())
     with suppress(EOFError):  # whoever measures is gone
         line.recv()
@@ -74,15 +74,15 @@ class _Holder:
 
     def await_held(self) -> float:
         """When it had them all, by CLOCK_MONOTONIC."""
-        return self._answer()
+        return self._receive()
 
     def still_held(self) -> int:
         self._line.send(None)
-        return int(self._answer())
+        return int(self._receive())
 
-    def _answer(self) -> float:
+    def _receive(self) -> float:
         with suppress(EOFError):
-            if self._line.poll(ANSWER_S):
+            if self._line.poll(RESPONSE_TIMEOUT_S):
                 return float(self._line.recv())
         raise HoldersFailed("a process has ended or does not answer")
 
@@ -103,7 +103,7 @@ def _next_ms(client: holdfast.sync.Client, url: str, api_key: str, name: str, tt
     with closing(_Holder(url, api_key, [name], ttl_s)) as holder:
         holder.await_held()
         with closing(_Holder(url, api_key, [name], ttl_s)) as waiter:
-            deadline = time.monotonic() + ANSWER_S
+            deadline = time.monotonic() + RESPONSE_TIMEOUT_S
             while not client.get(name).waiters:
                 if time.monotonic() > deadline:
                     raise HoldersFailed("the next process does not wait")

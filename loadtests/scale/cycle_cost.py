@@ -33,7 +33,7 @@ class Level(msgspec.Struct, frozen=True):
     memory_mib: dict[str, float]
 
 
-class Flat(msgspec.Struct, frozen=True):
+class CostByLevel(msgspec.Struct, frozen=True):
     what: str
     levels: list[Level]
     again: Level | None = None
@@ -70,7 +70,7 @@ def measured(cluster: LocalCluster, of: int, concurrency: int, repetitions: int,
     )
 
 
-def by_locks(cluster: LocalCluster, levels: list[int], repetitions: int, seconds: float) -> Flat:
+def by_locks(cluster: LocalCluster, levels: list[int], repetitions: int, seconds: float) -> CostByLevel:
     """Locks with a lease of a day each, which nobody renews; levels ascending."""
     done, crowds, held = [], [], 0
     try:
@@ -84,16 +84,16 @@ def by_locks(cluster: LocalCluster, levels: list[int], repetitions: int, seconds
             time.sleep(SETTLE_S)
             done.append(measured(cluster, level, CONCURRENCY, repetitions, seconds))
         for crowd in crowds[1:]:
-            crowd.let_go()
+            crowd.release()
         time.sleep(SETTLE_S)
-        return Flat("locks held", done, measured(cluster, levels[0], CONCURRENCY, repetitions, seconds))
+        return CostByLevel("locks held", done, measured(cluster, levels[0], CONCURRENCY, repetitions, seconds))
     finally:
         for crowd in crowds:
             crowd.kill()
 
 
 class Groups(msgspec.Struct, frozen=True):
-    cost: Flat
+    cost: CostByLevel
     idle: dict[int, Cores]
     """By number of groups: processor time of a cluster that nobody uses."""
     idle_node: dict[int, float]
@@ -116,4 +116,4 @@ def by_groups(levels: list[int], repetitions: int, seconds: float, idle_s: float
             idle[level] = usage.cores()
             idle_node[level] = round(idle[level].nodes / nodes, 5)
             done.append(measured(cluster, level, CONCURRENCY * level, repetitions, seconds))
-    return Groups(Flat(f"groups over {nodes} nodes", done), idle, idle_node)
+    return Groups(CostByLevel(f"groups over {nodes} nodes", done), idle, idle_node)

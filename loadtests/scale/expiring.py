@@ -10,7 +10,7 @@ from holdfast.cluster import LocalCluster
 from loadtests.harness.spread import Spread
 
 from .holders import Holders
-from .probe import Look, Probe
+from .probe import Observation, Probe
 
 TTL_S = 4.0
 WITHIN_S = 0.95
@@ -23,8 +23,8 @@ SETTLE_S = 1.0
 class Expiry(msgspec.Struct, frozen=True):
     """Others, for a second before any holder came and for the second in which all leases ran out."""
 
-    before: Look
-    during: Look
+    before: Observation
+    during: Observation
 
     @property
     def p99_ratio(self) -> float | None:
@@ -43,8 +43,8 @@ class Expiring(msgspec.Struct, frozen=True):
     @property
     def line(self) -> str:
         ratio = self.p99_ratio
-        said = f"{ratio.median:.2f} ({ratio.min:.2f} to {ratio.max:.2f})" if ratio else "unknown"
-        return f"{self.leases:,} leases run out within a second: others' p99 is {said} times that before"
+        text = f"{ratio.median:.2f} ({ratio.min:.2f} to {ratio.max:.2f})" if ratio else "unknown"
+        return f"{self.leases:,} leases run out within a second: others' p99 is {text} times that before"
 
 
 def expiring(cluster: LocalCluster, count: int, rounds: int) -> Expiring:
@@ -58,7 +58,7 @@ def expiring(cluster: LocalCluster, count: int, rounds: int) -> Expiring:
                 holders.kill()
                 begins = min(held.first_at for held in holders.held) + TTL_S
             time.sleep(max(0.0, begins + 1.0 - time.monotonic()))
-            seen.append(Expiry(before, probe.look(begins, begins + 1.0)))
+            seen.append(Expiry(before, probe.observe(begins, begins + 1.0)))
             time.sleep(SETTLE_S)
     left = sum(group.held for group in cluster.status().nodes[0].groups)
     return Expiring(count, seen, Spread.of(each.p99_ratio for each in seen), left)

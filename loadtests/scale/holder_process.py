@@ -17,7 +17,7 @@ import uvloop
 import holdfast
 
 AT_ONCE = 256
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Holding(msgspec.Struct, frozen=True):
@@ -41,15 +41,15 @@ class Held(msgspec.Struct, frozen=True):
 
 
 async def hold(holding: Holding) -> None:
-    async with holdfast.connect(holding.url, holding.api_key, timeout=PATIENCE_S) as client:
+    async with holdfast.connect(holding.url, holding.api_key, timeout=TIMEOUT_S) as client:
         sessions: list[holdfast.Session] = []
         locks = _locks(client, holding, sessions)
         began = time.monotonic()
         await _acquire(locks, holding.over_s)
-        _say(Held(began, time.monotonic()))
+        _print(Held(began, time.monotonic()))
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.buffer.read)
-        _say(sum(lock.held for lock in locks))
-        await _let_go(locks, sessions)
+        _print(sum(lock.held for lock in locks))
+        await _release(locks, sessions)
 
 
 def _locks(client: holdfast.Client, holding: Holding, sessions: list[holdfast.Session]) -> list[holdfast.Lock]:
@@ -77,7 +77,7 @@ async def _acquire(locks: list[holdfast.Lock], over_s: float) -> None:
     await asyncio.gather(*(worker() for _ in range(min(AT_ONCE, len(locks)))))
 
 
-async def _let_go(locks: list[holdfast.Lock], sessions: list[holdfast.Session]) -> None:
+async def _release(locks: list[holdfast.Lock], sessions: list[holdfast.Session]) -> None:
     left = iter([session.end for session in sessions] or [lock.release for lock in locks])
 
     async def worker() -> None:
@@ -87,7 +87,7 @@ async def _let_go(locks: list[holdfast.Lock], sessions: list[holdfast.Session]) 
     await asyncio.gather(*(worker() for _ in range(AT_ONCE)))
 
 
-def _say(what: object) -> None:
+def _print(what: object) -> None:
     sys.stdout.buffer.write(msgspec.json.encode(what) + b"\n")
     sys.stdout.buffer.flush()
 

@@ -56,7 +56,7 @@ class Holders:
         try:
             for share in self._shares:
                 self._start(share)
-            self.held = [self._heard(process, Held) for process in self._processes]
+            self.held = [self._receive(process, Held) for process in self._processes]
         except BaseException:
             self.kill()
             raise
@@ -64,7 +64,7 @@ class Holders:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         if kind is None and self._processes:
-            self.let_go()
+            self.release()
         else:
             self.kill()
 
@@ -80,17 +80,17 @@ class Holders:
         _pipe(process.stdin).write(msgspec.json.encode(share) + b"\n")
         _pipe(process.stdin).flush()
 
-    def _heard(self, process: subprocess.Popen[bytes], shape: type[T]) -> T:
+    def _receive(self, process: subprocess.Popen[bytes], shape: type[T]) -> T:
         line = _pipe(process.stdout).readline()
         if not line:
             raise HoldersFailed(f"a process of clients ended with code {process.wait()}")
         return msgspec.json.decode(line, type=shape)
 
-    def let_go(self) -> int:
+    def release(self) -> int:
         """Returns how many were still held."""
         for process in self._processes:
             _pipe(process.stdin).close()
-        held = sum(self._heard(process, int) for process in self._processes)
+        held = sum(self._receive(process, int) for process in self._processes)
         for process in self._processes:
             process.wait()
         self.kill()

@@ -11,7 +11,7 @@ import msgspec
 from holdfast.cluster import LocalCluster
 
 from .holders import Holders
-from .probe import Look, Probe
+from .probe import Observation, Probe
 from .usage import memory_mib
 
 PER_SESSION = 1000
@@ -38,21 +38,21 @@ class Million(msgspec.Struct, frozen=True):
     """Written by all replicas while all locks were held."""
     snapshot_mib: float
     """The largest."""
-    empty: Look
-    pressed_empty: Look
-    filling: Look
-    held: Look
-    pressed: Look
+    empty: Observation
+    pressed_empty: Observation
+    filling: Observation
+    held: Observation
+    pressed: Observation
     memory_mib: dict[str, float]
 
     @property
     def line(self) -> str:
         pauses = {"filling": self.filling, "held": self.held, "snapshots": self.pressed}
-        said = ", ".join(f"{name} {look.pause_ms:g} ms" for name, look in pauses.items())
+        text = ", ".join(f"{name} {each.pause_ms:g} ms" for name, each in pauses.items())
         empty = f"nothing held: {self.empty.pause_ms:g} ms, under the same load {self.pressed_empty.pause_ms:g} ms"
         return (
             f"{self.locks:,} locks held, acquired in {self.seconds_to_acquire:g} s; {self.snapshots} snapshots up to "
-            f"{self.snapshot_mib:g} MiB; {self.still_held:,} still held; longest without an answer: {said} ({empty})"
+            f"{self.snapshot_mib:g} MiB; {self.still_held:,} still held; longest without an answer: {text} ({empty})"
         )
 
 
@@ -67,8 +67,8 @@ def _snapshots(cluster: LocalCluster) -> dict[tuple[str, str], tuple[str, int]]:
     return found
 
 
-def _wait(enough: Callable[[], bool], patience_s: float) -> None:
-    deadline = time.monotonic() + patience_s
+def _wait(enough: Callable[[], bool], timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
     while not enough() and time.monotonic() < deadline:
         time.sleep(0.1)
 
@@ -83,7 +83,7 @@ def million(cluster: LocalCluster, count: int) -> Million:
             pressed_empty = probe.watch(QUIET_S)
         began = time.monotonic()
         with Holders(cluster, count, TTL_S, processes=PROCESSES, per_session=PER_SESSION) as holders:
-            filling = probe.look(began, time.monotonic())
+            filling = probe.observe(began, time.monotonic())
             held = probe.watch(2 * QUIET_S)
             before, began = _snapshots(cluster), time.monotonic()
 
@@ -93,10 +93,10 @@ def million(cluster: LocalCluster, count: int) -> Million:
             with Probe(cluster, PRESSURE, metadata=PRESSURE_BYTES, name="pressure"):
                 # The next ones may have been begun before all was held: the second of each is of everything.
                 _wait(lambda: renewed() == replicas, SNAPSHOT_S_MAX)
-                pressed = probe.look(began, time.monotonic())
+                pressed = probe.observe(began, time.monotonic())
             written, memory, took_s = renewed(), memory_mib(cluster), holders.took_s
             largest = max((size for _, size in _snapshots(cluster).values()), default=0)
-            still = holders.let_go()
+            still = holders.release()
     return Million(
         count, took_s, still, written, round(largest / 2**20, 1), empty, pressed_empty, filling, held, pressed, memory
     )

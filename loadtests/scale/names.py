@@ -26,8 +26,8 @@ class Names(msgspec.Struct, frozen=True):
     @property
     def line(self) -> str:
         largest = {when: max(of.values()) for when, of in self.memory_mib.items()}
-        said = ", ".join(f"{mib:g} MiB {when}" for when, mib in largest.items())
-        return f"{self.names:,} names, twice: the largest process has {said}; {self.held_afterwards} held afterwards"
+        text = ", ".join(f"{mib:g} MiB {when}" for when, mib in largest.items())
+        return f"{self.names:,} names, twice: the largest process has {text}; {self.held_afterwards} held afterwards"
 
 
 async def names(cluster: LocalCluster, count: int) -> Names:

@@ -19,10 +19,10 @@ from loadtests.harness.cycles import CycleLog, SdkLocks, lock_names, run_cycles
 
 NAMES_EACH = 1000
 TTL_S = 60.0
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
-class Look(msgspec.Struct, frozen=True):
+class Observation(msgspec.Struct, frozen=True):
     """What a probe saw in a time. ``pause_ms``: the longest in which no answer came."""
 
     cycles: int
@@ -63,7 +63,7 @@ class Probe:
             self._error = error
 
     async def _cycles(self) -> None:
-        async with holdfast.connect(self._cluster.url, self._cluster.api_key, timeout=PATIENCE_S) as client:
+        async with holdfast.connect(self._cluster.url, self._cluster.api_key, timeout=TIMEOUT_S) as client:
             locks = SdkLocks(client, TTL_S, self._metadata)
             await asyncio.gather(
                 *(
@@ -72,15 +72,15 @@ class Probe:
                 )
             )
 
-    def look(self, since: float, until: float) -> Look:
+    def observe(self, since: float, until: float) -> Observation:
         """At the cycles that ended between two moments of CLOCK_MONOTONIC that have passed."""
         cycles = self._log.between(since, until)
         moments = [since, *(cycle.ended for cycle in cycles), until]
         pause_s = max(after - before for before, after in itertools.pairwise(moments))
-        return Look(len(cycles), quantiles(sorted(cycle.cycle_s for cycle in cycles)), round(1000 * pause_s, 1))
+        return Observation(len(cycles), quantiles(sorted(cycle.cycle_s for cycle in cycles)), round(1000 * pause_s, 1))
 
-    def watch(self, seconds: float) -> Look:
+    def watch(self, seconds: float) -> Observation:
         """At the next ``seconds``."""
         since = time.monotonic()
         time.sleep(seconds)
-        return self.look(since, time.monotonic())
+        return self.observe(since, time.monotonic())

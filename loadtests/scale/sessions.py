@@ -44,5 +44,5 @@ def sessions(cluster: LocalCluster, count: int, processes: int, ttl_s: float, se
         usage = Usage(cluster, holders.pids)
         time.sleep(seconds)
         cores, memory, took_s = usage.cores(), memory_mib(cluster), holders.took_s
-        still = holders.let_go()
+        still = holders.release()
     return Sessions(count, processes, ttl_s, took_s, seconds, cores, still, memory)

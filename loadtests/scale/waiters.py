@@ -19,7 +19,7 @@ from .usage import Usage
 NAME = "one"
 CONNECTIONS = 10
 """Shared by few and many waiters alike."""
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class Turns(msgspec.Struct, frozen=True):
@@ -58,17 +58,17 @@ class _Crowd:
     def __init__(self, count: int) -> None:
         self.grants = [0] * count
         self.hand_offs: list[float] = []
-        self._let_go_at = 0.0
+        self._released_at = 0.0
         self._over = False
 
     async def take_turns(self, lock: holdfast.Lock, number: int) -> None:
         clock = time.perf_counter
         while not self._over:
             await lock.acquire()
-            if self._let_go_at:
-                self.hand_offs.append(clock() - self._let_go_at)
+            if self._released_at:
+                self.hand_offs.append(clock() - self._released_at)
             self.grants[number] += 1
-            self._let_go_at = clock()
+            self._released_at = clock()
             await lock.release()
 
     async def leave(self, tasks: list[asyncio.Task[None]]) -> None:
@@ -79,7 +79,7 @@ class _Crowd:
 async def turns(cluster: LocalCluster, count: int, seconds: float, connections: int) -> Turns:
     """``count`` clients over so many connections, all in the queue when the time begins."""
     opened = [
-        await holdfast.connect(cluster.url, cluster.api_key, timeout=PATIENCE_S) for _ in range(min(connections, count))
+        await holdfast.connect(cluster.url, cluster.api_key, timeout=TIMEOUT_S) for _ in range(min(connections, count))
     ]
     crowd = _Crowd(count)
     locks = [opened[number % len(opened)].lock(NAME, ttl=60) for number in range(count)]

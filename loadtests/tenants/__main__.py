@@ -77,10 +77,10 @@ async def run_load(pipe: Connection, cluster: LocalCluster, name: str, tenant: s
 def beside(cluster: LocalCluster, name: str, tenant: str, seconds: float) -> list[float]:
     child = Child(run_load, cluster, name, tenant, seconds)
     try:
-        child.answer()
+        child.receive()
         times = uvloop.run(cycle_times(cluster, seconds))
         child.pipe.send("stop")
-        child.answer()
+        child.receive()
         return times
     except BrokenPipeError:
         raise RunFailed(f"the load {name} has failed; its error is above") from None

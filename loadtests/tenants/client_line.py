@@ -10,7 +10,7 @@ import random
 import secrets
 import time
 
-from loadtests.harness.clients.base import LockClient, NotDone
+from loadtests.harness.clients.base import LockClient, RequestFailed
 
 from .frame_line import JITTER, Tally
 
@@ -18,15 +18,15 @@ UNDER_WAY_MAX = 256
 """Of one line; what comes due beyond it is counted as refused by the client itself."""
 
 
-class FrontLine:
+class ClientLine:
     """Runs each cycle in a task of its own, and counts the results in ``tally``."""
 
-    def __init__(self, client: LockClient, patience_s: float) -> None:
+    def __init__(self, client: LockClient, timeout_s: float) -> None:
         self._client = client
         self.tally = Tally()
         self.obeys = True
         self._blocked_until = 0.0
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._tag = secrets.token_hex(6)
         self._begun = 0
         self._cycles: set[asyncio.Task[None]] = set()
@@ -58,7 +58,7 @@ class FrontLine:
             tally.took_s.append(time.perf_counter() - due)
             rejections = tally.releases_refused
             await self._client.release(grant.name, grant.token, grant.lock_id)
-        except NotDone as error:
+        except RequestFailed as error:
             _count(rejections, error.code)
             tally.retry_after_ms.append(error.retry_after_ms)
             if self.obeys:
@@ -67,7 +67,7 @@ class FrontLine:
         else:
             now = time.perf_counter()
             tally.done += 1
-            tally.late += now - due > 2 * self._patience_s
+            tally.late += now - due > 2 * self._timeout_s
             tally.finished_at.append(now)
 
 

@@ -33,14 +33,14 @@ import holdfast.admin
 from holdfast.cluster import LocalCluster
 from loadtests.harness.clients import grpc_client, sdk_client
 from loadtests.harness.clients.base import LockClient
-from loadtests.harness.clients.http_client import HttpCalls
+from loadtests.harness.clients.http_client import HttpClient
 
-from .client_line import FrontLine
-from .frame_line import Line, Tally
-from .holders import FrameHolder, Holder
+from .client_line import ClientLine
+from .frame_line import FrameLine, Tally
+from .holders import FrameClient, Holder
 from .sinks import SINKS
 
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 PLAN = "standard"
 FIRST_LINES, SECOND_LINES = 8, 32
 TIMES = 100
@@ -50,7 +50,7 @@ OBEYS_S = 10.0
 
 
 @dataclass(frozen=True)
-class Way:
+class FloodShape:
     """How both tenants come. ``flood_size``: locks of a cycle of the flood; the first tenant's have one."""
 
     quota: int
@@ -58,19 +58,24 @@ class Way:
     flood_size: int
 
 
-WAYS = {"frames": Way(100, 8), "http": Way(5, 1), "grpc": Way(5, 1), "sdk": Way(100, 8)}
+INTERFACES = {
+    "frames": FloodShape(100, 8),
+    "http": FloodShape(5, 1),
+    "grpc": FloodShape(5, 1),
+    "sdk": FloodShape(100, 8),
+}
 
 
 async def connect(through: str, address: tuple[str, int], key: str, tenant: int) -> LockClient:
     """Open a load client with a connection of its own."""
     host, port = address
     if through == "http":
-        return HttpCalls(address, key)
+        return HttpClient(address, key)
     if through == "grpc":
-        return await grpc_client.opened(f"{host}:{port}", key)
+        return await grpc_client.connect(f"{host}:{port}", key)
     if through == "sdk":
-        return await sdk_client.opened(f"holdfast://{host}:{port}", key)
-    client = FrameHolder(tenant)
+        return await sdk_client.connect(f"holdfast://{host}:{port}", key)
+    client = FrameClient(tenant)
     await client.open(address, key)
     return client
 
@@ -80,7 +85,7 @@ def without_sdk(through: str) -> str:
     return "frames" if through == "sdk" else through
 
 
-async def pace(lines: Sequence[Line | FrontLine], rate: float, seconds: float, *, obeys: bool = False) -> Tally:
+async def pace(lines: Sequence[FrameLine | ClientLine], rate: float, seconds: float, *, obeys: bool = False) -> Tally:
     """Begin so many cycles a second, at moments of a Poisson process."""
     tally = Tally()
     for line in lines:
@@ -100,10 +105,10 @@ async def pace(lines: Sequence[Line | FrontLine], rate: float, seconds: float, *
 
 async def open_lines(
     through: str, address: tuple[str, int], key: str, tenant: int, count: int, size: int
-) -> Sequence[Line | FrontLine]:
+) -> Sequence[FrameLine | ClientLine]:
     if through != "frames":
-        return [FrontLine(await connect(through, address, key, tenant), PATIENCE_S) for _ in range(count)]
-    lines = [Line(number, size, PATIENCE_S, lambda line: None) for number in range(count)]
+        return [ClientLine(await connect(through, address, key, tenant), TIMEOUT_S) for _ in range(count)]
+    lines = [FrameLine(number, size, TIMEOUT_S, lambda line: None) for number in range(count)]
     for line in lines:
         await line.open(address, key)
         line.place(tenant)
@@ -113,21 +118,21 @@ async def open_lines(
 async def flood(through: str, target: list[str], seconds: float, *, obeys: bool) -> None:
     """The second tenant, in a process of its own."""
     host, port, key, tenant = target
-    way = WAYS[through]
-    lines = await open_lines(without_sdk(through), (host, int(port)), key, int(tenant), SECOND_LINES, way.flood_size)
+    shape = INTERFACES[through]
+    lines = await open_lines(without_sdk(through), (host, int(port)), key, int(tenant), SECOND_LINES, shape.flood_size)
     print("ready", flush=True)
-    tally = await pace(lines, TIMES * way.quota / way.flood_size, seconds, obeys=obeys)
-    await asyncio.sleep(2 * PATIENCE_S)
+    tally = await pace(lines, TIMES * shape.quota / shape.flood_size, seconds, obeys=obeys)
+    await asyncio.sleep(2 * TIMEOUT_S)
     waits = sorted(tally.retry_after_ms) or [0]
-    said = {
+    summary = {
         "cycles_begun": tally.begun,
         "cycles_done": tally.done,
-        "operations_done_per_s": round(2 * way.flood_size * tally.done / seconds, 1),
+        "operations_done_per_s": round(2 * shape.flood_size * tally.done / seconds, 1),
         "refused": tally.refused,
         "releases_refused": tally.releases_refused,
         "retry_after_ms": [waits[0], statistics.median(waits), waits[-1]],
     }
-    print(json.dumps(said), flush=True)
+    print(json.dumps(summary), flush=True)
 
 
 @contextlib.contextmanager
@@ -149,7 +154,7 @@ def next_line(process: subprocess.Popen[str]) -> str:
 
 
 async def run_once(
-    first: Sequence[Line | FrontLine], holders: dict[str, Holder], target: list[str], options: Options
+    first: Sequence[FrameLine | ClientLine], holders: dict[str, Holder], target: list[str], options: Options
 ) -> dict[str, object]:
     """The first tenant's times, and both tenants' renewals, while the flood goes to ``target``."""
     seconds = options.seconds + 2 * SETTLE_S
@@ -161,7 +166,7 @@ async def run_once(
             holder.taken()
         tally = await pace(first, options.rate / 2, options.seconds)
         renewals = {whose: asdict(holder.taken()) for whose, holder in holders.items()}
-        said = json.loads(await asyncio.to_thread(next_line, process))
+        summary = json.loads(await asyncio.to_thread(next_line, process))
     times = sorted(tally.took_s)
     return {
         "p50_ms": round(1000 * statistics.median(times), 2),
@@ -169,7 +174,7 @@ async def run_once(
         "acquires": len(times),
         "refused": dict(Counter(tally.refused) + Counter(tally.releases_refused)),
         "renewals": renewals,
-        "flood": said,
+        "flood": summary,
     }
 
 
@@ -181,10 +186,10 @@ async def obeying(target: list[str], options: Options) -> object:
 
 
 async def measure(cluster: LocalCluster, options: Options) -> dict[str, object]:
-    way = WAYS[options.through]
+    shape = INTERFACES[options.through]
     async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
         one = await admin.create_tenant("first", plan=PLAN)
-        two = await admin.create_tenant("second", plan=PLAN, rate=way.quota, burst=way.quota)
+        two = await admin.create_tenant("second", plan=PLAN, rate=shape.quota, burst=shape.quota)
     at = {"http": cluster.http_url[7:], "grpc": cluster.grpc_address}
     host, _, port = at.get(options.through, "{}:{}".format(*cluster.address)).rpartition(":")
     await asyncio.sleep(SETTLE_S)  # until the router has heard of both
@@ -213,16 +218,16 @@ async def measure(cluster: LocalCluster, options: Options) -> dict[str, object]:
     return {
         "through": options.through,
         "first_operations_per_s": options.rate,
-        "second_may_operations_per_s": way.quota,
-        "second_asks_acquires_per_s": way.quota * TIMES,
+        "second_may_operations_per_s": shape.quota,
+        "second_asks_acquires_per_s": shape.quota * TIMES,
         "p99_ratios": ratios["p99_ms"],
         "p99_ratio_median": statistics.median(ratios["p99_ms"]),
         "p50_ratio_median": statistics.median(ratios["p50_ms"]),
         "renewals_refused": sum(
-            sum(told["refused"].values())
+            sum(renewals["refused"].values())
             for pair in pairs
             for run in pair.values()
-            for told in cast(dict[str, dict[str, Any]], run["renewals"]).values()
+            for renewals in cast(dict[str, dict[str, Any]], run["renewals"]).values()
         ),
         "obeying": await obeying(at_cluster, options),
         "pairs": pairs,
@@ -241,7 +246,7 @@ class Options(argparse.Namespace):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--through", choices=WAYS, default="frames")
+    parser.add_argument("--through", choices=INTERFACES, default="frames")
     parser.add_argument("--pairs", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=15, help="of each run")
     parser.add_argument("--rate", type=float, default=100, help="operations a second of the first tenant")

@@ -53,17 +53,17 @@ class _Cycle:
     releases: bool = False
 
 
-class Line:
+class FrameLine:
     """One connection. ``on_end(line)`` is called after each cycle, whatever came of it."""
 
-    def __init__(self, number: int, size: int, patience_s: float, on_end: Callable[[Line], None]) -> None:
+    def __init__(self, number: int, size: int, timeout_s: float, on_end: Callable[[FrameLine], None]) -> None:
         self.tally = Tally()
         self.obeys = True
         self.blocked_until: dict[int, float] = {}
         """By group: until then the router asked it not to come again."""
         self._number = number
         self._size = size
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._on_end = on_end
         self._requests: dict[int, _Cycle] = {}
         self._last_request = 0
@@ -125,13 +125,13 @@ class Line:
             zeros,
             {},
         )
-        self._ask(group, cycle, section)
+        self._request(group, cycle, section)
 
-    def _ask(self, group: int, cycle: _Cycle, section: OperationBatch) -> None:
+    def _request(self, group: int, cycle: _Cycle, section: OperationBatch) -> None:
         assert self._connection is not None
         self._last_request += 1
         self._requests[self._last_request] = cycle
-        body = encode(Request(int(1000 * self._patience_s), msgspec.Raw(encode(section))))
+        body = encode(Request(int(1000 * self._timeout_s), msgspec.Raw(encode(section))))
         self._connection.send(Msg.OPS, group, self._last_request, body)
 
     def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
@@ -152,7 +152,7 @@ class Line:
             self._clients[group] = 0
             self._seqs[group] = 1
             section = OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], {})
-            self._ask(group, _Cycle(group, [], 0.0), section)
+            self._request(group, _Cycle(group, [], 0.0), section)
 
     def place(self, tenant: int) -> None:
         """Find names for each group: the tenant's number is part of the slot."""
@@ -173,7 +173,7 @@ class Line:
         if cycle.releases:
             tally = self.tally
             tally.done += 1
-            tally.late += now - cycle.due > 2 * self._patience_s
+            tally.late += now - cycle.due > 2 * self._timeout_s
             tally.finished_at.append(now)
             self._on_end(self)
             return
@@ -184,9 +184,9 @@ class Line:
         self._send(cycle, Kind.RELEASE, answers.tokens)
 
     def _refused(self, cycle: _Cycle, code: int, retry_after_ms: int) -> None:
-        books = self.tally.releases_refused if cycle.releases else self.tally.refused
+        counts = self.tally.releases_refused if cycle.releases else self.tally.refused
         name = Code(code).name
-        books[name] = books.get(name, 0) + 1
+        counts[name] = counts.get(name, 0) + 1
         if not cycle.releases:
             self.tally.retry_after_ms.append(retry_after_ms)
         if self.obeys:

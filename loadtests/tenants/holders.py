@@ -18,23 +18,23 @@ from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Request, Role, decode_refusal, decode_table
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.stream import Connection
-from loadtests.harness.clients.base import Grant, LockClient, NotDone
+from loadtests.harness.clients.base import Grant, LockClient, RequestFailed
 
 from .frame_line import TTL_MS
 
 RENEW_EVERY_S = 0.5
-PATIENCE_MS = 5_000
+TIMEOUT_MS = 5_000
 
 
-class FrameHolder:
+class FrameClient:
     """By the frame stream; one request at a time."""
 
     def __init__(self, tenant: int) -> None:
         self._tenant = tenant
         self._connection: Connection | None = None
         self._groups: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._group = self._client = self._asked = 0
+        self._response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._group = self._client = self._sent = 0
 
     async def open(self, address: tuple[str, int], key: str) -> None:
         loop = asyncio.get_running_loop()
@@ -42,33 +42,33 @@ class FrameHolder:
             lambda: Connection(self._on_message, self._on_closed), *address
         )
         self._connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key=key, agent="loadtest")))
-        await asyncio.wait_for(asyncio.shield(self._groups), PATIENCE_MS / 1000)
+        await asyncio.wait_for(asyncio.shield(self._groups), TIMEOUT_MS / 1000)
 
     async def acquire(self, name: str) -> Grant:
         slot = slot_of(self._tenant, name)
         self._group = int.from_bytes(self._groups.result()[2 * slot : 2 * slot + 2], "little")
-        self._client = (await self._ask(Kind.REGISTER, "")).tokens[0]
+        self._client = (await self._request(Kind.REGISTER, "")).tokens[0]
         until_s = time.monotonic() + TTL_MS / 1000
-        return Grant(name, (await self._ask(Kind.ACQUIRE, name)).tokens[0], "", until_s)
+        return Grant(name, (await self._request(Kind.ACQUIRE, name)).tokens[0], "", until_s)
 
     async def renew(self, name: str, token: int, lock_id: str) -> None:
-        await self._ask(Kind.RENEW, name, token)
+        await self._request(Kind.RENEW, name, token)
 
     async def release(self, name: str, token: int, lock_id: str) -> None:
-        await self._ask(Kind.RELEASE, name, token)
+        await self._request(Kind.RELEASE, name, token)
 
-    async def _ask(self, kind: Kind, name: str, token: int = 0) -> Answers:
+    async def _request(self, kind: Kind, name: str, token: int = 0) -> Answers:
         assert self._connection is not None
-        self._answer = asyncio.get_running_loop().create_future()
-        seq = self._asked if self._client else 0
+        self._response = asyncio.get_running_loop().create_future()
+        seq = self._sent if self._client else 0
         ttl_ms = TTL_MS if kind in (Kind.ACQUIRE, Kind.RENEW) else 0
         section = OperationBatch(self._client, seq, bytes([kind]), [seq], [name], [0], [token], [ttl_ms], [0], {})
-        self._asked += 1
-        body = encode(Request(PATIENCE_MS, msgspec.Raw(encode(section))))
-        self._connection.send(Msg.OPS, self._group, self._asked, body)
-        answers = decode_answers(await self._answer)
+        self._sent += 1
+        body = encode(Request(TIMEOUT_MS, msgspec.Raw(encode(section))))
+        self._connection.send(Msg.OPS, self._group, self._sent, body)
+        answers = decode_answers(await self._response)
         if answers.statuses != bytes([Status.OK]):
-            raise NotDone(Status(answers.statuses[0]).name)
+            raise RequestFailed(Status(answers.statuses[0]).name)
         return answers
 
     def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
@@ -76,16 +76,16 @@ class FrameHolder:
         if kind == Msg.TABLE and not self._groups.done():
             self._groups.set_result(decode_table(body).groups)
         elif kind == Msg.ANSWERS:
-            self._answer.set_result(body)
+            self._response.set_result(body)
         elif kind == Msg.REFUSED:
             refusal = decode_refusal(body)
-            self._answer.set_exception(NotDone(Code(refusal.code).name, "", refusal.retry_after_ms))
+            self._response.set_exception(RequestFailed(Code(refusal.code).name, "", refusal.retry_after_ms))
         elif kind == Msg.PING:
             connection.send(Msg.PONG, 0, request, b"")
 
     def _on_closed(self, connection: Connection, error: Exception | None) -> None:
-        if not self._answer.done():
-            self._answer.set_exception(error or ConnectionError("the router hung up"))
+        if not self._response.done():
+            self._response.set_exception(error or ConnectionError("the router hung up"))
 
 
 @dataclass
@@ -125,7 +125,7 @@ class Holder:
             try:
                 await self._client.renew(grant.name, grant.token, grant.lock_id)
                 self._renewals.done += 1
-            except NotDone as refused:
+            except RequestFailed as refused:
                 self._renewals.refused[refused.code] = self._renewals.refused.get(refused.code, 0) + 1
             took_ms = round(1000 * (time.perf_counter() - begun), 2)
             self._renewals.slowest_ms = max(self._renewals.slowest_ms, took_ms)

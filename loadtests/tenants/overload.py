@@ -23,11 +23,11 @@ import uvloop
 from holdfast.cluster import LocalCluster
 from loadtests.harness.cpu import CpuMeter
 
-from .frame_line import Line, Tally
+from .frame_line import FrameLine, Tally
 
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 TICK_S = 0.005
-LOOK_S = 0.5
+POLL_S = 0.5
 NORMAL_LOAD = 0.5
 """Part of the peak, before and after an overload."""
 
@@ -72,14 +72,14 @@ class Load:
     def __init__(self, cluster: LocalCluster, lines: int, size: int) -> None:
         self._processes = {name: psutil.Process(pid) for name, pid in cluster.pids.items()}
         self._closed_loop = False
-        self.lines = [Line(number, size, PATIENCE_S, self._ended) for number in range(lines)]
+        self.lines = [FrameLine(number, size, TIMEOUT_S, self._ended) for number in range(lines)]
 
     async def open(self, cluster: LocalCluster) -> None:
         for line in self.lines:
             await line.open(cluster.address, cluster.api_key)
             line.place(1)
 
-    def _ended(self, line: Line) -> None:
+    def _ended(self, line: FrameLine) -> None:
         if self._closed_loop:
             line.begin(time.perf_counter())
 
@@ -93,7 +93,7 @@ class Load:
         await asyncio.sleep(1.0)
         phase = await self._measure(seconds, asyncio.sleep(seconds))
         self._closed_loop = False
-        await asyncio.sleep(2 * PATIENCE_S)
+        await asyncio.sleep(2 * TIMEOUT_S)
         return phase
 
     async def offered(self, seconds: float, rate: float, *, obeys: bool) -> Phase:
@@ -119,16 +119,16 @@ class Load:
         cpu = CpuMeter(process.pid for process in self._processes.values())
         began = time.perf_counter()
         rss: dict[str, float] = {}
-        looking = asyncio.create_task(self._look(rss))
+        sampler = asyncio.create_task(self._sample_memory(rss))
         await work  # type: ignore[misc]
-        looking.cancel()
+        sampler.cancel()
         return Phase(time.perf_counter() - began, tally, cpu.seconds(), rss)
 
-    async def _look(self, rss: dict[str, float]) -> None:
+    async def _sample_memory(self, rss: dict[str, float]) -> None:
         while True:
             for name, process in self._processes.items():
                 rss[name] = max(rss.get(name, 0.0), round(process.memory_info().rss / 2**20, 1))
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
 
 async def recovery_s(load: Load, rate: float, usual_s: float) -> float:

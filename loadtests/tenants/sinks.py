@@ -17,15 +17,15 @@ from holdfast.protocol.stream import Connection
 from holdfast_router.grpc import statuses
 from holdfast_router.http import problem_details
 
-SAYS = "this is a sink"
+MESSAGE = "this is a sink"
 RETRY_AFTER_MS = 100
-WHY = Throttled(SAYS, RETRY_AFTER_MS, "rate", 1)
+WHY = Throttled(MESSAGE, RETRY_AFTER_MS, "rate", 1)
 
 
 async def frames() -> None:
     """Welcomes and registers everybody, and refuses the rest."""
     table = encode(SlotTable(1, (1).to_bytes(2, "little") * SLOTS))
-    refusal = encode(Refusal(Code.THROTTLED, SAYS, RETRY_AFTER_MS, 0, "rate", 1))
+    refusal = encode(Refusal(Code.THROTTLED, MESSAGE, RETRY_AFTER_MS, 0, "rate", 1))
     registered = encode(Answers(b"\x00", [1], [0], {}))
     seen: set[Connection] = set()
 
@@ -49,13 +49,13 @@ class _HttpRefusal(asyncio.Protocol):
         details = problem_details.details_of(WHY)
         body = msgspec.json.encode(details)
         head = f"HTTP/1.1 {details.status} Too Many Requests\r\ncontent-type: {problem_details.MEDIA_TYPE}\r\n"
-        self._answer = f"{head}retry-after: 1\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body
+        self._response = f"{head}retry-after: 1\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport: Any = transport
 
     def data_received(self, data: bytes) -> None:
-        self._transport.write(self._answer)
+        self._transport.write(self._response)
 
 
 async def http() -> None:
@@ -66,7 +66,7 @@ async def grpc_calls() -> None:
     details = ((statuses.DETAILS, statuses.details_of(WHY)),)
 
     async def refuse(message: bytes, context: Any) -> bytes:
-        await context.abort(statuses.status_of(WHY), SAYS, details)
+        await context.abort(statuses.status_of(WHY), MESSAGE, details)
         raise AssertionError("abort raises")
 
     class Refuses(grpc.GenericRpcHandler):

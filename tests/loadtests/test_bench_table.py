@@ -58,7 +58,7 @@ def test_what_cannot_be_measured_is_told_before_anything_starts(
     words: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
-        bench.options_of(words)
+        bench.parse_options(words)
     assert said in capsys.readouterr().err
 
 
@@ -67,7 +67,7 @@ def test_a_flame_graph_needs_py_spy_and_says_so(
 ) -> None:
     monkeypatch.setattr(flames, "PY_SPY", tmp_path / "py-spy")
     with pytest.raises(SystemExit):
-        bench.options_of(["--flame", str(tmp_path)])
+        bench.parse_options(["--flame", str(tmp_path)])
     assert "pip install py-spy" in capsys.readouterr().err
 
 

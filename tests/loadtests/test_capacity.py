@@ -110,7 +110,7 @@ def test_the_first_command_of_the_page_runs() -> None:
     line = next(line for line in capacity.PAGE.read_text().splitlines() if line.startswith(".venv/bin/python -m"))
     command = [sys.executable, *shlex.split(line)[1:]]
     done = subprocess.run(
-        command, cwd=capacity.PAGE.parents[1], capture_output=True, text=True, timeout=50, check=False
+        command, cwd=capacity.PAGE.parents[2], capture_output=True, text=True, timeout=50, check=False
     )
     assert done.returncode == 0, done.stderr
     assert "| 100,000,000 |" in done.stdout

@@ -95,13 +95,13 @@ def test_without_holdfast_there_are_no_ratios(found: Comparison) -> None:
 
 def test_a_gap_is_between_grants_and_ends_after_the_kill() -> None:
     # The first worker has its longest before the kill; the second waits over it while the first goes on.
-    gap = gap_of([[0.0, 3.0, 3.5, 4.25, 5.0], [2.5, 5.5]], hurt=4.0)
+    gap = gap_of([[0.0, 3.0, 3.5, 4.25, 5.0], [2.5, 5.5]], fault_at=4.0)
     assert gap == Gap(0.75, 3.0)
 
 
 def test_no_grant_after_the_kill_is_a_failure_and_no_short_gap() -> None:
     with pytest.raises(LoadFailed):
-        gap_of([[0.0, 1.0], [0.5, 1.5]], hurt=2.0)
+        gap_of([[0.0, 1.0], [0.5, 1.5]], fault_at=2.0)
 
 
 @pytest.mark.parametrize(

@@ -11,33 +11,33 @@ from google.rpc import error_details_pb2, status_pb2
 
 from holdfast.errors import LockTimeout, OutcomeUnknown, Overloaded, QuotaExceeded, Throttled
 from loadtests.harness.clients import grpc_client, sdk_client
-from loadtests.harness.clients.base import Grant, NotDone, Outcome
-from loadtests.locust.operations import Vocabulary
-from loadtests.locust.witness import Witness
+from loadtests.harness.clients.base import Grant, Outcome, RequestFailed
+from loadtests.locust.grant_checker import GrantChecker
+from loadtests.locust.operations import Operations
 
 GRANT = Grant("a", 7, "hf1_x", 130.0)
 
 
-class Scripted(Vocabulary):
+class Scripted(Operations):
     """Answers as it was told to."""
 
     def __init__(self, *answers: object) -> None:
-        self.witness = Witness()
+        self.checker = GrantChecker()
         self.answers = list(answers)
         self.asked: list[str] = []
         self.faults: list[str] = []
 
-    def ask(self, verb: str, **arguments: Any) -> Any:
+    def request(self, verb: str, **arguments: Any) -> Any:
         self.asked.append(verb)
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
         return answer
 
-    def accuse(self, fault: str) -> None:
+    def report_violation(self, fault: str) -> None:
         self.faults.append(fault)
 
-    def pause(self, why: NotDone) -> None:
+    def pause(self, why: RequestFailed) -> None:
         self.asked.append("pause")
 
 
@@ -52,7 +52,7 @@ class Scripted(Vocabulary):
     ],
 )
 def test_errors_of_the_sdk_have_the_codes_of_the_fronts(error: Any, code: str, outcome: Outcome) -> None:
-    why = sdk_client.explained(error)
+    why = sdk_client.failure_of(error)
     assert (why.code, why.outcome) == (code, outcome)
     assert why.retry_after_ms == getattr(error, "retry_after_ms", 0)
 
@@ -71,22 +71,22 @@ def test_errors_of_grpc_have_them_too() -> None:
     retry = error_details_pb2.RetryInfo()
     retry.retry_delay.FromMilliseconds(70)
     error = call_error(grpc.StatusCode.RESOURCE_EXHAUSTED, error_details_pb2.ErrorInfo(reason="QUOTA_EXCEEDED"), retry)
-    why = grpc_client.explained(error)
+    why = grpc_client.failure_of(error)
     assert (why.code, why.outcome, why.retry_after_ms) == ("quota-exceeded", Outcome.TOO_MUCH, 70)
-    assert grpc_client.explained(call_error(grpc.StatusCode.UNAVAILABLE)).outcome is Outcome.NOT_NOW
-    assert grpc_client.explained(call_error(grpc.StatusCode.DEADLINE_EXCEEDED)).outcome is Outcome.FAILED
+    assert grpc_client.failure_of(call_error(grpc.StatusCode.UNAVAILABLE)).outcome is Outcome.NOT_NOW
+    assert grpc_client.failure_of(call_error(grpc.StatusCode.DEADLINE_EXCEEDED)).outcome is Outcome.FAILED
 
 
 def test_a_release_that_is_refused_is_asked_for_again() -> None:
-    user = Scripted(GRANT, NotDone("overloaded"), NotDone("unavailable"), None)
+    user = Scripted(GRANT, RequestFailed("overloaded"), RequestFailed("unavailable"), None)
     user.release(user.acquire("a"))
     assert user.asked == ["acquire", "release", "pause", "release", "pause", "release"]
 
 
 def test_a_release_that_fails_is_not() -> None:
-    user = Scripted(GRANT, NotDone("lock-lost"))
+    user = Scripted(GRANT, RequestFailed("lock-lost"))
     grant = user.acquire("a")
-    with pytest.raises(NotDone, match="lock-lost"):
+    with pytest.raises(RequestFailed, match="lock-lost"):
         user.release(grant)
     assert user.asked == ["acquire", "release"]
 

@@ -17,7 +17,7 @@ SECONDS = 2
 @pytest.mark.long
 def test_two_scenarios_by_two_ways_leave_a_report_without_failures(tmp_path: Path) -> None:
     words = ["--scenario", "hot,sessions", "--through", "sdk,http", "--users", "8", "--seconds", str(SECONDS)]
-    made = run.run(run.options_of([*words, "--shape", "soak"]), tmp_path)
+    made = run.run(run.parse_options([*words, "--shape", "soak"]), tmp_path)
     figures = msgspec.json.decode((tmp_path / "figures.json").read_bytes(), type=Figures)
     assert made.failed == 0, (tmp_path / "locust.log").read_text()
     assert (figures.scenario, figures.through, figures.shape) == ("hot, sessions", "sdk, http", "soak")
@@ -31,11 +31,11 @@ def test_two_scenarios_by_two_ways_leave_a_report_without_failures(tmp_path: Pat
 
 def test_the_noisy_scenario_needs_two_tenants(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        run.options_of(["--scenario", "noisy", "--tenants", "1"])
+        run.parse_options(["--scenario", "noisy", "--tenants", "1"])
     assert "needs --tenants 2" in capsys.readouterr().err
 
 
 def test_a_scenario_that_there_is_not_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        run.options_of(["--scenario", "hot,warm"])
+        run.parse_options(["--scenario", "hot,warm"])
     assert "'warm' is none of uncontended, hot" in capsys.readouterr().err

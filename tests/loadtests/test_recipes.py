@@ -48,18 +48,18 @@ def test_sets_trees_and_leaders_are_measured(cluster: LocalCluster, capsys: pyte
 def test_a_window_needs_exactly_one_completed_run() -> None:
     runs = [Run(job, host, 1, False) for job in (ONCE, TRY_LOCK) for host in (0, 1)]
     runs += [Run(ONCE, 0, 2, False), Run(RETRY, 0, 1, True), Run(RETRY, 1, 1, False), Run(RETRY, 0, 2, True)]
-    report = once.judge(runs, range(1, 3), "")
+    report = once.violations(runs, range(1, 3), "")
     assert report.broken == [f"{ONCE}: 2 runs in window 1", f"{RETRY}: 0 runs in window 2"]
     assert show(report) == 1
 
 
 def test_repeated_and_forgotten_orders_are_found() -> None:
-    assert claims.judge([0, 2, 2], 3) == ["order 1 was handled 0 times", "order 2 was handled 2 times"]
+    assert claims.violations([0, 2, 2], 3) == ["order 1 was handled 0 times", "order 2 was handled 2 times"]
 
 
 def test_overlaps_old_tokens_and_starvation_are_found() -> None:
     greedy = [Grant(at, at, at + 0.5, {"a": at}) for at in range(99)]
-    assert lock_sets.judge([greedy, [Grant(0, 3.1, 3.2, {"a": 3, "b": 1})]]) == [
+    assert lock_sets.violations([greedy, [Grant(0, 3.1, 3.2, {"a": 3, "b": 1})]]) == [
         "a had two holders",
         "a had token 3 after 3",
         "a client starved: 1 grants, where the mean is 50",
@@ -67,8 +67,8 @@ def test_overlaps_old_tokens_and_starvation_are_found() -> None:
 
 
 def test_early_and_late_leaders_are_found() -> None:
-    assert leader.judge(Term(0, 7), 2, Term(1, 6), 5) == ["there were two leaders", "token 6 came after 7"]
-    assert leader.judge(Term(0, 7), 2, Term(8, 8), 5) == ["there was no leader for 6.0 s"]
+    assert leader.violations(Term(0, 7), 2, Term(1, 6), 5) == ["there were two leaders", "token 6 came after 7"]
+    assert leader.violations(Term(0, 7), 2, Term(8, 8), 5) == ["there was no leader for 6.0 s"]
 
 
 def test_a_run_without_windows_cannot_pass(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,7 @@ from loadtests.harness.spread import Spread
 from loadtests.scale import __main__ as scale
 from loadtests.scale import million
 from loadtests.scale.agent import behind_agent
-from loadtests.scale.cycle_cost import Flat, Level, by_locks
+from loadtests.scale.cycle_cost import CostByLevel, Level, by_locks
 from loadtests.scale.expiring import expiring
 from loadtests.scale.holders import Holders, HoldersFailed
 from loadtests.scale.names import names
@@ -100,8 +100,10 @@ def test_costs_under_other_leaders_are_called_doubtful() -> None:
     def level(of: int, leader: int) -> Level:
         return Level(of, Spread(50.0, 49.0, 51.0), None, None, {1: leader}, {})
 
-    assert Flat("locks held", [level(10, 1), level(20, 1)], level(10, 1)).line.endswith("10 again at the end 50.0")
-    assert "LEADERS MOVED" in Flat("locks held", [level(10, 1), level(20, 2)], level(10, 2)).line
+    assert CostByLevel("locks held", [level(10, 1), level(20, 1)], level(10, 1)).line.endswith(
+        "10 again at the end 50.0"
+    )
+    assert "LEADERS MOVED" in CostByLevel("locks held", [level(10, 1), level(20, 2)], level(10, 2)).line
 
 
 def test_pauses_are_seen_and_snapshots_counted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,20 +113,20 @@ def test_pauses_are_seen_and_snapshots_counted(monkeypatch: pytest.MonkeyPatch) 
         seen = million.million(cluster, 200)
     assert seen.still_held == 200
     assert seen.snapshots == 0, "so little is not due within half a second"
-    for look in (seen.empty, seen.pressed_empty, seen.held, seen.pressed):
-        assert look.cycles > 0
-        assert look.cycle_ms is not None
-        assert 0 < look.pause_ms < 5000
+    for observation in (seen.empty, seen.pressed_empty, seen.held, seen.pressed):
+        assert observation.cycles > 0
+        assert observation.cycle_ms is not None
+        assert 0 < observation.pause_ms < 5000
     assert "200 locks held" in seen.line
 
 
 def test_a_pause_is_the_longest_time_without_an_answer(cluster: LocalCluster) -> None:
     probe = Probe(cluster)
-    probe._ended.extend([10.0, 10.1, 10.4])
-    probe._took.extend([0.1, 0.1, 0.3])
-    assert probe.look(10.0, 11.0).pause_ms == 600.0, "the end counts"
-    assert probe.look(9.9, 10.5).pause_ms == 300.0
-    assert probe.look(10.05, 10.5).cycles == 2
+    for started, ended in ((9.9, 10.0), (10.0, 10.1), (10.1, 10.4)):
+        probe._log.add(0, started, ended, ended)
+    assert probe.observe(10.0, 11.0).pause_ms == 600.0, "the end counts"
+    assert probe.observe(9.9, 10.5).pause_ms == 300.0
+    assert probe.observe(10.05, 10.5).cycles == 2
 
 
 def test_who_cannot_hold_ends_the_measurement(cluster: LocalCluster) -> None:
@@ -156,6 +158,6 @@ def test_groups_are_measured_idle_and_busy(capsys: pytest.CaptureFixture[str]) -
 @pytest.mark.parametrize("words", ["names --count x", "everything", ""])
 def test_what_cannot_be_measured_is_told(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
-        scale.options_of(words.split())
+        scale.parse_options(words.split())
     assert ended.value.code == 2
     assert "python -m loadtests.scale" in capsys.readouterr().err

@@ -26,14 +26,14 @@ def step(users: int, p99_ms: float | None = 10.0, refused: float = 0.0, cores: d
 def test_a_load_that_stays_within_the_bounds_does_not_break() -> None:
     steps = [step(10), step(20, 100.0, 0.01)]
     assert verdict.breaking_point(steps, BOUNDS) is None
-    words = verdict.breaking_words(steps, BOUNDS, 2)
+    words = verdict.breaking_summary(steps, BOUNDS, 2)
     assert words == f"It did not break: 400 operations/s, p99 100 ms in the last step, of 20 users. {MOST_20}"
 
 
 def test_it_breaks_after_the_last_step_that_held() -> None:
     steps = [step(10), step(20), step(30, 150.0), step(40, 900.0)]
     assert verdict.breaking_point(steps, BOUNDS) == Breaking(2, "p99 was 150 ms, above 100 ms")
-    words = verdict.breaking_words(steps, BOUNDS, 2)
+    words = verdict.breaking_summary(steps, BOUNDS, 2)
     held = "Step 2 held (20 users, 400 operations/s, p99 10 ms); with 30 users p99 was 150 ms, above 100 ms."
     assert words == f"{held} The most was 800 operations/s, with 40 users."
 
@@ -50,7 +50,7 @@ def test_one_bad_step_between_good_ones_is_bad_luck() -> None:
 def test_the_first_step_may_break_and_nothing_done_is_broken() -> None:
     steps = [step(10, None), step(20, None)]
     assert verdict.breaking_point(steps, BOUNDS) == Breaking(0, "nothing was done")
-    assert verdict.breaking_words(steps, BOUNDS, 0) == f"No step held; with 10 users nothing was done. {MOST_20}"
+    assert verdict.breaking_summary(steps, BOUNDS, 0) == f"No step held; with 10 users nothing was done. {MOST_20}"
 
 
 @pytest.mark.parametrize(
@@ -62,11 +62,11 @@ def test_the_first_step_may_break_and_nothing_done_is_broken() -> None:
     ],
 )
 def test_it_is_said_when_it_may_not_be_the_service_that_broke(cores: dict[str, float], doubt: str) -> None:
-    assert doubt in verdict.breaking_words([step(10), step(20, 500.0, cores=cores)], BOUNDS, 2)
+    assert doubt in verdict.breaking_summary([step(10), step(20, 500.0, cores=cores)], BOUNDS, 2)
 
 
 def test_no_step_that_lasted_says_nothing() -> None:
-    assert "lasted long enough" in verdict.breaking_words([], BOUNDS, 2)
+    assert "lasted long enough" in verdict.breaking_summary([], BOUNDS, 2)
 
 
 def run_of(shape: str, *turns: tuple[int, float]) -> Figures:
@@ -93,12 +93,14 @@ def test_steps_are_counted_without_their_beginnings_and_without_who_disturbs() -
 
 def test_a_spike_says_how_long_it_was_felt() -> None:
     figures = run_of("spike", (1, 5.0), (30, 500.0), (3, 5.0))
-    assert verdict.recovery_words(figures, Bounds(100.0, 0.5)).startswith("1 s after the end of the spike of 30 users")
-    assert verdict.recovery_words(figures, Bounds(1.0, 0.5)).startswith("It did not come back")
+    assert verdict.recovery_summary(figures, Bounds(100.0, 0.5)).startswith(
+        "1 s after the end of the spike of 30 users"
+    )
+    assert verdict.recovery_summary(figures, Bounds(1.0, 0.5)).startswith("It did not come back")
 
 
 def test_a_soak_is_compared_with_itself() -> None:
-    words = verdict.drift_words(run_of("soak", (10, 5.0), (10, 5.0), (10, 50.0)))
+    words = verdict.drift_summary(run_of("soak", (10, 5.0), (10, 5.0), (10, 50.0)))
     assert words == "The first third made 10 operations/s, p99 5 ms; the last third 10 operations/s, p99 51 ms."
 
 
@@ -128,5 +130,5 @@ def test_longer_periods_give_the_same_figures() -> None:
     timeline.add(Row(row.second // 5 * 5, row.verb, row.judged, row.cell) for row in figures.rows)
     figures.rows, figures.period_s = timeline.rows(), 5
     assert [(step.seconds, step.done_per_s) for step in verdict.steps_of(figures)] == [(5, 10.0)] * 3
-    words = verdict.drift_words(figures)
+    words = verdict.drift_summary(figures)
     assert words == "The first third made 10 operations/s, p99 5 ms; the last third 10 operations/s, p99 51 ms."

@@ -42,8 +42,8 @@ class Session:
         )
         while True:
             try:
-                async for answer in keep(self._beats(), wait_for_ready=True):
-                    assert answer.TTL > 0, "etcd let the lease end"
+                async for response in keep(self._beats(), wait_for_ready=True):
+                    assert response.TTL > 0, "etcd let the lease end"
             except grpc.aio.AioRpcError:
                 pass  # the member is gone; the next one takes over
             await asyncio.sleep(0.1)

@@ -18,8 +18,8 @@ class LockService:
 
     async def acquire(self, name: str) -> bytes:
         request = MESSAGES.LockRequest(name=name.encode(), lease=self._session.lease)
-        answer = await self._lock(request, timeout=self._session.call_timeout_s)
-        key: bytes = answer.key
+        response = await self._lock(request, timeout=self._session.call_timeout_s)
+        key: bytes = response.key
         return key
 
     def release(self, held: bytes) -> Awaitable[Any]:

@@ -31,10 +31,10 @@ class Transactions:
 
     def acquire(self, name: str) -> tuple[bytes, int]:
         key = name.encode()
-        answer = self._transact(putting(key, self._lease), timeout=self._timeout_s)
-        if not answer.succeeded:
+        response = self._transact(putting(key, self._lease), timeout=self._timeout_s)
+        if not response.succeeded:
             raise Refused(name)
-        return key, answer.header.revision
+        return key, response.header.revision
 
     def release(self, held: tuple[bytes, int]) -> None:
         self._transact(deleting(*held), timeout=self._timeout_s)

@@ -33,10 +33,10 @@ class Transactions:
 
     async def acquire(self, name: str) -> tuple[bytes, int]:
         key = name.encode()
-        answer = await self._transact(putting(key, self._session.lease), timeout=self._timeout_s)
-        if not answer.succeeded:
+        response = await self._transact(putting(key, self._session.lease), timeout=self._timeout_s)
+        if not response.succeeded:
             raise Refused(name)
-        return key, answer.header.revision
+        return key, response.header.revision
 
     def release(self, held: tuple[bytes, int]) -> Awaitable[Any]:
         return self._transact(deleting(*held), timeout=self._timeout_s)

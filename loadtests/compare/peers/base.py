@@ -97,7 +97,7 @@ class Peer(ABC):
         """Of the servers that run; what they started besides belongs to them."""
         return [server.pid for server in self.servers if server.running()]
 
-    def hurt_leader(self, number: int, fault: Fault) -> None:
+    def fail_leader(self, number: int, fault: Fault) -> None:
         """``number`` counts the fail-overs, for services that have more than one leader."""
         raise NotImplementedError(f"{self.name} has no leader")
 

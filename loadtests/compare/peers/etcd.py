@@ -52,7 +52,7 @@ class Etcd(Peer):
 
     def await_serving(self) -> None:
         for server, port in zip(self.servers, self._clients, strict=True):
-            server.await_that(partial(_knows_leader, port))
+            server.wait_until(partial(_knows_leader, port))
 
     def target(self, kind: Kind) -> Target:
         """The leader itself, which spares a hop; while leaders are hurt, a follower first, which is not."""
@@ -62,8 +62,8 @@ class Etcd(Peer):
         ports = [port for number, port in enumerate(self._clients) if number != leader]
         return {"ports": ports, "call_timeout_s": FAIL_OVER_CALL_TIMEOUT_S}
 
-    def hurt_leader(self, number: int, fault: Fault) -> None:
-        self.servers[self._leader()].hurt(fault)
+    def fail_leader(self, number: int, fault: Fault) -> None:
+        self.servers[self._leader()].inject(fault)
 
     def version(self) -> str:
         return str(_status(self._clients[0])["version"])
@@ -84,6 +84,6 @@ def _knows_leader(port: int) -> bool:
 def _status(port: int) -> dict[str, Any]:
     """Of one member. Raises OSError."""
     url = f"http://127.0.0.1:{port}/v3/maintenance/status"
-    with urllib.request.urlopen(url, data=b"{}", timeout=2) as answer:
-        found: dict[str, Any] = json.load(answer)
+    with urllib.request.urlopen(url, data=b"{}", timeout=2) as response:
+        found: dict[str, Any] = json.load(response)
     return found

@@ -26,7 +26,7 @@ class Holdfast(Peer):
 
     def start(self) -> None:
         self._cluster = LocalCluster(self.directory / "cluster")
-        self._hurt = 0
+        self._faulty_node = 0
         self._running = ExitStack()
         self._do(self._cluster.start)
         agent, self._agent_url = self._running.enter_context(local_agent(self._cluster))
@@ -42,16 +42,16 @@ class Holdfast(Peer):
     def pids(self) -> list[int]:
         return [*self._cluster.pids.values(), *super().pids()]
 
-    def hurt_leader(self, number: int, fault: Fault) -> None:
+    def fail_leader(self, number: int, fault: Fault) -> None:
         group = 1 + number % self._cluster.shape.groups
-        self._hurt = self._cluster.status().leaders()[group]
-        self._cluster.kill(self._hurt, signal.SIGKILL if fault is Fault.KILL else signal.SIGSTOP)
+        self._faulty_node = self._cluster.status().leaders()[group]
+        self._cluster.kill(self._faulty_node, signal.SIGKILL if fault is Fault.KILL else signal.SIGSTOP)
 
     def restore(self) -> None:
-        if self._cluster.nodes[self._hurt].running():
-            self._cluster.kill(self._hurt, signal.SIGCONT)
+        if self._cluster.nodes[self._faulty_node].running():
+            self._cluster.kill(self._faulty_node, signal.SIGCONT)
         else:
-            self._do(lambda: self._cluster.restart(self._hurt))
+            self._do(lambda: self._cluster.restart(self._faulty_node))
         self.await_serving()
 
     def version(self) -> str:

@@ -60,12 +60,12 @@ class PostgreSQL(Peer):
         self.await_serving()
 
     def await_serving(self) -> None:
-        asking = [program("pg_isready") or "pg_isready", "-q", "-h", "127.0.0.1", "-p", str(self._port)]
-        self.servers[0].await_that(lambda: subprocess.run(asking, check=False).returncode == 0)
+        command = [program("pg_isready") or "pg_isready", "-q", "-h", "127.0.0.1", "-p", str(self._port)]
+        self.servers[0].wait_until(lambda: subprocess.run(command, check=False).returncode == 0)
 
     def target(self, kind: Kind) -> Target:
         return {"port": self._port}
 
     def version(self) -> str:
-        said = subprocess.run([program("postgres") or "postgres", "-V"], capture_output=True, text=True, check=True)
-        return said.stdout.split()[2]
+        output = subprocess.run([program("postgres") or "postgres", "-V"], capture_output=True, text=True, check=True)
+        return output.stdout.split()[2]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from typing import ClassVar
 
-from loadtests.harness.servers import Server, ask, free_ports
+from loadtests.harness.servers import Server, free_ports, query
 
 from .base import Kind, Peer, Shape, Target
 
@@ -27,11 +27,11 @@ def redis_server(peer: Peer, port: int, persistence: list[str]) -> Server:
 
 
 def serves(port: int) -> bool:
-    return ask(port, b"PING\r\n") == b"+PONG\r\n"
+    return query(port, b"PING\r\n") == b"+PONG\r\n"
 
 
 def redis_version(port: int) -> str:
-    lines = ask(port, b"INFO server\r\n").decode().splitlines()
+    lines = query(port, b"INFO server\r\n").decode().splitlines()
     return next(line.partition(":")[2] for line in lines if line.startswith("redis_version:"))
 
 
@@ -49,7 +49,7 @@ class RedisInMemory(Peer):
         self.await_serving()
 
     def await_serving(self) -> None:
-        self.servers[0].await_that(lambda: serves(self._port))
+        self.servers[0].wait_until(lambda: serves(self._port))
 
     def target(self, kind: Kind) -> Target:
         return {"ports": [self._port]}

@@ -28,7 +28,7 @@ class Redlock(Peer):
 
     def await_serving(self) -> None:
         for server, port in zip(self.servers, self._ports, strict=True):
-            server.await_that(partial(serves, port))
+            server.wait_until(partial(serves, port))
 
     def target(self, kind: Kind) -> Target:
         return {"ports": self._ports}

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
-from loadtests.harness.servers import Server, ask, free_ports
+from loadtests.harness.servers import Server, free_ports, query
 
 from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
 
@@ -62,7 +62,7 @@ class ZooKeeper(Peer):
 
     def await_serving(self) -> None:
         for server, port in zip(self.servers, self._clients, strict=True):
-            server.await_that(partial(_is_in_a_mode, port))
+            server.wait_until(partial(_is_in_a_mode, port))
 
     def target(self, kind: Kind) -> Target:
         """All servers; while leaders are hurt, the followers, which are not."""
@@ -71,24 +71,24 @@ class ZooKeeper(Peer):
         leader = self._leader()
         return {"ports": [port for number, port in enumerate(self._clients) if number != leader]}
 
-    def hurt_leader(self, number: int, fault: Fault) -> None:
-        self.servers[self._leader()].hurt(fault)
+    def fail_leader(self, number: int, fault: Fault) -> None:
+        self.servers[self._leader()].inject(fault)
 
     def _leader(self) -> int:
         for number, port in enumerate(self._clients):
-            if _said(port).get("Mode") == "leader":
+            if _server_stats(port).get("Mode") == "leader":
                 return number
         raise PeerFailed("ZooKeeper has no leader")
 
     def version(self) -> str:
-        return _said(self._clients[0])["Zookeeper version"].partition("-")[0]
+        return _server_stats(self._clients[0])["Zookeeper version"].partition("-")[0]
 
 
 def _is_in_a_mode(port: int) -> bool:
-    return "Mode" in _said(port)
+    return "Mode" in _server_stats(port)
 
 
-def _said(port: int) -> dict[str, str]:
+def _server_stats(port: int) -> dict[str, str]:
     """What a server says of itself; empty while it serves nobody. Raises OSError."""
-    lines = ask(port, b"srvr").decode(errors="replace").splitlines()
+    lines = query(port, b"srvr").decode(errors="replace").splitlines()
     return {key: value.strip() for key, found, value in (line.partition(":") for line in lines) if found}

@@ -27,7 +27,7 @@ class Outcome(enum.StrEnum):
     FAILED = "failed"
 
 
-class NotDone(Exception):
+class RequestFailed(Exception):
     """``code`` is the service's stable code of an error, the same whatever way it came."""
 
     def __init__(self, code: str, text: str = "", retry_after_ms: int = 0) -> None:
@@ -58,7 +58,7 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 class LockClient(Protocol):
-    """The methods that the load clients of all interfaces have. They raise :class:`NotDone`."""
+    """The methods that the load clients of all interfaces have. They raise :class:`RequestFailed`."""
 
     async def acquire(self, name: str) -> Grant:
         """Acquire an exclusive lock without waiting for it."""

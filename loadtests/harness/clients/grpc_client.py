@@ -15,22 +15,22 @@ from holdfast.v1 import sessions_pb2, types_pb2
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from holdfast.v1.sessions_pb2_grpc import SessionServiceStub
 
-from .base import LISTED_MAX, TTL_S, Grant, NotDone
+from .base import LISTED_MAX, TTL_S, Grant, RequestFailed
 
-PATIENCE_S: Final = 5.0
+TIMEOUT_S: Final = 5.0
 """Deadline of a call, beyond what it may wait for a lock."""
 WITHOUT_REASON: Final = {grpc.StatusCode.RESOURCE_EXHAUSTED: "throttled", grpc.StatusCode.UNAVAILABLE: "unavailable"}
 """What gRPC itself refuses with at its limits, and when there is nobody to call."""
 
 
-class GrpcCalls:
+class GrpcClient:
     """On a channel that shares its connection with no other."""
 
     def __init__(self, channel: grpc.aio.Channel, api_key: str) -> None:
         self._channel = channel
         self._metadata = (("authorization", f"Bearer {api_key}"),)
-        self._locks = LockServiceStub(channel)
-        self._sessions = SessionServiceStub(channel)
+        self._locks = LockServiceStub(channel)  # type: ignore[no-untyped-call]
+        self._sessions = SessionServiceStub(channel)  # type: ignore[no-untyped-call]
 
     async def acquire(
         self, name: str, wait_s: float = 0.0, permits: int = 0, capacity: int = 0, session: str = ""
@@ -71,17 +71,17 @@ class GrpcCalls:
 
     async def _call(self, method: Any, request: Any, wait_s: float = 0.0) -> Any:
         try:
-            return await method(request, metadata=self._metadata, timeout=wait_s + PATIENCE_S)
+            return await method(request, metadata=self._metadata, timeout=wait_s + TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            raise explained(error) from None
+            raise failure_of(error) from None
 
 
-async def opened(address: str, api_key: str) -> GrpcCalls:
+async def connect(address: str, api_key: str) -> GrpcClient:
     channel = grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
-    return GrpcCalls(channel, api_key)
+    return GrpcClient(channel, api_key)
 
 
-def explained(error: grpc.aio.AioRpcError) -> NotDone:
+def failure_of(error: grpc.aio.AioRpcError) -> RequestFailed:
     status = status_pb2.Status()
     for name, value in error.trailing_metadata() or ():
         if name == "grpc-status-details-bin":
@@ -91,7 +91,7 @@ def explained(error: grpc.aio.AioRpcError) -> NotDone:
         detail.Unpack(info)
         detail.Unpack(retry)
     code = info.reason.lower().replace("_", "-") or WITHOUT_REASON.get(error.code(), error.code().name.lower())
-    return NotDone(code, error.details() or "", retry.retry_delay.ToMilliseconds())
+    return RequestFailed(code, error.details() or "", retry.retry_delay.ToMilliseconds())
 
 
 def _duration(seconds: float) -> Duration:

@@ -7,7 +7,7 @@ import json
 import time
 from typing import Any
 
-from .base import TTL_MS, Grant, NotDone
+from .base import TTL_MS, Grant, RequestFailed
 
 
 class HttpConnection(asyncio.Protocol):
@@ -16,16 +16,16 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self._transport: Any = None
         self._received = b""
-        self._answer: asyncio.Future[tuple[int, bytes]] | None = None
+        self._response: asyncio.Future[tuple[int, bytes]] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
 
-    async def ask(self, request: bytes) -> tuple[int, bytes]:
+    async def request(self, request: bytes) -> tuple[int, bytes]:
         """Status and body of the answer. Raises what broke the connection before it came."""
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)
-        return await self._answer
+        return await self._response
 
     def close(self) -> None:
         self._transport.close()
@@ -39,16 +39,16 @@ class HttpConnection(asyncio.Protocol):
         if len(body) < length:
             return
         self._received = b""
-        assert self._answer is not None, "nothing is sent before it is asked for"
-        if not self._answer.done():  # nobody waits any more when the run is over
-            self._answer.set_result((int(head[9:12]), body))
+        assert self._response is not None, "nothing is sent before it is asked for"
+        if not self._response.done():  # nobody waits any more when the run is over
+            self._response.set_result((int(head[9:12]), body))
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(error or ConnectionError("the server hung up"))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(error or ConnectionError("the server hung up"))
 
 
-class HttpCalls:
+class HttpClient:
     """A client that keeps its connections open, and opens another one whenever all are in use."""
 
     def __init__(self, address: tuple[str, int], api_key: str) -> None:
@@ -69,15 +69,18 @@ class HttpCalls:
         await self.post("/v1/renew", {"lock_id": lock_id, "ttl_ms": TTL_MS})
 
     async def post(self, path: str, fields: dict[str, Any]) -> Any:
-        """Send a JSON object, and return the decoded response. Raises :class:`NotDone` unless the status is 200."""
+        """Send a JSON object, and return the decoded response.
+
+        Raises :class:`RequestFailed` unless the status is 200.
+        """
         body = json.dumps(fields)
         request = f"POST {path} HTTP/1.1\r\n{self._head}Content-Length: {len(body)}\r\n\r\n{body}"
         connection = self._idle.pop() if self._idle else await self._connect()
-        status, content = await connection.ask(request.encode())
+        status, content = await connection.request(request.encode())
         self._idle.append(connection)
         response = json.loads(content)
         if status != 200:
-            raise NotDone(response["code"], response.get("detail", ""), response.get("retry_after_ms", 0))
+            raise RequestFailed(response["code"], response.get("detail", ""), response.get("retry_after_ms", 0))
         return response
 
     async def close(self) -> None:

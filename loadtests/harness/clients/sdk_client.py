@@ -10,25 +10,25 @@ from typing import Any, ParamSpec, TypeVar
 import holdfast
 from holdfast.errors import HoldfastError
 
-from .base import LISTED_MAX, TTL_S, Grant, NotDone
+from .base import LISTED_MAX, TTL_S, Grant, RequestFailed
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 def _translating(method: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Make a coroutine function raise :class:`NotDone` instead of the SDK's errors."""
+    """Make a coroutine function raise :class:`RequestFailed` instead of the SDK's errors."""
 
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return await method(*args, **kwargs)
         except HoldfastError as error:
-            raise explained(error) from None
+            raise failure_of(error) from None
 
     return call
 
 
-class SdkCalls:
+class SdkClient:
     def __init__(self, client: holdfast.Client) -> None:
         self._client = client
         self._locks: dict[tuple[str, int], holdfast.Lock] = {}
@@ -97,11 +97,11 @@ class SdkCalls:
 
 
 @_translating
-async def opened(address: str, api_key: str) -> SdkCalls:
-    return SdkCalls(await holdfast.connect(address, api_key))
+async def connect(address: str, api_key: str) -> SdkClient:
+    return SdkClient(await holdfast.connect(address, api_key))
 
 
-def explained(error: HoldfastError) -> NotDone:
+def failure_of(error: HoldfastError) -> RequestFailed:
     """Codes are the names of the SDK's errors, written with hyphens."""
     code = re.sub(r"(?<=[a-z])(?=[A-Z])", "-", type(error).__name__).lower()
-    return NotDone(code, str(error), getattr(error, "retry_after_ms", 0))
+    return RequestFailed(code, str(error), getattr(error, "retry_after_ms", 0))

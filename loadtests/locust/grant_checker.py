@@ -15,7 +15,7 @@ class _Name:
     is not counted, so that nobody is accused wrongly."""
 
 
-class Witness:
+class GrantChecker:
     """Of one tenant. A holder is taken off before its release is sent, and put down when its grant has come, so that
     whoever comes between two of one name is wrong for certain. Other processes have witnesses of their own."""
 
@@ -38,5 +38,5 @@ class Witness:
         seen.holders[token] = (permits, until_s)
         return fault
 
-    def let_go(self, name: str, token: int) -> None:
+    def release(self, name: str, token: int) -> None:
         self._names[name].holders.pop(token, None)
