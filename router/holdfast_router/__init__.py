@@ -1,3 +1,3 @@
-"""The router: spreads batches of operations over shard groups."""
+"""The router, which distributes batches of operations to the shard groups."""
 
-import holdfast._util.extensions  # noqa: F401 - first: it decides whether modules that were compiled are used
+import holdfast._util.extensions  # noqa: F401 - must be first: it decides whether compiled modules are used

@@ -1,4 +1,4 @@
-"""``holdfast router``, or ``python -m holdfast_router``: run a router."""
+"""The entry point of ``holdfast router`` and ``python -m holdfast_router``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class _PortTaken(Exception):
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="holdfast router",
-        description="Run a router until TERM or INT. Run as many as needed; they store nothing.",
+        description="Run a router until SIGTERM or SIGINT. Routers are stateless, so you can run as many as you need.",
     )
     add_options(parser, "router")
     return parser
@@ -83,7 +83,7 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
         raise
     except (socket.gaierror, UnicodeError) as error:
         await router.close()
-        raise _NoSuchHost(f"cannot listen on {where}: {error}; give an address of this machine") from None
+        raise _NoSuchHost(f"cannot listen on {where}: {error}; use an address of this machine") from None
     except OSError as error:
         await router.close()
         raise _PortTaken(f"cannot listen on {where}: {error.strerror or error}") from None
@@ -101,17 +101,17 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
 @dataclass(frozen=True, slots=True)
 class _Tls:
     clients: Certificates | None
-    """Of the listener."""
+    """The certificates for connections from clients."""
     nodes: Certificates | None
-    """Of the links to nodes."""
+    """The certificates for connections to nodes."""
 
 
 def _tls(options: argparse.Namespace) -> _Tls:
-    """Raises :class:`TlsUnusable`."""
+    """Load the certificates that the options specify. Raise :class:`TlsUnusable` if they cannot be used."""
     cert, key = options.tls_cert, options.tls_key
     peer = (options.tls_peer_cert or cert, options.tls_peer_key or key)
     if options.tls_ca is not None and None in peer:
-        raise TlsUnusable("--tls-ca needs a certificate to show to nodes: --tls-cert, or --tls-peer-cert")
+        raise TlsUnusable("--tls-ca requires a certificate to present to nodes: set --tls-cert or --tls-peer-cert")
     return _Tls(
         Certificates(TlsFiles(cert, key, options.tls_client_ca)) if cert is not None else None,
         Certificates(TlsFiles(*peer, options.tls_ca)) if options.tls_ca is not None else None,
@@ -119,7 +119,7 @@ def _tls(options: argparse.Namespace) -> _Tls:
 
 
 def _check_plaintext(address: str, *, allowed: bool) -> None:
-    """Raises :class:`TlsUnusable` when something would pass in the clear that was not to."""
+    """Raise :class:`TlsUnusable` if unencrypted traffic is not allowed on ``address``."""
     try:
         check_plaintext(address, allowed=allowed)
     except ValueError as error:
@@ -132,9 +132,9 @@ def main() -> int:
     configuration = apply(parser, "router", options, rest)
     for cert, key in (("tls_cert", "tls_key"), ("tls_peer_cert", "tls_peer_key")):
         if (getattr(options, cert) is None) != (getattr(options, key) is None):
-            parser.error(f"--{cert.replace('_', '-')} and --{key.replace('_', '-')} go together")
+            parser.error(f"--{cert.replace('_', '-')} and --{key.replace('_', '-')} must be given together")
     if options.tls_client_ca is not None and options.tls_cert is None:
-        parser.error("--tls-client-ca goes with --tls-cert and --tls-key")
+        parser.error("--tls-client-ca requires --tls-cert and --tls-key")
     if options.show_config:
         print(configuration.toml())
         return 0

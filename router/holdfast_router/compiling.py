@@ -1,4 +1,4 @@
-"""``python -m holdfast_router.compiling``: for scripts that still call it. Installing Holdfast compiles (ADR 7)."""
+"""A no-op for scripts that still run ``python -m holdfast_router.compiling``. Installation now compiles (ADR 7)."""
 
 from holdfast._util.extensions import INSTALLING_COMPILES
 

@@ -1,6 +1,6 @@
-"""What a router counts, as OpenTelemetry instruments that Prometheus may read.
+"""The router's metrics, defined as OpenTelemetry instruments that Prometheus can scrape.
 
-Tenants and groups are labels, for there are as many as an operator made; names of locks never are.
+Tenants and groups are used as labels, because the operator controls their number. Lock names are never used as labels.
 """
 
 from __future__ import annotations
@@ -25,19 +25,28 @@ from .meta.directory import Directory
 from .status import Amounts
 
 POINTS_MAX: Final = 4 * TENANTS_MAX
-"""Values of one instrument."""
+"""The maximum number of data points of one instrument."""
 
 KEYS_SHOWN_MAX: Final = 1000
-"""Only the busiest keys get series of their own."""
+"""The maximum number of API keys that get their own time series. The busiest keys are chosen."""
 
 _KINDS: Final = ((Msg.OPS, "operations"), (Msg.READ, "reads"))
 _USED: Final = ("held", "waiters", "sessions")
-"""Quotas, in the order of :data:`~.status.Amounts`."""
+"""The names of the quotas, in the order of the values in :data:`~.status.Amounts`."""
 
 
 class Metrics:
-    """``connections``: of SDKs, open now. ``nodes``: whether each is connected. ``usage``: what a tenant has, None
-    while that is not known. ``certificates``: the files in use."""
+    """Creates the router's instruments, which read their values from the other components.
+
+    Args:
+        limiter: The source of the admission counters.
+        directory: The source of the tenants, their quotas and the API key meters.
+        dispatches: Returns the dispatch state of every group.
+        connections: Returns the number of open SDK connections.
+        nodes: Returns whether each node is connected.
+        usage: Returns a tenant's current usage, or None while it is unknown.
+        certificates: Returns the certificate files in use.
+    """
 
     def __init__(
         self,
@@ -64,45 +73,63 @@ class Metrics:
         counter(
             "admission.operations",
             self._admission,
-            "Operations admitted, or refused by a quota of their tenant or for load",
+            "Operations admitted, or rejected by a tenant quota or because of overload",
         )
-        counter("key.operations", self._keys, "What API keys did here; refusals and administration count requests")
-        gauge("tenant.used", self._used, "What a tenant has over all groups, by quota")
-        gauge("tenant.quota", self._quotas, "What it may have")
+        counter(
+            "key.operations",
+            self._keys,
+            "Operations by API key on this router; the kinds refused and administration count requests",
+        )
+        gauge("tenant.used", self._used, "A tenant's current usage across all groups, by quota")
+        gauge("tenant.quota", self._quotas, "A tenant's limit, by quota")
         gauge(
             "node.up",
             lambda: (Observation(int(up), {"node": node}) for node, up in self._nodes().items()),
-            "Whether the router is connected with the node",
+            "Whether the router is connected to the node",
         )
-        counter("group.refused", self._refused, "Operations refused for load, or for lack of time or a leader, by code")
+        counter(
+            "group.refused",
+            self._refused,
+            "Operations that failed because of overload, a timeout or a missing leader, by error code",
+        )
         gauge(
             "group.waiting",
             self._send_queues(lambda queue: queue.operations),
-            "Operations that wait to be sent",
+            "Operations waiting to be sent to the group",
         )
         gauge(
             "group.in_flight",
             self._send_queues(lambda queue: queue.limit.in_flight),
-            "Operations sent, not answered yet",
+            "Operations sent to the group that have no response yet",
         )
         gauge(
             "group.in_flight.limit",
             self._send_queues(lambda queue: queue.limit.limit),
-            "How many may be sent",
+            "The current limit on operations in flight to the group",
         )
-        gauge("group.led", self._groups(lambda one: one.leader > 0), "Whether a leader is known")
+        gauge("group.led", self._groups(lambda one: one.leader > 0), "Whether the router knows the group's leader")
         gauge(
-            "group.breaker.open", self._groups(lambda one: one.breaker.open), "Whether it has answered nothing lately"
+            "group.breaker.open",
+            self._groups(lambda one: one.breaker.open),
+            "Whether the circuit breaker is open because the group has stopped responding",
         )
-        gauge("connections", single(self._connections), "Connections of SDKs")
-        gauge("meta.fresh", single(lambda: int(self._directory.is_fresh)), "Whether the meta group is heard")
-        gauge("redis.shared", self._redis("shared"), "Whether rates are shared through Redis")
-        counter("redis.fallbacks", self._redis("redis_fallbacks"), "Times that Redis did not answer in time")
-        counter("redis.calls", self._redis("redis_calls"), "Calls of the script in Redis")
+        gauge("connections", single(self._connections), "Open SDK connections")
+        gauge(
+            "meta.fresh",
+            single(lambda: int(self._directory.is_fresh)),
+            "Whether the router has recently received a heartbeat from the meta group",
+        )
+        gauge("redis.shared", self._redis("shared"), "Whether rate limits are shared through Redis")
+        counter(
+            "redis.fallbacks",
+            self._redis("redis_fallbacks"),
+            "Fallbacks to local rate limits because Redis failed or timed out",
+        )
+        counter("redis.calls", self._redis("redis_calls"), "Calls of the rate limit script in Redis")
 
     def _tenants(self) -> Iterator[tuple[int, Tenant]]:
-        """Those that have asked for something here."""
-        for number in list(self._limiter.counts):  # asked for in a thread
+        """Yield the tenants that have sent requests to this router."""
+        for number in list(self._limiter.counts):  # Copied, because metrics are collected in another thread.
             tenant = self._directory.tenants.get(number)
             if tenant is not None:
                 yield number, tenant
@@ -152,7 +179,7 @@ class Metrics:
         return lambda: (Observation(int(value(one)), {"group": one.group}) for one in self._dispatches())
 
     def _redis(self, name: str) -> Observe:
-        """Nothing when there is no Redis."""
+        """Return a callback that observes a Redis statistic. It observes nothing if Redis is not configured."""
 
         def observe() -> Observed:
             found: Any = self._limiter.status().get(name)

@@ -1,4 +1,4 @@
-"""How the router treats each kind of operation that clients may send: a new kind needs a row here."""
+"""The router's handling of each operation kind that clients may send. Every new kind needs a row in this table."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from holdfast.protocol.frames import FIRST_READ, Kind
 
 class _Treatment(NamedTuple):
     needs_meta: bool = False
-    """Refused while the meta group is silent. The others go on, so that holders do not lose their locks."""
+    """Whether the operation is rejected while the meta group is silent. Operations that holders need are not."""
     names_prefix: bool = False
-    """Its name is a prefix, which belongs to no slot."""
+    """Whether the operation's name is a prefix, which has no slot."""
     looks_at_many: bool = False
-    """The token of its answer says at how many rows and slots it looked: the tenant is charged for them."""
+    """Whether the result's token field holds the number of scanned rows and slots, for which the tenant is charged."""
     is_private: bool = False
-    """A read that only the client itself gets an answer to. Other reads prove nothing about its number."""
+    """Whether the read succeeds only for the client that it names. Other reads do not verify the client number."""
 
 
 _KINDS: Final = {
@@ -47,7 +47,7 @@ _KINDS: Final = {
     Kind.CONTENDED: _Treatment(names_prefix=True, looks_at_many=True),
 }
 
-# Bytes, because batches carry their kinds as bytes.
+# These sets are byte strings because batches store their operation kinds as bytes.
 WRITES: Final = bytes(kind for kind in _KINDS if kind < FIRST_READ)
 READS: Final = bytes(kind for kind in _KINDS if kind >= FIRST_READ)
 WITHOUT_META: Final = bytes(kind for kind, treatment in _KINDS.items() if not treatment.needs_meta)

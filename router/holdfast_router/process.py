@@ -1,4 +1,4 @@
-"""The router process: connects its parts, opens its ports, and closes everything in order."""
+"""The router process. It wires the components together, opens the ports and shuts everything down in order."""
 
 from __future__ import annotations
 
@@ -51,13 +51,14 @@ if TYPE_CHECKING:
     from holdfast.servers.telemetry.otlp import Otlp
 
 ALONE_S = 2.0
-"""After so long without any node, the router closes its clients' connections, so that they try another router."""
+"""The time without any node connection after which the router disconnects its clients, so that they try another
+router."""
 
 log = logging.getLogger("holdfast.router")
 
 
 class Router:
-    """Create it inside a running event loop, then call :meth:`listen` and :meth:`serve`."""
+    """A complete router. Create it inside a running event loop, then call :meth:`listen` and :meth:`serve`."""
 
     def __init__(
         self,
@@ -71,9 +72,22 @@ class Router:
         trace_rate: int = TRACES_PER_SECOND,
         otlp: Otlp | None = None,
     ) -> None:
-        """``tls``: for connections to nodes. ``meta_silence_s``: how long the router admits new callers without hearing
-        from the meta group. ``draw`` makes random bytes. ``redis_url``: where routers share rates; without it, each one
-        admits an even share. ``otlp``: where telemetry goes; the router closes it. Raises :class:`RedisUrlUnusable`."""
+        """Create the router and start connecting to the nodes.
+
+        Args:
+            formation: The cluster's id, secret and node addresses.
+            tls: The certificates for connections to nodes.
+            meta_silence_s: How long the router keeps accepting new callers without a message from the meta group.
+            draw: Returns the given number of random bytes.
+            redis_url: The Redis server through which routers share rate limits. Without Redis, each router admits an
+                equal share.
+            trace_ratio: The fraction of requests without a trace context that are traced.
+            trace_rate: The maximum number of traces per second and tenant.
+            otlp: The exporter for telemetry. The router closes it.
+
+        Raises:
+            RedisUrlUnusable: ``redis_url`` is invalid.
+        """
         self._loop = asyncio.get_running_loop()
         self._certificates = CertificateWatch()
         self._certificates.add(tls)
@@ -104,7 +118,7 @@ class Router:
             draw=draw,
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
             roles=self._groups.roles,
-            handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - made further down
+            handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - created below
         )
         self.administration = self._auditor.administration
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
@@ -139,7 +153,8 @@ class Router:
             otlp.send_metrics(self._measure())
 
     def _measure(self) -> Instruments:
-        """The metrics, which begin when somebody can get them."""
+        """Return the metric instruments. They are created on first use, when there is a port or an exporter for
+        them."""
         if self._instruments is not None:
             return self._instruments
         instruments = self._instruments = Metrics(
@@ -155,18 +170,18 @@ class Router:
         instruments.histogram(
             "tenant.request_seconds",
             lambda: [({"tenant": name}, each) for at, each in list(durations.items()) if (name := self._tenant_id(at))],
-            "From the arrival of an admitted batch to its answer, without waits for locks",
+            "Time from the arrival of an admitted batch to its response, excluding waits for locks",
         )
         instruments.counter(
             "traces",
             lambda: (Observation(count, {"outcome": outcome}) for outcome, count in counts.items()),
-            "Sampled requests that were traced, or not because of the trace rate",
+            "Sampled requests that were traced, or skipped because of the trace rate limit",
         )
         self._console.activity.start()
         return instruments
 
     def _tenant_id(self, number: int) -> str:
-        """Empty for one that was deleted."""
+        """Return the id of the tenant with the given number, or an empty string if the tenant was deleted."""
         tenant = self.directory.tenants.get(number)
         return tenant.id if tenant is not None else ""
 
@@ -202,7 +217,7 @@ class Router:
         )
 
     async def listen(self, host: str, port: int, tls: Certificates | None) -> None:
-        """Raises ``OSError`` when the port is taken."""
+        """Open the port for SDK connections. Raise ``OSError`` if the port is in use."""
         self._certificates.add(tls)
         acceptor = self._acceptor = self._listener.acceptor(tls)
         self.address = join_address(*await acceptor.listen(host, port))
@@ -210,7 +225,7 @@ class Router:
     async def listen_http(
         self, host: str, port: int, tls: Certificates | None, *, cors_origins: Iterable[str] = ()
     ) -> None:
-        """Raises ``OSError`` when the port is taken."""
+        """Open the HTTP port. Raise ``OSError`` if the port is in use."""
         self._certificates.add(tls)
         server = self.http = HttpServer(
             self.operations,
@@ -227,27 +242,30 @@ class Router:
 
     @property
     def ready(self) -> bool:
-        """Whether some requests can be served. A group without a leader is one for all routers: to take them out would
-        harm those whose locks are in the others."""
+        """Whether the router can serve at least some requests.
+
+        A group without a leader affects all routers alike. Taking them out of service for that reason would harm the
+        clients whose locks are in other groups.
+        """
         return self.directory.record is not None and any(self._groups.leaders.values())
 
     @property
     def is_whole(self) -> bool:
-        """Whether all requests can be served: the meta group is heard, and every group has a leader."""
+        """Whether the router can serve all requests, which needs a reachable meta group and a leader in every group."""
         return self.directory.is_fresh and self._groups.led
 
     async def listen_grpc(self, host: str, port: int, tls: TlsFiles | None) -> None:
-        """Raises ``OSError`` when the port is taken."""
+        """Open the gRPC port. Raise ``OSError`` if the port is in use."""
         self.grpc = GrpcServer(self.operations, self.directory, lambda: self.ready, self.tracer)
         await self.grpc.listen(host, port, tls)
 
     def heed_signals(self) -> None:
-        """From now on TERM and INT end :meth:`serve`. Call it before anybody learns the address."""
+        """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before announcing the router's address."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._stopping.set)
 
     async def serve(self) -> None:
-        """Run until a signal comes."""
+        """Serve until a stop signal arrives, and then close the router."""
         watching = asyncio.create_task(self._certificates.run(), name="certificates")
         await self._stopping.wait()
         watching.cancel()
@@ -284,10 +302,10 @@ class Router:
         if self._instruments is not None:
             self._instruments.close()
 
-    # Between the parts.
+    # Callbacks between the components.
 
     def _send_watch(self, node: int, group: int, request: int, body: bytes) -> bool:
-        """Returns whether there was a connection."""
+        """Send a WATCH message to a node, and return whether the node was connected."""
         connection = self._node_connections.live.get(node)
         if connection is None:
             return False
@@ -315,13 +333,15 @@ class Router:
 
     # From nodes.
 
-    def _on_meta(self, said: MetaRecord | MetaDelta) -> None:
+    def _on_meta(self, update: MetaRecord | MetaDelta) -> None:
         directory = self.directory
-        if not (directory.adopt(said) if isinstance(said, MetaRecord) else directory.follow(said)):
+        if not (directory.adopt(update) if isinstance(update, MetaRecord) else directory.follow(update)):
             return
         record = directory.record
         assert record is not None
-        deleted = said.deleted if isinstance(said, MetaDelta) else self.limiter.counts.keys() - directory.tenants.keys()
+        deleted = (
+            update.deleted if isinstance(update, MetaDelta) else self.limiter.counts.keys() - directory.tenants.keys()
+        )
         self._budgets.forget(deleted)
         self.limiter.forget(deleted)
         self.tracer.forget(deleted)
@@ -370,7 +390,7 @@ class Router:
         caller.connection.send(Msg.ROLES, 0, 0, encode(self._groups.roles_again(groups)))
 
     def _on_events(self, group: int, body: bytes) -> None:
-        # Answers first: a client must know its ticket before it hears of the grant.
+        # Deliver responses first, because a client must know its ticket before it receives the grant.
         self._groups.settle(group)
         events = self._routes.tell(group, body)
         if self.tracer.waiting:
@@ -378,8 +398,9 @@ class Router:
 
 
 def _redis(url: str, cluster: str, local: LocalLimiter) -> SharedLimiter:
-    """Raises :class:`RedisUrlUnusable`."""
-    # Imported late: the library takes half as long to import as the whole router, and few clusters have Redis.
+    """Create the Redis rate limiter. Raise :class:`RedisUrlUnusable` if ``url`` is invalid."""
+    # The import is deferred because redis-py takes half as long to import as the whole router, and few clusters use
+    # Redis.
     from .admission.redis_buckets import RedisBuckets  # noqa: PLC0415
 
     return RedisBuckets(url, cluster, local, asyncio.get_running_loop().time)
@@ -399,7 +420,7 @@ def listening_line(router: Router) -> dict[str, object]:
 
 
 class CertificateWatch:
-    """Reloads certificates when their files change, and on HUP."""
+    """Reloads certificates when their files change and on SIGHUP."""
 
     def __init__(self) -> None:
         self._certificates: list[Certificates] = []
@@ -409,7 +430,7 @@ class CertificateWatch:
             self._certificates.append(tls)
 
     def files(self) -> set[Path]:
-        """All that hold certificates."""
+        """Return the paths of all certificate files in use."""
         return {file for each in self._certificates for file in each.files.certificates}
 
     async def run(self) -> None:

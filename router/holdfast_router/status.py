@@ -1,4 +1,4 @@
-"""The status of the cluster: what each node says of itself, and the router."""
+"""The cluster status, which combines the status reports of all nodes with that of the router."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from .dispatch.nodes import NodeConnections
 from .sdk.connection import ClientConnection
 
 Amounts = tuple[int, int, int]
-"""Locks held, acquires that wait, sessions."""
+"""A tenant's numbers of held locks, waiting acquires and sessions."""
 
 STATUS_TIMEOUT_S = 1.0
 STATUS_KEPT_S = 0.1
-"""Nodes are not asked more often than this."""
+"""The time for which a collected status is cached, which limits how often nodes are queried."""
 
 
 class ClusterStatus:
-    """``router`` returns the status of the router."""
+    """Collects the status of all nodes for status requests. ``router`` returns the router's own status."""
 
     def __init__(self, node_connections: NodeConnections, router: Callable[[], dict[str, object]]) -> None:
         self._node_connections = node_connections
@@ -31,7 +31,7 @@ class ClusterStatus:
         self._askers: list[tuple[ClientConnection, int]] = []
         self._whole: dict[str, Any] = {}
         self._bodies = (b"", b"")
-        """For the operator, and for tenants."""
+        """The encoded status for the operator, and the reduced one for tenants."""
         self._at = 0.0
         self._gathering: asyncio.Task[None] | None = None
 
@@ -44,20 +44,23 @@ class ClusterStatus:
             self._gathered()
 
     async def whole(self) -> dict[str, Any]:
-        """As the operator sees it."""
+        """Return the full status, as the operator sees it."""
         if not self._is_fresh:
             await asyncio.shield(self._gathered())
         return self._whole
 
     async def usage(self, tenants: Sequence[int], groups: Collection[int]) -> dict[int, Amounts]:
-        """What these tenants hold, await and have of sessions, in all of ``groups``; nothing when one of those does not
-        answer. Replicas know it equally well, so no leader is needed."""
+        """Return each tenant's held locks, waiters and sessions, summed over ``groups``.
+
+        The result is empty if no replica of one of the groups responds. Any replica can provide the numbers, so no
+        leader is needed.
+        """
         nodes = self._node_connections.addresses
         asked = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
         newest: dict[int, dict[str, Any]] = {}
         for status in await asyncio.gather(*asked):
             for group in status["groups"] if status is not None else ():
-                # Nodes of earlier releases do not say it.
+                # Nodes of earlier releases do not report usage.
                 if "usage" in group and group["applied"] >= newest.get(group["group"], group)["applied"]:
                     newest[group["group"]] = group
         if not newest.keys() >= set(groups):
@@ -66,7 +69,10 @@ class ClusterStatus:
         return {tenant: _sum([part[tenant] for part in parts]) for tenant in tenants}
 
     async def handovers(self, tenants: Sequence[int]) -> dict[int, list[list[int]]]:
-        """By tenant, the buckets that each replica has counted as a leader. Nodes that do not answer are left out."""
+        """Return the hand-over latency histograms that each replica recorded as a leader, by tenant.
+
+        Nodes that do not respond are omitted.
+        """
         nodes = self._node_connections.addresses
         asked = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
         found: dict[int, list[list[int]]] = {tenant: [] for tenant in tenants}
@@ -81,7 +87,7 @@ class ClusterStatus:
         return self._loop.time() - self._at < STATUS_KEPT_S
 
     def _gathered(self) -> asyncio.Task[None]:
-        """One for all who ask meanwhile."""
+        """Return the task that collects the status, starting it if needed. Concurrent requests share one task."""
         if self._gathering is None or self._gathering.done():
             self._gathering = asyncio.create_task(self._gather(), name="status")
         return self._gathering
@@ -90,8 +96,8 @@ class ClusterStatus:
         askers, self._askers = self._askers, []
         for caller, request in askers:
             caller.answered()
-            rules = caller.principal is not None and caller.principal.tenant == OPERATOR
-            caller.connection.send(Msg.STATUS, 0, request, self._bodies[0 if rules else 1])
+            is_operator = caller.principal is not None and caller.principal.tenant == OPERATOR
+            caller.connection.send(Msg.STATUS, 0, request, self._bodies[0 if is_operator else 1])
 
     async def _gather(self) -> None:
         addresses = dict(self._node_connections.addresses)
@@ -120,10 +126,11 @@ _OF_GROUP: Final = ("group", "role", "leader", "term", "ready")
 
 
 def for_tenants(status: dict[str, Any]) -> dict[str, Any]:
-    """The part of a whole status that every tenant may see: whether it is served.
+    """Return the part of the full status that every tenant may see, which shows only whether the cluster is serving.
 
-    How much is held, how fast logs grow, how many others are connected, and where servers are, would tell one tenant
-    about the others."""
+    Lock counts, log growth, connection counts and server addresses are omitted, because they would reveal information
+    about other tenants.
+    """
     return {
         "whole": False,
         "router": {"address": status["router"]["address"]},

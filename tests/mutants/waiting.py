@@ -30,7 +30,7 @@ def _asks_for_tickets_alone(self: GroupClient) -> None:
 
 
 def _tells_the_same_again(self: Groups, groups: list[int]) -> list[GroupRole]:
-    self._times_told = -1
+    self._announcements = -1
     return _ROLES_AGAIN(self, groups)
 
 

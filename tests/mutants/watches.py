@@ -26,9 +26,9 @@ def _leaves_watches_where_they_are(self: router.Watches, group: int, node: int) 
 
 def _stands_at_once(self: router.Watches, watch: router._Watch) -> None:
     """What changed before the new leader had heard of the watch is passed over."""
-    stood = watch.stands
+    stood = watch.active
     _PLACE(self, watch)
-    watch.stands = stood
+    watch.active = stood
 
 
 def _believes_any_node(self: router.Watches, node: int, request: int, body: bytes) -> None:

@@ -1,1 +1,1 @@
-"""What administrators ask for, and the audit log of what is done to locks and sessions of others."""
+"""Administrative requests, and the audit logging of actions on other clients' locks and sessions."""

@@ -1,4 +1,4 @@
-"""Requests of administrators over the SDK's protocol, and the audit log of what they do to locks and sessions."""
+"""Serves administrative requests that arrive over the SDK protocol, and audits actions on locks and sessions."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from .service import Administration
 from .usage import Handovers, UsageAdmin
 
 TASKS_MAX: Final = 1024
-"""Administrators' requests and audited batches in flight on one router. Beyond, audited batches are refused."""
+"""The limit on concurrent administrative requests and audited batches. Audited batches above it are rejected."""
 SHOWN_MAX: Final = 8
-"""Operations of one batch that the audit log names. Of the others it says how many there are."""
+"""The maximum number of operations that an audit record lists for one batch. Further operations are only counted."""
 NOTE_S: Final = 5.0
-"""Longest wait for the audit log when a caller of HTTP or gRPC steals a lock without waiting for its holder."""
+"""The timeout for writing the audit record when an HTTP or gRPC caller steals a lock without waiting for its holder."""
 Ended = Callable[[str], object]
-BUSY = Refusal(Code.OVERLOADED, f"this router serves {TASKS_MAX} administrators' requests already: try again", 1000)
+BUSY = Refusal(Code.OVERLOADED, f"too many concurrent administrative requests (limit: {TASKS_MAX}): try again", 1000)
 
 
 class SdkCaller(Protocol):
@@ -52,8 +52,17 @@ class SdkCaller(Protocol):
 
 
 class Auditor:
-    """``submit`` gives a batch to its group, ``deliver`` gives an outcome to the caller, ``draw`` makes random
-    bytes. ``roles`` and ``handovers`` are for :class:`UsageAdmin`."""
+    """Handles ADMIN messages, and writes audit records for operations that take locks or sessions from other clients.
+
+    Args:
+        directory: The router's copy of the tenants and API keys.
+        submit: Queues a batch for a group.
+        deliver: Passes the outcome of a batch to its caller.
+        draw: Returns the given number of random bytes.
+        upgrade: Raises the cluster to the newest level.
+        roles: Returns the current leader of each group.
+        handovers: Fetches the tenants' hand-over latency histograms from the nodes.
+    """
 
     def __init__(
         self,
@@ -88,13 +97,13 @@ class Auditor:
         await self._reporter.close()
 
     def on_call(self, caller: SdkCaller, request: int, body: bytes) -> None:
-        """An ADMIN message."""
+        """Start handling an ADMIN message in a background task."""
         caller.asked()
-        assert caller.principal is not None, "only who was welcomed asks"
+        assert caller.principal is not None, "requests are accepted only after the handshake"
         self._start(self._answer(caller, request, body))
 
     async def _answer(self, caller: SdkCaller, request: int, body: bytes) -> None:
-        assert caller.principal is not None, "only who was welcomed asks"
+        assert caller.principal is not None, "requests are accepted only after the handshake"
         changes = False
         try:
             call = decode_call(body)
@@ -105,7 +114,7 @@ class Auditor:
                     caller.principal, call.request, caller.connection.peer, call.id
                 )
         except UNREADABLE as error:
-            _reply(caller, request, Msg.REFUSED, Refusal(Code.BAD_MESSAGE, f"cannot read this request: {error}"))
+            _reply(caller, request, Msg.REFUSED, Refusal(Code.BAD_MESSAGE, f"cannot decode this request: {error}"))
         except HoldfastError as error:
             _reply(caller, request, Msg.REFUSED, refusal_of(error))
         else:
@@ -115,10 +124,13 @@ class Auditor:
                 caller.changed()
 
     async def note(self, principal: Principal, address: str, action: str, name: str, reason: str) -> Ended:
-        """Write to the audit log what is about to be done to a lock. Returns a function that writes how it ended.
+        """Record an intended action on a lock in the audit log, and return a function that records its outcome.
 
-        Raises :class:`Unavailable` when the audit log cannot be written, and :class:`Throttled`. Then the lock must be
-        left alone.
+        If this method raises, the caller must not perform the action.
+
+        Raises:
+            Unavailable: The audit log cannot be written.
+            Throttled: The tenant has exceeded its rate limit for administrative requests.
         """
         self._admin_limiter.check(principal.tenant)
         try:
@@ -132,9 +144,9 @@ class Auditor:
     def carry_noted(
         self, caller: SdkCaller, group: int, batch: PendingBatch, operations: OperationBatch, wait_s: float
     ) -> None:
-        """Write to the audit log what the batch takes from others, send the batch, and write how it ended.
+        """Record the batch's audited operations in the audit log, send the batch, and record its outcome.
 
-        The batch is refused when the audit log cannot be written.
+        The batch is rejected if the audit log cannot be written.
         """
         assert caller.principal is not None
         if len(self._tasks) >= TASKS_MAX:
@@ -174,7 +186,7 @@ class Auditor:
         ended(_ending(outcome, acts))
 
     async def _states(self, tenant: int, operations: OperationBatch, acts: list[int]) -> State:
-        """How the first locks and sessions that the batch takes from others look now."""
+        """Read the current state of the locks and sessions that the first ``SHOWN_MAX`` audited operations target."""
         states: dict[str, Coroutine[Any, Any, State]] = {}
         for at in acts[:SHOWN_MAX]:
             target = _target(operations, at)
@@ -198,20 +210,20 @@ class Auditor:
     def _place(self, tenant: int, name: str) -> tuple[int, int]:
         record = self._directory.record
         if record is None:
-            raise InvalidArgument("this router does not know the slot table yet: try again")
+            raise InvalidArgument("this router has not received the slot table yet: try again")
         slot = slot_of(tenant, name)
         return int.from_bytes(record.table.groups[2 * slot : 2 * slot + 2], "little"), slot
 
 
 def acts_of(operations: OperationBatch) -> list[int]:
-    """Positions of operations that take locks or sessions from others, which only an admin may do."""
+    """Return the indexes of the operations that take locks or sessions from other clients and need the admin role."""
     kinds, options = operations.kinds, operations.options
     positions = range(len(kinds)) if Kind.FORCE in kinds or Kind.UNMARK in kinds else options
     return [at for at in positions if 0 <= at < len(kinds) and takes_from_others(kinds[at], options.get(at))]
 
 
 def _named(operations: OperationBatch, acts: list[int]) -> tuple[str, str]:
-    """What is done, and to what."""
+    """Return the action and the target for the audit record of a batch."""
     shown = [_target(operations, at) for at in acts[:SHOWN_MAX]]
     more = f" and {len(acts) - SHOWN_MAX} more" if len(acts) > SHOWN_MAX else ""
     kinds = {Kind(operations.kinds[at]) for at in acts}
@@ -225,7 +237,7 @@ def _target(operations: OperationBatch, at: int) -> str:
 
 
 def _unnoted(error: Exception) -> str:
-    return f"nothing was done: cannot write to the audit log: {str(error) or 'no answer in time'}"
+    return f"nothing was done: cannot write to the audit log: {str(error) or 'timed out'}"
 
 
 def _reason(operations: OperationBatch, at: int) -> str:

@@ -1,8 +1,8 @@
-"""Lets administrators list, break and end locks and sessions of any tenant, with entries in the audit log.
+"""Lets administrators list and break the locks, and list and end the sessions, of any tenant. Changes are audited.
 
-A request that is repeated under the same id is carried out once. Each request gets clients of its own, and the audit
-log keeps their numbers. A repetition uses the same clients, so the group recognizes it, even if the router that sent
-the first copy has died.
+A request that is retried with the same id is executed once. Each request registers its own clients with the groups, and
+the audit log stores their numbers. A retry uses the same clients, so the group recognizes it as a duplicate, even if
+the router that sent the first attempt has crashed.
 """
 
 from __future__ import annotations
@@ -76,7 +76,11 @@ T = TypeVar("T")
 
 
 class LockAdmin:
-    """``groups``: those that hold locks, ascending. ``place``: (group, slot) of a tenant's lock name."""
+    """Executes administrative requests on locks and sessions.
+
+    ``groups`` returns the numbers of the lock groups in ascending order. ``place(tenant, name)`` returns the group and
+    the slot of a lock name.
+    """
 
     def __init__(
         self,
@@ -93,7 +97,7 @@ class LockAdmin:
         self._place = place
 
     async def locks(self, tenant: Tenant, request: ListLocks, *, charged: bool) -> LockList:
-        """``charged``: to the tenant, which asks itself."""
+        """Return one page of the tenant's locks. If ``charged`` is true, the scan counts against the tenant's rate."""
 
         async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
             answers = await self._internal.ask(
@@ -114,7 +118,7 @@ class LockAdmin:
         check_name(request.name)
         group, slot = self._place(tenant.number, request.name)
         ask = partial(self._internal.ask, group, tenant.number, wait_s=ASK_S, slot=slot, name=request.name)
-        # Sent together, so that as a rule one state of the group answers all three.
+        # The three reads are sent together, so that they normally see the same state of the group.
         lock, waiters, past = await asyncio.gather(
             ask(Kind.GET),
             ask(Kind.WAITERS, charged=charged),
@@ -129,7 +133,11 @@ class LockAdmin:
         )
 
     async def contended(self, tenant: Tenant, request: ListContended, *, charged: bool) -> ContendedList:
-        """Of the groups that answer: people ask this when something is wrong."""
+        """Return the most contended locks of all groups that respond.
+
+        Groups that do not respond are listed instead of failing the request, because it is often made during an
+        incident.
+        """
         if request.prefix:
             check_name(request.prefix)
         found: list[Contention] = []
@@ -150,7 +158,7 @@ class LockAdmin:
         return ContendedList(tenant.id, [_contended(each, tenant) for each in found[: request.limit]], sorted(missing))
 
     async def sessions(self, tenant: Tenant, request: ListSessions, *, charged: bool) -> SessionList:
-        """As :meth:`locks`."""
+        """Return one page of the tenant's sessions. ``charged`` has the same meaning as in :meth:`locks`."""
 
         async def read(group: int, options: Options) -> tuple[list[SessionDetail], str]:
             answers = await self._internal.ask(
@@ -167,7 +175,10 @@ class LockAdmin:
         read: Callable[[int, Options], Awaitable[tuple[list[T], str]]],
         size_of: Callable[[T], int],
     ) -> tuple[list[T], str]:
-        """One page, of as many groups as fit into it, because each page counts as an administrator's request."""
+        """Return one page of results and the cursor of the next page.
+
+        A page spans as many groups as fit, because each page counts against the rate limit for administrative requests.
+        """
         found: list[T] = []
         cursor, limit, size = request.cursor, _page(request.limit), 0
         while True:
@@ -176,7 +187,7 @@ class LockAdmin:
                 rows, inner = await read(group, Options(cursor=inner, limit=limit - len(found)))
             except HoldfastError:
                 if found:
-                    return found, cursor  # who asks for the next page is told
+                    return found, cursor  # The request for the next page will report the error.
                 raise
             found += rows
             size += sum(map(size_of, rows))
@@ -187,7 +198,11 @@ class LockAdmin:
     async def break_lock(
         self, principal: Principal, address: str, tenant: Tenant, request: BreakLock, number: bytes
     ) -> Done:
-        """Raises :class:`NotFound` when nobody held it (under that token). ``number`` is the request's id, or empty."""
+        """Take a lock from its holders. ``number`` is the request id, or empty if the request has none.
+
+        Raises:
+            NotFound: The lock is not held, or not held under the given token.
+        """
         check_name(request.name)
         _check_reason(request.reason)
         detail = {
@@ -207,7 +222,7 @@ class LockAdmin:
     async def unmark(
         self, principal: Principal, address: str, tenant: Tenant, request: UnmarkLock, number: bytes
     ) -> Done:
-        """Raises :class:`NotFound` when the name has no marks."""
+        """Remove the marks of a name. Raise :class:`NotFound` if it has none."""
         check_name(request.name)
         _check_reason(request.reason)
         note = Note(tenant.number, "lock.unmark", request.name, {"reason": request.reason})
@@ -220,7 +235,10 @@ class LockAdmin:
     async def _audited(
         self, principal: Principal, address: str, note: Note, number: bytes
     ) -> AsyncIterator[tuple[int, int, int]]:
-        """Write a note about one name to the audit log, and then how it ended. Gives group, slot and client to use."""
+        """Record an action on one lock name in the audit log before the block runs, and its outcome afterwards.
+
+        Yields the group, the slot and the client number that the action must use.
+        """
         group, slot = self._place(note.tenant, note.target)
         mine = {group: await self._register(group, note.tenant)}
         note = replace(note, before=await self._state_before.lock(note.tenant, note.target), under=mine)
@@ -238,8 +256,12 @@ class LockAdmin:
     async def end_session(
         self, principal: Principal, address: str, tenant: Tenant, request: EndSession, number: bytes
     ) -> Done:
-        """In every group that can be reached. Raises :class:`NotFound` when no group knows it, and
-        :class:`OutcomeUnknown` when only some could be asked and one of them ended it."""
+        """End a session in every reachable group.
+
+        Raises:
+            NotFound: No group has the session.
+            OutcomeUnknown: The session was ended in some groups, but other groups could not be reached.
+        """
         options = Options(session=_session_id(request.session), reason=request.reason)
         _check_reason(request.reason)
         mine, trouble = await self._register_everywhere(tenant.number)
@@ -257,7 +279,11 @@ class LockAdmin:
         return Done(request.session)
 
     async def _register_everywhere(self, tenant: int) -> tuple[dict[int, int], HoldfastError | None]:
-        """By group, and why one of the others cannot be asked. Raises that when none can."""
+        """Register a client in every group, and return the client numbers by group together with the last error, if
+        any.
+
+        The error is raised if no registration succeeded.
+        """
         mine, trouble = {}, None
         for group in self._groups():
             try:
@@ -271,7 +297,10 @@ class LockAdmin:
     async def _end_everywhere(
         self, tenant: int, options: Options, clients: dict[int, int], trouble: HoldfastError | None
     ) -> bool:
-        """Whether any group knew the session. ``trouble``: why some have no client here."""
+        """End the session in each group of ``clients``, and return whether any group had the session.
+
+        ``trouble`` is the error that prevented the registration in the remaining groups, if there are any.
+        """
         known = False
         for group, client in clients.items():
             try:
@@ -280,14 +309,14 @@ class LockAdmin:
                 trouble = error
         if trouble is not None and known:
             raise OutcomeUnknown(
-                f"the session was ended in some groups and may live on in others: {trouble}; try again"
+                f"the session was ended in some groups and may still exist in others: {trouble}; try again"
             )
         if trouble is not None:
             raise trouble
         return known
 
     async def _register(self, group: int, tenant: int) -> int:
-        """A client for one operation: its row runs out by itself."""
+        """Register a client for a single operation. The registration expires without further action."""
         registered = await self._internal.ask(group, tenant, Kind.REGISTER, wait_s=ASK_S)
         if registered.statuses != bytes([Status.OK]):
             raise Unavailable(f"group {group} cannot register a client now: status {registered.statuses.hex()}")
@@ -310,14 +339,15 @@ class LockAdmin:
         status = answers.statuses[0]
         if status == Status.UNREGISTERED:
             raise OutcomeUnknown(
-                "this request was sent before, too long ago to know its outcome: look at the lock, then send a new one"
+                "the first attempt of this request is too old for its outcome to be known: "
+                "check the lock, then send a new request"
             )
         if status not in (Status.OK, Status.NOT_HELD, Status.LEASE_ENDED):
-            raise Rejected(f"group {group} refused with status {status}")
+            raise Rejected(f"group {group} rejected the operation with status {status}")
         return status
 
     def _at(self, cursor: str) -> tuple[int, str]:
-        """Group and its own cursor."""
+        """Split a list cursor into a group number and the cursor within that group."""
         groups = self._groups()
         if not cursor:
             return groups[0], ""
@@ -325,7 +355,7 @@ class LockAdmin:
         for group in groups:
             if str(group) == number:
                 return group, inner
-        raise InvalidArgument("this cursor was not given by a list")
+        raise InvalidArgument("invalid cursor: pass the cursor that the previous page returned")
 
     def _next(self, group: int, inner: str) -> str:
         if inner:
@@ -336,13 +366,13 @@ class LockAdmin:
 
 def _page(limit: int) -> int:
     if not 1 <= limit <= LIST_PAGE_MAX:
-        raise InvalidArgument(f"a limit is 1 to {LIST_PAGE_MAX}, not {limit}")
+        raise InvalidArgument(f"limit must be between 1 and {LIST_PAGE_MAX}, got {limit}")
     return limit
 
 
 def _check_reason(reason: str) -> None:
     if len(reason.encode()) > REASON_BYTES_MAX:
-        raise InvalidArgument(f"a reason has at most {REASON_BYTES_MAX} bytes")
+        raise InvalidArgument(f"reason must be at most {REASON_BYTES_MAX} bytes, got {len(reason.encode())}")
 
 
 def _session_id(text: str) -> bytes:
@@ -351,7 +381,7 @@ def _session_id(text: str) -> bytes:
     except ValueError:
         number = b""
     if len(number) != SESSION_ID_BYTES or len(text) != 2 * SESSION_ID_BYTES:
-        raise InvalidArgument(f"a session id is {2 * SESSION_ID_BYTES} hexadecimal digits")
+        raise InvalidArgument(f"session id must be {2 * SESSION_ID_BYTES} hexadecimal digits")
     return number
 
 
@@ -390,7 +420,7 @@ def _contended(found: Contention, tenant: Tenant) -> ContendedLock:
 
 
 def _caller(caller: str, tenant: Tenant) -> tuple[str, str, str]:
-    """The key's id and name, and the address."""
+    """Return the API key's id, the key's name and the address from the caller string that a group stores."""
     key, _, address = caller.partition(" ")
     return key, next((each.name for each in tenant.keys if each.id == key), "") if key else "", address
 
@@ -406,18 +436,18 @@ def _text(metadata: bytes) -> str:
 
 
 STATE_WAIT_S: Final = 1.0
-"""How long a group is waited for. To break a lock may be urgent."""
+"""The timeout for reading the previous state from a group. It is short because breaking a lock may be urgent."""
 HOLDERS_MAX: Final = 4
-"""Holders of one lock that are named. Of the others it says how many there are."""
+"""The maximum number of holders that are listed for one lock. Further holders are only counted."""
 
 State = dict[str, str]
 
 
 class StateBefore:
-    """The state of a lock or a session before an administrator takes it away, for the audit log.
+    """Reads the state of a lock or session for the audit log, before an administrator breaks or ends it.
 
-    ``groups``: those that store locks. ``place``: (group, slot) of a tenant's lock name. Nothing is raised: when a
-    state cannot be read, it says why.
+    ``groups`` and ``place`` are the same as for :class:`LockAdmin`. The methods do not raise. If a state cannot be
+    read, the result contains the reason instead.
     """
 
     def __init__(
@@ -441,8 +471,8 @@ class StateBefore:
         return {"holders": ", ".join(shown) or "none", "waiters": str(view.waiters), **marks}
 
     async def session(self, tenant: int, session: bytes) -> State:
-        """What it holds and waits for in all groups."""
-        # One page of one row, after the id before it.
+        """Return how many locks the session holds and waits for across all groups, and its metadata."""
+        # List a single session, starting after the id that precedes the requested one.
         after = max(int.from_bytes(session, "big") - 1, 0).to_bytes(SESSION_ID_BYTES, "big")
         options = Options(cursor=after.hex() if any(session) else "", limit=1)
         parts = []
@@ -463,7 +493,7 @@ class StateBefore:
 
 
 def together(states: Mapping[str, State]) -> State:
-    """Of several things, by what they are called."""
+    """Merge the states of several targets into one state. Each value is prefixed with the name of its target."""
     if len(states) == 1:
         return next(iter(states.values()))
     fields = dict.fromkeys(field for state in states.values() for field in state)

@@ -1,7 +1,7 @@
-"""Requests of administrators, for all interfaces.
+"""Executes administrative requests for all interfaces.
 
-The meta group checks rights to change tenants and keys, because only it knows their present state. Checked here is who
-may read, break locks and end sessions.
+The meta group checks the permission to change tenants and API keys, because only that group knows their current state.
+This module checks the permissions to read, to break locks and to end sessions.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from .usage import UsageAdmin
 
 FIRST_KEY: Final = "first"
 REQUESTS_MAX: Final = 1024
-"""Requests in flight on one router. The operator is always served."""
+"""The limit on concurrent administrative requests per router. The operator's requests are exempt."""
 
 
 class _Call(msgspec.Struct, frozen=True):
-    """Who asks, from where, under which id."""
+    """The caller of a request, the caller's address and the request id."""
 
     principal: Principal
     address: str
@@ -95,19 +95,21 @@ class Administration:
     async def execute(
         self, principal: Principal, request: AdminRequest, address: str, number: bytes = b""
     ) -> AdminResult:
-        """Do it and say what came of it. ``number`` (16 bytes, or empty) is that of a request which may come again: it
-        is done once and answered as at first.
+        """Execute an administrative request and return its result.
 
-        Raises :class:`Forbidden`, :class:`NotFound`, :class:`Conflict`, :class:`InvalidArgument`,
-        :class:`Throttled`, :class:`Overloaded`, :class:`Unavailable` and :class:`OutcomeUnknown`.
+        ``number`` is the 16-byte request id, or empty. A request that is retried with the same id is executed once and
+        returns the original result.
+
+        Raises :class:`Forbidden`, :class:`NotFound`, :class:`Conflict`, :class:`InvalidArgument`, :class:`Throttled`,
+        :class:`Overloaded`, :class:`Unavailable` or :class:`OutcomeUnknown`.
         """
         if self._in_flight >= REQUESTS_MAX and principal.tenant != OPERATOR:
             raise Overloaded(
-                f"this router serves {REQUESTS_MAX} administrators' requests already: try again", BUSY_RETRY_MS
+                f"too many concurrent administrative requests (limit: {REQUESTS_MAX}): try again", BUSY_RETRY_MS
             )
         self._admin_limiter.check(principal.tenant)
         if len(number) not in (0, CHANGE_ID_BYTES):
-            raise InvalidArgument(f"a request id has {CHANGE_ID_BYTES} bytes")
+            raise InvalidArgument(f"request id must be {CHANGE_ID_BYTES} bytes, got {len(number)}")
         self._directory.check_fresh()
         self._in_flight += 1
         try:
@@ -164,7 +166,7 @@ class Administration:
         tenant = self._numbered(changed.tenant)
         made = next((known for known in tenant.keys if known.id == key.id), None)
         if made is None:
-            raise Conflict("this key was changed again meanwhile: list the keys")
+            raise Conflict("another request has changed this key since it was rotated: list the keys to see its state")
         return KeyMade(key_info(made), text)
 
     async def _revoke_key(self, request: changes.RevokeKey, call: _Call) -> Done:
@@ -184,7 +186,7 @@ class Administration:
 
     async def _key_usage(self, request: asked.ListKeyUsage, call: _Call) -> asked.KeyUsageList:
         tenant, me = self._tenant(request.tenant, call), call.principal
-        # A revoked key may have been for any names.
+        # The prefix of a revoked key is unknown, so the key is treated as valid for all names.
         prefixes = {key.id: key.prefix for key in tenant.keys}
 
         def is_shown(key: str) -> bool:
@@ -215,7 +217,7 @@ class Administration:
         tenant = self._holder(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.prefix)
         _limit(request.limit, CONTENDED_SHOWN_MAX)
-        self._usage_admin.check_level("sample of contention")
+        self._usage_admin.check_level("contention samples")
         return await self._lock_admin.contended(tenant, request, charged=call.principal.tenant != OPERATOR)
 
     async def _unmark(self, request: asked.UnmarkLock, call: _Call) -> Done:
@@ -255,7 +257,7 @@ class Administration:
     async def _audit(self, request: asked.ListAudit, call: _Call) -> asked.AuditList:
         check_permission(call.principal, KeyRole.ADMIN, "")
         if not 1 <= request.limit <= AUDIT_PAGE_MAX:
-            raise InvalidArgument(f"a limit is 1 to {AUDIT_PAGE_MAX}, not {request.limit}")
+            raise InvalidArgument(f"limit must be between 1 and {AUDIT_PAGE_MAX}, got {request.limit}")
         wanted = self._wanted(request, call)
         page = await self._metadata.page(call.principal.tenant, request.cursor, request.limit, wanted)
         return asked.AuditList([json_of(record) for record in page.records], page.cursor)
@@ -263,7 +265,7 @@ class Administration:
     def _wanted(self, request: asked.ListAudit, call: _Call) -> AuditFilter:
         for text in (request.tenant, request.action, request.target, request.key):
             if len(text) > AUDIT_FILTER_CHARS_MAX:
-                raise InvalidArgument(f"a filter has at most {AUDIT_FILTER_CHARS_MAX} characters")
+                raise InvalidArgument(f"filter must be at most {AUDIT_FILTER_CHARS_MAX} characters, got {len(text)}")
         tenant = self._directory.named(request.tenant) if request.tenant else None
         if call.principal.tenant != OPERATOR and request.tenant:
             self._tenant(request.tenant, call)
@@ -272,7 +274,7 @@ class Administration:
             request.since_ms, request.until_ms,
         )  # fmt: skip
 
-    # Parts.
+    # Helpers.
 
     async def _make(self, action: Action, call: _Call, version: int = 0) -> Changed:
         return await self._metadata.make(call.principal, call.address, action, number=call.number, expected=version)
@@ -282,20 +284,24 @@ class Administration:
         return info_of(self._numbered(changed.tenant))
 
     async def _made(self, action: Action, call: _Call, key: ApiKey) -> Changed:
-        """Of what makes a key: the secret is known only to who made it."""
+        """Make a change that creates an API key.
+
+        Raises :class:`Conflict` if an earlier attempt has already created the key, because only that attempt knew the
+        secret.
+        """
         changed = await self._make(action, call)
         if changed.key != key.id:
             raise Conflict(
-                f"this was done when it was first asked, and its answer was lost: rotate key {changed.key} to have a "
-                "secret for it"
+                f"an earlier attempt of this request succeeded, but its response was lost: rotate key {changed.key} "
+                "to get a new secret"
             )
         return changed
 
     def _holder(self, text: str, call: _Call) -> Tenant:
-        """As :meth:`_tenant`, where it is about what a tenant holds."""
+        """Look up a tenant like :meth:`_tenant`, but reject the operator, which has no locks or sessions."""
         tenant = self._tenant(text, call)
         if tenant.number == OPERATOR:
-            raise InvalidArgument("the operator has no locks or sessions: name a tenant (--tenant NAME)")
+            raise InvalidArgument("the operator has no locks or sessions: specify a tenant (--tenant NAME)")
         return tenant
 
     def _tenant(self, text: str, call: _Call) -> Tenant:
@@ -304,24 +310,24 @@ class Administration:
     def _numbered(self, number: int) -> Tenant:
         tenant = self._directory.tenants.get(number)
         if tenant is None:
-            raise NotFound("this tenant was deleted meanwhile")
+            raise NotFound("this tenant was deleted while the request was in progress")
         return tenant
 
 
 def _operator(call: _Call) -> None:
     if call.principal.tenant != OPERATOR:
-        raise Forbidden("this is the operator's to do")
+        raise Forbidden("only the operator may make this request: use an operator key")
 
 
 def _page(tenants: list[Tenant], cursor: str, limit: int) -> tuple[list[Tenant], str]:
-    """By id, and the next page's cursor."""
+    """Return one page of tenants, sorted by id, and the cursor of the next page."""
     later = sorted((tenant for tenant in tenants if tenant.id > cursor), key=lambda tenant: tenant.id)
     return later[:limit], later[limit - 1].id if len(later) > limit else ""
 
 
 def _limit(limit: int, most: int = LIST_PAGE_MAX) -> int:
     if not 1 <= limit <= most:
-        raise InvalidArgument(f"a limit is 1 to {most}, not {limit}")
+        raise InvalidArgument(f"limit must be between 1 and {most}, got {limit}")
     return limit
 
 

@@ -1,4 +1,4 @@
-"""What tenants and their keys have used, added up over all groups."""
+"""Usage statistics of tenants and their API keys, summed over all groups."""
 
 from __future__ import annotations
 
@@ -39,7 +39,11 @@ T = TypeVar("T")
 
 
 class UsageAdmin:
-    """``groups``: those that hold locks. ``handovers`` asks the nodes for the histograms of these tenants."""
+    """Executes administrative requests for usage statistics.
+
+    ``groups`` returns the numbers of the lock groups. ``handovers(tenants)`` fetches the tenants' hand-over latency
+    histograms from the nodes.
+    """
 
     def __init__(
         self,
@@ -56,12 +60,15 @@ class UsageAdmin:
         self._handovers = handovers
 
     def check_level(self, what: str) -> None:
-        """Raises :class:`Conflict` while the cluster does not keep ``what`` yet."""
+        """Raise :class:`Conflict` if the cluster's level is too low to store the data that ``what`` names."""
         if any(role.level < COORDINATING for role in self._roles()):
-            raise Conflict(f"a cluster below level {COORDINATING} keeps no {what}: run 'holdfast upgrade'")
+            raise Conflict(f"a cluster below level {COORDINATING} does not store {what}: run 'holdfast upgrade'")
 
     async def tenants(self, tenants: Sequence[Tenant]) -> list[TenantUsage]:
-        """Raises :class:`Unavailable` unless every group answers: a partial sum would make a wrong bill."""
+        """Return the usage of each tenant.
+
+        Raises :class:`Unavailable` unless every group responds, because a partial sum would lead to a wrong bill.
+        """
         self.check_level("usage")
         if not tenants:
             return []
@@ -77,8 +84,8 @@ class UsageAdmin:
         ]
 
     async def keys(self, tenant: Tenant) -> list[KeyUsage]:
-        """All valid keys, then the revoked ones that are remembered."""
-        self.check_level("use of keys")
+        """Return the usage of all valid API keys, followed by that of the revoked keys that are still recorded."""
+        self.check_level("API key usage")
         (reported,) = await self._read(META_GROUP, [tenant.number], Reported, WITH_KEYS)
         used = {each.key: each for each in reported.keys}
         valid = [_key_usage(key.id, used.pop(key.id, None), revoked=False) for key in tenant.keys]
@@ -87,7 +94,7 @@ class UsageAdmin:
     async def _read(self, group: int, tenants: list[int], kind: type[T], lease: int = 0) -> list[T]:
         try:
             if group == META_GROUP:
-                # So that callers see what they have just done through this router.
+                # Report first, so that callers see the requests that they have just made through this router.
                 await self._reporter.report(tenants, TRY_S)
             answers = await self._internal.ask_each(group, Kind.USAGE, tenants, lease=lease, wait_s=TRY_S)
             return [msgspec.convert(answers.details.get(at), kind) for at in range(len(tenants))]
@@ -134,7 +141,10 @@ def _sums(rows: Iterable[Sequence[int]]) -> list[int]:
 
 
 def _percentiles(buckets: list[int], bounds_ms: list[float]) -> Percentiles:
-    """The last bucket has no bound and is given the one before, as Prometheus does."""
+    """Return the count, median and 99th percentile of a histogram.
+
+    The last bucket has no upper bound, so it uses the bound of the previous bucket, as Prometheus does.
+    """
     count = sum(buckets)
     if not count:
         return Percentiles(0, 0.0, 0.0)

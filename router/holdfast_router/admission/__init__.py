@@ -1,5 +1,6 @@
-"""What a tenant may ask of this router now: rates and operations in flight. See ``docs/internals/quotas.md``, Rates."""
+"""Admission control: limits on each tenant's rate and operations in flight. See Rates in
+``docs/internals/quotas.md``."""
 
 
 class RedisUrlUnusable(Exception):
-    """``HOLDFAST_REDIS_URL`` is none."""
+    """Raised when ``HOLDFAST_REDIS_URL`` is not a valid Redis URL."""

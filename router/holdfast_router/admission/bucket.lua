@@ -1,16 +1,16 @@
--- One token bucket for each key, shared by all routers. One call serves every tenant that a router needs something of.
+-- Token buckets that all routers share, one per key. One call handles all tenants for which a router needs an update.
 --
--- ARGV, eight for each key:
---   rate      tokens per second
---   burst     most that the bucket holds
---   start     what it holds when it does not exist yet
---   ceiling   most that it may hold now; negative: no such word
---   spent     tokens used beyond those granted before; negative: given back
---   exempt    tokens used by what is never refused; they overdraw by one burst at most
---   refused   operations that callers were told to come again with
---   want      tokens asked for
--- Answer, three for each key: tokens granted, thousandths of tokens left, milliseconds until what was refused before
--- will all have been admitted.
+-- ARGV has eight values per key:
+--   rate      the tokens added per second
+--   burst     the capacity of the bucket
+--   start     the initial tokens, if the bucket does not exist yet
+--   ceiling   an upper bound on the current tokens, or negative for no bound
+--   spent     the tokens used beyond those granted earlier, or negative for tokens that are returned
+--   exempt    the tokens used by operations that are never rejected; they overdraw the bucket by at most one burst
+--   refused   the number of operations that were rejected with a Retry-After
+--   want      the tokens requested
+-- The result has three values per key: the tokens granted, the tokens left in thousandths, and the milliseconds until
+-- all operations rejected so far can be admitted.
 
 local BOOKED_US_MAX = 5000000
 local KEEP_MS_MIN = 60000

@@ -1,4 +1,4 @@
-"""Decisions of the rate limiter, and what a tenant has left."""
+"""The decisions of the rate limiter, and the status of a tenant's rate limit."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _WHAT = {RATE: "operations per second", IN_FLIGHT: "operations in flight"}
 
 @dataclass(frozen=True, slots=True)
 class Denied:
-    """The batch is refused because ``quota`` is used up. ``limit``: what the tenant has of it."""
+    """The rejection of a batch because the quota named ``quota`` is exhausted. ``limit`` is the value of that quota."""
 
     quota: str
     limit: int
     retry_after_s: float
-    """When the batch would be admitted, if all that were refused before retry when they may."""
+    """The delay until the batch would be admitted, assuming that all batches rejected earlier are retried on time."""
 
     @property
     def retry_after_ms(self) -> int:
@@ -36,28 +36,30 @@ class Denied:
 
 
 class Later(enum.Enum):
-    """The decision comes when Redis has answered."""
+    """A placeholder for a decision that has to wait for a response from Redis."""
 
     LATER = enum.auto()
 
 
 LATER: Final = Later.LATER
 Decision = Denied | None
-"""None when the batch is admitted."""
+"""The result of the rate limiter: None if the batch is admitted, otherwise the rejection."""
 Decided = Callable[[Decision], None]
-"""Called once, after one round trip to Redis."""
+"""A callback that receives a deferred decision. It is called once, after one round trip to Redis."""
 
 
 class RateLimitStatus(Struct, frozen=True):
-    """For the ``RateLimit`` header fields: ``limit`` operations per second on average, ``burst`` at once. Of this
-    router's share, or of the whole while Redis counts for all routers."""
+    """The values of the ``RateLimit`` header fields: ``limit`` operations per second on average, and ``burst`` at once.
+
+    The values describe the tenant's whole quota while Redis counts for all routers, and this router's share otherwise.
+    """
 
     limit: float
     burst: int
     remaining: int
-    """As far as this router knows."""
+    """The number of operations that the tenant may still send at once, as far as this router knows."""
     reset_s: float
-    """Until all of ``burst`` is available again, without further operations."""
+    """The time until the full ``burst`` is available again if the tenant sends no further operations."""
 
 
 Standing = RateLimitStatus

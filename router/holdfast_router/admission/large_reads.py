@@ -1,4 +1,4 @@
-"""Limits the bytes that a tenant reads: one GET costs one operation, but can show 256 holders with their metadata."""
+"""Limits the bytes that a tenant reads. A GET costs one operation, but can return 256 holders with their metadata."""
 
 from __future__ import annotations
 
@@ -13,20 +13,24 @@ from .limiter import TokenBucket
 SMALL_BYTES: Final = 4096
 """Responses up to this size are not counted."""
 BYTES_PER_OPERATION: Final = 2048
-"""Bytes that a tenant may read at each router for each operation of its rate and its burst."""
+"""The number of bytes that a tenant may read at each router per operation of its rate and burst quotas."""
 TRANSLATED_WEIGHT: Final = 4
-"""A byte that is read over HTTP or gRPC counts as this many: the router decodes it and encodes it again."""
+"""The cost factor for bytes that are read over HTTP or gRPC, which the router has to decode and encode again."""
 RATE_MIN: Final = 100
 BURST_MIN: Final = 512
-"""A lower rate or burst counts as this one."""
+"""The lowest rate and burst that are used to compute the byte limit. Lower quotas are rounded up to these values."""
 
 
 class LargeReads:
-    """The size of a response is known only afterwards, so a tenant pays with a pause before its next read."""
+    """Per-tenant limits on the bytes read per second.
+
+    The size of a response is known only after the read, so a tenant that exceeds its limit has to wait before its next
+    read.
+    """
 
     def __init__(self) -> None:
         self.buckets: dict[int, TokenBucket] = {}
-        """By tenant, the buckets that may not be full. A token is a byte."""
+        """The buckets that may not be full, by tenant. One token is one byte."""
 
     def charge(self, tenant: int, quotas: Quotas, size: int, now: float) -> None:
         rate, burst = max(quotas.rate, RATE_MIN), max(quotas.burst, BURST_MIN)

@@ -1,4 +1,4 @@
-"""Limits on what a tenant may ask: operations per second, operations in flight, and administrators' requests."""
+"""Per-tenant limits on operations per second, operations in flight and administrative requests."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ ADMITTED: Final = "admitted"
 OVERLOADED: Final = "overloaded"
 OUTCOMES: Final = (ADMITTED, RATE, IN_FLIGHT, OVERLOADED)
 ROWS_PER_OPERATION: Final = 64
-"""Rows that a list may look at for the price of one operation. An empty slot costs a sixteenth of a row."""
+"""The number of rows that a list may scan for the cost of one operation. An empty slot costs a sixteenth of a row."""
 TELLINGS_PER_OPERATION: Final = 16
-"""Watchers told of a change for the price of one operation: all get the same encoded message."""
+"""The number of watch notifications that cost one operation. They are cheap because they share one encoded message."""
 RETRY_S_MIN: Final = 0.01
 _SMOOTHING: Final = 8
 
@@ -31,7 +31,7 @@ class _Rates(Protocol):
 
 
 class SharedLimiter(Protocol):
-    """Rates that all routers count together (``redis_buckets``)."""
+    """A rate limiter whose counts are shared by all routers. ``redis_buckets`` implements it."""
 
     def start(self) -> None: ...
     def close(self) -> Awaitable[None]: ...
@@ -43,11 +43,15 @@ class SharedLimiter(Protocol):
 
 
 class RateLimiter:
-    """Admits batches of every tenant, for all interfaces of a router.
+    """Enforces the tenants' quotas on rate and on operations in flight, for all interfaces of a router.
 
-    ``quotas``: by tenant, the same object while they do not change. ``local``: the limiter without Redis, ``shared``:
-    the one with it. While a tenant has less than its limit in flight, a batch of any size is admitted. Call
-    :meth:`ended` once for whatever was admitted.
+    While a tenant is below its limit of operations in flight, a batch of any size passes that limit. Call :meth:`ended`
+    once for every admitted batch.
+
+    Args:
+        quotas: The quotas by tenant. A tenant's entry must remain the same object until its quotas change.
+        local: The rate limiter that works without Redis.
+        shared: The rate limiter that uses Redis, if Redis is configured.
     """
 
     def __init__(self, quotas: Mapping[int, Quotas], local: LocalLimiter, shared: SharedLimiter | None = None) -> None:
@@ -56,33 +60,36 @@ class RateLimiter:
         self._shared = shared
         self._rates: _Rates = local if shared is None else shared
         self._in_flight: dict[int, int] = {}
-        """Operations, by tenant."""
+        """The number of operations in flight, by tenant."""
         self._took_s = RETRY_S_MIN
-        """Smoothed time of a batch, from which Retry-After is estimated."""
+        """The smoothed latency of a batch, which is used to estimate Retry-After."""
         self.counts: dict[int, dict[str, int]] = {}
-        """By tenant, since the start: operations admitted, refused by each quota, and refused for load."""
+        """The number of operations since the router started, by tenant and by outcome (see ``OUTCOMES``)."""
         self._of_deleted = dict.fromkeys(OUTCOMES, 0)
         self._rows: dict[int, int] = {}
-        """By tenant, rows that do not make up a whole operation yet."""
+        """The scanned rows that do not yet add up to a whole operation, by tenant."""
 
     def start(self) -> None:
         if self._shared is not None:
             self._shared.start()
 
     async def close(self) -> None:
-        """Batches that wait for Redis are decided by the local limiter."""
+        """Disconnect from Redis. The local limiter decides on the batches that are still waiting."""
         if self._shared is not None:
             await self._shared.close()
 
     def follow(self, routers: int) -> None:
-        """So many routers are alive, this one included."""
+        """Set the number of live routers, including this one."""
         self._local.follow(routers)
 
-    # Asking.
+    # Admission.
 
     def ask(self, tenant: int, operations: int, *, priority: bool = False) -> Decision | Later:
-        """Ask for a batch of so many operations. ``priority``: all are priority operations
-        (:mod:`holdfast.protocol.frames`). After :data:`LATER`, call :meth:`wait`."""
+        """Decide whether to admit a batch with the given number of operations.
+
+        Pass ``priority=True`` if the batch has only priority operations (:mod:`holdfast.protocol.frames`), which are
+        charged but never rejected. If the result is :data:`LATER`, call :meth:`wait`.
+        """
         quotas = self._quotas[tenant]
         decision: Decision | Later = None
         if priority:
@@ -91,7 +98,7 @@ class RateLimiter:
             in_flight = self._in_flight.get(tenant, 0)
             limit = max(quotas.in_flight // self._local.routers, 1)
             if in_flight >= limit:
-                # The time of a batch, and more the further the tenant is over its limit.
+                # Retry-After is the latency of a batch, scaled by how far the tenant is over its limit.
                 decision = Denied(IN_FLIGHT, quotas.in_flight, max(self._took_s, RETRY_S_MIN) * in_flight / limit)
             else:
                 decision = self._rates.ask(tenant, quotas, operations)
@@ -100,8 +107,8 @@ class RateLimiter:
         return decision
 
     def wait(self, tenant: int, operations: int, decided: Decided) -> None:
-        """``decided`` is called once, within :data:`ANSWER_S_MAX`."""
-        assert self._shared is not None, "only Redis is waited for"
+        """Wait for a deferred decision. ``decided`` is called once, within :data:`ANSWER_S_MAX`."""
+        assert self._shared is not None, "only the shared limiter defers decisions"
         self._shared.wait(tenant, operations, partial(self._decided, tenant, operations, decided))
 
     def _decided(self, tenant: int, operations: int, decided: Decided, decision: Decision) -> None:
@@ -109,22 +116,27 @@ class RateLimiter:
         decided(decision)
 
     def charge(self, tenant: int, operations: int) -> None:
-        """For requests that are never refused, and that are limited elsewhere while in flight."""
+        """Charge the tenant's rate for requests that are never rejected and whose concurrency is limited elsewhere."""
         self._rates.charge(tenant, self._quotas[tenant], operations)
 
     def told(self, tenant: int, watchers: int) -> None:
-        """So many watchers were told of a change. They always are; the tenant pays with its next operations."""
+        """Charge the tenant for notifying ``watchers`` watchers of a change.
+
+        Notifications are always sent. Their cost delays the tenant's next operations.
+        """
         self.looked(tenant, watchers * (ROWS_PER_OPERATION // TELLINGS_PER_OPERATION))
 
     def looked(self, tenant: int, rows: int) -> None:
-        """Its reads looked at so many rows. That is known only afterwards, so the tenant pays with its next
-        operations."""
+        """Charge the tenant for the rows that its reads have scanned.
+
+        The number is known only after the reads, so the cost delays the tenant's next operations.
+        """
         operations, self._rows[tenant] = divmod(self._rows.get(tenant, 0) + rows, ROWS_PER_OPERATION)
         if operations:
             self.charge(tenant, operations)
 
     async def admit(self, tenant: int, operations: int, *, priority: bool = False) -> Decision:
-        """As :meth:`ask`, for tasks. Nothing stays in flight when the task is cancelled."""
+        """Decide like :meth:`ask`, but await a deferred decision. If the task is cancelled, nothing stays in flight."""
         decision = self.ask(tenant, operations, priority=priority)
         if decision is not LATER:
             return decision
@@ -145,7 +157,7 @@ class RateLimiter:
             raise
 
     def overloaded(self, tenant: int, operations: int) -> None:
-        """Operations refused for load are counted and not charged."""
+        """Count operations that were rejected because of overload. The tenant is not charged for them."""
         self._count(tenant, OVERLOADED, operations)
 
     def _count(self, tenant: int, outcome: str, operations: int) -> None:
@@ -158,7 +170,8 @@ class RateLimiter:
             self._in_flight[tenant] = self._in_flight.get(tenant, 0) + operations
 
     def ended(self, tenant: int, operations: int, took_s: float) -> None:
-        """An admitted batch is no longer in flight. ``took_s`` is 0 when it was not answered."""
+        """Record that an admitted batch is no longer in flight. ``took_s`` is its latency, or 0 if it got no
+        response."""
         left = self._in_flight[tenant] - operations
         if left:
             self._in_flight[tenant] = left
@@ -168,19 +181,19 @@ class RateLimiter:
             self._took_s += (took_s - self._took_s) / _SMOOTHING
 
     def forget(self, tenants: Iterable[int]) -> None:
-        """These tenants were deleted. Their counts remain in the totals."""
+        """Drop the counters of deleted tenants. Their counts remain in the totals."""
         for tenant in tenants:
             self._rows.pop(tenant, None)
             for outcome, operations in self.counts.pop(tenant, {}).items():
                 self._of_deleted[outcome] += operations
 
-    # Looking.
+    # Status.
 
     def rate_limit_status(self, tenant: int) -> RateLimitStatus:
         return self._rates.rate_limit_status(tenant, self._quotas[tenant])
 
     def status(self) -> dict[str, object]:
-        """Of all tenants, in operations."""
+        """Return the operation counts, summed over all tenants, and the status of the Redis connection."""
         found: dict[str, object] = {
             "admitted": self._sum(ADMITTED),
             "throttled": {quota: self._sum(quota) for quota in (RATE, IN_FLIGHT)},
@@ -195,25 +208,25 @@ class RateLimiter:
 
 
 RATE_MIN: Final = 0.001
-"""For a tenant with a rate of 0, so that Retry-After stays finite."""
+"""The rate that is used for a tenant whose rate is 0, so that Retry-After stays finite."""
 FORGET_EVERY_S: Final = 60.0
-"""How often full buckets are dropped. A new one would be the same."""
+"""The interval at which full buckets are dropped. This loses nothing, because a new bucket starts full."""
 
 
 class LocalLimiter:
-    """Rates without Redis: each router that is alive admits an even share of each tenant's quota."""
+    """The rate limiter that works without Redis. Each live router admits an equal share of each tenant's quota."""
 
     def __init__(self, clock: Callable[[], float], routers: int = 1) -> None:
         self._clock = clock
         self.routers = routers
-        """Routers alive, this one included."""
+        """The number of live routers, including this one."""
         self._buckets: dict[int, TokenBucket] = {}
         self._quotas: dict[int, Quotas] = {}
-        """By tenant, what its bucket was made from."""
+        """The quotas from which each tenant's bucket was sized."""
         self._forget_at = clock() + FORGET_EVERY_S
 
     def follow(self, routers: int) -> None:
-        """So many routers are alive now."""
+        """Set the number of live routers, and resize all buckets to the new share."""
         if routers != self.routers:
             self.routers = routers
             now = self._clock()
@@ -221,7 +234,7 @@ class LocalLimiter:
                 self._buckets[tenant].resize(*self._share(quotas), now)
 
     def bucket(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
-        """The tenant's bucket, in its present size."""
+        """Return the tenant's bucket, after creating or resizing it to match ``quotas``."""
         if now >= self._forget_at:
             self._forget(now)
         rate, burst = self._share(quotas)
@@ -234,11 +247,11 @@ class LocalLimiter:
         return bucket
 
     def _share(self, quotas: Quotas) -> tuple[float, float]:
-        """Rate and burst."""
+        """Return this router's share of the rate and of the burst."""
         return max(quotas.rate / self.routers, RATE_MIN), max(quotas.burst / self.routers, 1.0)
 
     def used(self) -> list[tuple[int, Quotas]]:
-        """Tenants whose buckets may not be full, with their quotas."""
+        """Return the tenants whose buckets may not be full, with their quotas."""
         return list(self._quotas.items())
 
     def _forget(self, now: float) -> None:
@@ -259,7 +272,7 @@ class LocalLimiter:
         self.bucket(tenant, quotas, now).charge(operations, now)
 
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
-        """Of this router's share, because it admits no more."""
+        """Return the status of this router's share of the quota, which is the most that this router admits."""
         now = self._clock()
         bucket = self.bucket(tenant, quotas, now)
         reset_s = bucket.full_after_s(now)
@@ -267,20 +280,23 @@ class LocalLimiter:
 
 
 BOOKED_S_MAX: Final = 5.0
-"""How far ahead tokens are booked for refused operations. So clients that never retry cannot make Retry-After grow for
-ever."""
+"""How far into the future tokens are reserved for rejected operations.
+
+Without this limit, clients that never retry would make Retry-After grow without bound.
+"""
 _WHOLE: Final = 1.0 - 1e-6
-"""One token, but for rounding errors."""
+"""One token, with a tolerance for rounding errors."""
 
 
 class TokenBucket:
-    """A token bucket, one token per operation. Callers pass the time, in seconds.
+    """A token bucket with one token per operation. Callers pass the current time in seconds.
 
-    A batch is admitted while the bucket has one token, and takes as many as it has operations, so that small batches
-    cannot starve a large one. The next batches wait until the debt is paid. So no more than ``rate`` is admitted in the
-    long run, and no more than ``burst`` and one batch at once.
+    A batch is admitted whenever the bucket has at least one token, and then takes one token per operation, even if that
+    overdraws the bucket. This keeps small batches from starving a large one. Later batches are rejected until the debt
+    is repaid. The bucket therefore admits at most ``rate`` operations per second in the long run, and at most ``burst``
+    plus one batch at once.
 
-    ``rate`` is positive, ``burst`` at least 1, and ``tokens`` never more than ``burst``.
+    ``rate`` is positive, ``burst`` is at least 1, and ``tokens`` never exceeds ``burst``.
     """
 
     __slots__ = ("_at", "_booked_until", "burst", "rate", "tokens")
@@ -293,7 +309,7 @@ class TokenBucket:
         self._booked_until = now
 
     def resize(self, rate: float, burst: float, now: float) -> None:
-        """Tokens are kept, as far as they fit."""
+        """Change the rate and the burst. The bucket keeps its tokens, up to the new burst."""
         self.refill(now)
         self.rate = rate
         self.burst = burst
@@ -318,13 +334,15 @@ class TokenBucket:
         return True
 
     def charge(self, operations: int, now: float) -> None:
-        """For operations that are never refused. They overdraw the bucket by one burst at most."""
+        """Take tokens for operations that are never rejected. They overdraw the bucket by at most one burst."""
         self.refill(now)
         self.tokens = max(self.tokens - operations, min(self.tokens, -self.burst))
 
     def book_retry_after_s(self, operations: int, now: float) -> float:
-        """Book a retry for refused operations. Returns the seconds until they would be admitted, if all that were
-        refused before retry when they may."""
+        """Reserve future tokens for rejected operations, and return the seconds until a retry would be admitted.
+
+        The estimate assumes that all operations rejected earlier are retried on time.
+        """
         self.refill(now)
         free_at = now + max(1.0 - self.tokens, 0.0) / self.rate
         booked = max(self._booked_until, free_at)
@@ -337,28 +355,28 @@ class TokenBucket:
 
 
 ADMIN_PART: Final = 100
-"""Administrators may send one request for so many operations of the tenant's rate and burst, per router, ..."""
+"""The divisor that turns a tenant's rate and burst into its limits for administrative requests per router."""
 ADMIN_RATE_MIN: Final = 1.0
 ADMIN_BURST_MIN: Final = 20.0
-"""... and at least this."""
+"""The lowest rate and burst for administrative requests, regardless of the tenant's quotas."""
 BUCKETS_KEPT: Final = 1024
-"""Beyond, full buckets are dropped."""
+"""The number of buckets above which full buckets are dropped."""
 
 
 class AdminLimiter:
-    """Limits requests of a tenant's administrators, because all tenants share the meta group and its audit log.
+    """Limits each tenant's administrative requests, because all tenants share the meta group and its audit log.
 
-    It has buckets of its own, so that a tenant that has used up its rate can still revoke a key.
+    The limiter has its own buckets, so that a tenant that has exhausted its rate can still revoke an API key.
     """
 
     def __init__(self, quotas: Mapping[int, Quotas], clock: Callable[[], float]) -> None:
-        """``clock``: seconds, monotonic."""
+        """Create a limiter. ``clock`` returns monotonic time in seconds."""
         self._quotas = quotas
         self._clock = clock
         self._buckets: dict[int, TokenBucket] = {}
 
     def check(self, tenant: int) -> None:
-        """Count one request. Raises :class:`Throttled`, but never for the operator."""
+        """Count one request, or raise :class:`Throttled` if the tenant is over its limit. The operator is exempt."""
         if tenant == OPERATOR:
             return
         now = self._clock()
@@ -373,7 +391,7 @@ class AdminLimiter:
             bucket.resize(rate, burst, now)
         if not bucket.take(1, now):
             wait_ms = max(ceil(1000 * bucket.book_retry_after_s(1, now)), 1)
-            told = f"{rate:g} administrators' requests per second are used up: try again in {wait_ms} ms"
+            told = f"the quota of {rate:g} administrative requests per second is used up: try again in {wait_ms} ms"
             raise Throttled(told, wait_ms, "administration", int(rate))
 
     def _forget(self, now: float) -> None:

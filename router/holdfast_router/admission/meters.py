@@ -1,4 +1,4 @@
-"""Counts what each API key does on this router, for the meta group and for metrics."""
+"""Counts the usage of each API key on this router, for reports to the meta group and for metrics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CAUSES: dict[int, str] = {Code.OVERLOADED: "overloaded", Code.FORBIDDEN: "forbi
 
 
 class KeyMeter:
-    """Counts since the router's start. The fields are public so that counting a batch takes no call."""
+    """The usage counters of one API key since the router started. Request handlers update the fields directly."""
 
     __slots__ = ("_taken", "addresses", "administration", "reads", "refusals", "writes")
 
@@ -25,7 +25,7 @@ class KeyMeter:
         self.reads = self.writes = self.administration = 0
         self.refusals = dict.fromkeys(ROUTER_REFUSALS, 0)
         self.addresses: dict[str, float] = {}
-        """When each was last seen since :meth:`take`, by the event loop's clock. Whoever counts sets it."""
+        """The event loop time at which each client address was last seen since the last call of :meth:`take`."""
         self._taken = NO_COUNTS
 
     @property
@@ -38,7 +38,8 @@ class KeyMeter:
             self.addresses = self._latest()
 
     def refused(self, refusal: Refusal) -> bool:
-        """Count a request if it was refused by a quota, for load or for lack of rights. Returns whether it was."""
+        """Count a rejection if its cause is a quota, overload or a missing permission. Return whether it was
+        counted."""
         cause = _CAUSES.get(refusal.code, refusal.quota)
         if cause not in self.refusals:
             return False
@@ -46,7 +47,7 @@ class KeyMeter:
         return True
 
     def take(self, key: str, unix_offset_s: float) -> KeyCounts:
-        """What was counted since the last call."""
+        """Return the counts and the client addresses that were added since the last call."""
         before, self._taken = self._taken, self.counts
         latest, self.addresses = self._latest(), {}
         addresses = {host[:CALLER_CHARS_MAX]: max(int(1000 * (at + unix_offset_s)), 0) for host, at in latest.items()}
@@ -61,7 +62,7 @@ class _TenantMeter:
         self.keys: dict[str, KeyMeter] = {}
         self.of_dropped = 0
         self.samples = ((now, 0), (now, 0))
-        """Time and operations at the last two ticks. The rate is measured from the older one."""
+        """The time and the operation count at the last two ticks. The rate is measured from the older sample."""
 
     @property
     def operations(self) -> int:
@@ -69,14 +70,17 @@ class _TenantMeter:
 
 
 class Meters:
-    """One meter for each key that was used here. ``clock``: the event loop's."""
+    """The meters of all API keys that were used on this router. ``clock`` must be the event loop's clock."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.tenants: dict[int, _TenantMeter] = {}
 
     def use(self, principal: Principal, host: str) -> KeyMeter:
-        """The key is used now from this host. Its meter stays the same for as long as the key is valid."""
+        """Record that a key is being used from ``host``, and return its meter.
+
+        The meter remains the same object for as long as the key is valid.
+        """
         now = self._clock()
         tenant = self.tenants.get(principal.tenant)
         if tenant is None:
@@ -89,7 +93,7 @@ class Meters:
 
     @contextmanager
     def administration(self, principal: Principal, host: str) -> Iterator[None]:
-        """Count the administrator's request that runs in this context, as carried out or as refused."""
+        """Count the administrative request that runs in the ``with`` block, as either executed or rejected."""
         refusal: Refusal | None = None
         try:
             yield
@@ -102,7 +106,10 @@ class Meters:
                 meter.administration += 1
 
     def take(self, number: int, unix_s: float, keys_max: int) -> TenantReport | None:
-        """What a tenant's keys did since the last call; None if nothing. Keys beyond ``keys_max`` are left."""
+        """Return the usage of a tenant's keys since the last call, or None if no key was used.
+
+        At most ``keys_max`` keys are returned. The others are left for the next call.
+        """
         tenant, now = self.tenants.get(number), self._clock()
         if tenant is None:
             return None
@@ -114,7 +121,7 @@ class Meters:
         return TenantReport(number, rate, [tenant.keys[key].take(key, unix_s - now) for key in used])
 
     def tick(self, is_valid: Callable[[str], object]) -> None:
-        """Begin the next interval of rates, and drop meters of revoked keys that have nothing to report."""
+        """Start the next interval for measuring rates, and drop the meters of revoked keys with nothing to report."""
         now = self._clock()
         for number, tenant in list(self.tenants.items()):
             tenant.samples = (tenant.samples[1], (now, tenant.operations))

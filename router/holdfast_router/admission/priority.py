@@ -1,11 +1,12 @@
-"""The budget of priority operations (``docs/internals/overload.md``).
+"""The budget for priority operations (``docs/internals/overload.md``).
 
-A router does not know what a tenant holds, so it learns that from the responses. An operation is *needed* if it renews
-a lease that is due, or ends something that existed. Needed operations are free, so a tenant may send as many as its
-leases need. All others are *excess*, which is paid from one token bucket per tenant.
+A router does not store what a tenant holds, so it learns this from the responses. An operation is *needed* if it renews
+a lease that is due for renewal, or ends something that existed. Needed operations are free, so a tenant may send as
+many as its leases require. All other operations are *excess* and are paid for from one token bucket per tenant.
 
-A request pays in advance and is refunded what turns out to be needed. It waits while the bucket is too low. How far it
-may overdraw the bucket depends on its sender's own recent excess, so a sender that floods does not delay the others.
+A request pays in advance and gets a refund for the operations that turn out to be needed. It waits while the bucket is
+too low. How far it may overdraw the bucket depends on the recent excess of its own sender, so a sender that floods the
+router does not delay other senders.
 """
 
 from __future__ import annotations
@@ -24,70 +25,80 @@ from holdfast.protocol.tenants import Quotas
 from .limiter import TokenBucket
 
 EXCESS_PER_RATE: Final = 5
-"""Excess operations per second for each unit of the tenant's rate. It is also the least that a request costs, because
-a request of its own costs the service more than another operation in a batch."""
+"""The number of excess operations allowed per second for each unit of the tenant's rate.
+
+This is also the minimum cost of a request, because a separate request costs the service more than one more operation in
+a batch.
+"""
 RATE_MIN: Final = 100
-"""A lower rate counts as this one, so that a full batch is paid for within the SDK's default timeout."""
+"""The lowest rate that is used to size the budget, so that a full batch is paid for within the SDK's default
+timeout."""
 DUE_PART: Final = 4
-"""A lease is due after this part of its TTL. Clients renew after a third."""
+"""A lease is due for renewal after its TTL divided by this number. Clients renew after a third of the TTL."""
 RESERVE_BATCHES: Final = 4
-"""Senders without excess may overdraw the bucket by twice the tenant's quotas and this many full batches."""
+"""The number of full batches by which a sender without excess may overdraw the bucket.
+
+This is in addition to twice the number of leases that the tenant's quotas allow.
+"""
 FORGIVEN_PART: Final = 10
-"""A sender's excess is forgiven at this part of the bucket's rate."""
+"""A sender's recorded excess decays at the bucket's rate divided by this number."""
 TURNOVER_PER_RATE: Final = 3
-"""Operations that one acquire can make needed: the first renewal, a withdrawal and the release."""
+"""The number of needed operations that one acquire can cause: the first renewal, a withdrawal and the release."""
 
 WAITING_MAX: Final = 256
 WAITING_BYTES_MAX: Final = 4 << 20
-"""Requests of one tenant that may wait, and their size."""
+"""The limits on the number and the total size of one tenant's waiting requests."""
 ALL_WAITING_BYTES_MAX: Final = 64 << 20
 RETRY_MS: Final = 100
 CHECK_EVERY_S: Final = 0.01
-"""How often waiting requests are checked."""
+"""The interval at which waiting requests are checked."""
 FORGET_EVERY_S: Final = 1.0
 FORGOTTEN_MAX: Final = 4096
-"""Expired leases that are forgotten at a time."""
+"""The maximum number of expired leases that are dropped in one pass."""
 OUTAGE_S: Final = 0.5
-"""A request that was in flight for so long without a response is refunded: an outage is not its sender's fault."""
+"""The time in flight without a response after which a request is refunded, because an outage is not the sender's
+fault."""
 
 NO_LEASE: Final = 0
-"""The key of an operation that renews nothing."""
+"""The lease key of an operation that does not renew a lease."""
 FAILED: Final = 0
 ENDED: Final = -1
-"""Results of an operation: it achieved nothing, or it ended something. A positive result is the TTL in milliseconds for
-which it renewed its lease."""
+"""The results of an operation that had no effect and of one that ended something.
+
+A positive result means that the operation renewed its lease, and is the TTL in milliseconds.
+"""
 
 _Lease = tuple[float, float]
-"""When a lease is due, and the seconds between two needed renewals."""
+"""The time at which a lease is due for renewal, and the interval in seconds between two needed renewals."""
 
 
 @dataclass(eq=False, slots=True)
 class PriorityRequest:
-    """A batch or a call with nothing but priority operations."""
+    """An SDK batch, or an HTTP or gRPC call, that contains only priority operations."""
 
     tenant: int
     sender: Hashable
     leases: Sequence[int]
-    """For each operation, a hash that identifies the lease that it renews, or ``NO_LEASE``."""
+    """One entry per operation: a hash that identifies the lease that the operation renews, or ``NO_LEASE``."""
     size_bytes: int
     deadline: float
-    """When it is refused if it still waits."""
+    """The time at which the request is rejected if it is still waiting."""
     decided: Callable[[Overloaded | None], None]
-    """Called once after a wait: with None when the request may go on, or with its refusal."""
+    """The callback that ends a wait. It is called once, with None if the request is admitted or else with the error."""
     is_vital: bool = False
-    """Whether a lease may depend on it although it renews none."""
-    # The budget sets the rest.
+    """Whether a lease may depend on the request even though the request does not renew a lease."""
+    # The budget sets the remaining fields.
     arrived: float = 0.0
     admitted: float = 0.0
     cost: int = 0
     has_renewal: bool = False
-    """Whether it has a renewal that is due, or of a lease that the router does not know."""
+    """Whether the request renews a lease that is due or that the router does not know."""
     only_repeats: bool = False
-    """Whether all its operations renew leases that are not due."""
+    """Whether every operation of the request renews a lease that is not due yet."""
     changes_at: float = inf
-    """When the next of its leases becomes due."""
+    """The time at which the next of the request's leases becomes due, which changes the request's cost."""
     due: dict[int, _Lease] | None = None
-    """The due leases that it was admitted for, as they were known before. None until it is admitted."""
+    """The previous state of the leases that were due when the request was admitted, or None before admission."""
 
 
 class _Sender:
@@ -95,9 +106,9 @@ class _Sender:
 
     def __init__(self) -> None:
         self.paid = 0
-        """The cost of its requests in flight."""
+        """The total cost of the sender's requests in flight."""
         self.clean_at = -inf
-        """When all its excess is forgiven."""
+        """The time at which the sender's recorded excess will have decayed to zero."""
 
 
 class _Budget:
@@ -107,28 +118,31 @@ class _Budget:
         self.quotas: Quotas | None = None
         self.bucket = TokenBucket(1.0, inf, now)
         self._turnover = TokenBucket(1.0, inf, now)
-        """Limits refunds for leases that begin or end, because a success can be repeated: with the same sequence
-        number, for example."""
+        """The bucket that limits refunds for leases that start or end.
+
+        A limit is necessary because a client can repeat a successful operation, for example with the same sequence
+        number.
+        """
         self._leases_max = 0
         self._leases: OrderedDict[int, _Lease] = OrderedDict()
-        """Least recently renewed first."""
+        """The known leases by key, with the least recently renewed lease first."""
         self._senders: dict[Hashable, _Sender] = {}
         self.waiting: dict[PriorityRequest, None] = {}
         self.waiting_bytes = 0
         self.forget_at = now + FORGET_EVERY_S
         self.least_needed = inf
-        """The tokens that the next waiting request needed at the last check."""
+        """The bucket level that the next waiting request needed at the last check."""
 
     def follow(self, quotas: Quotas, groups: int, now: float) -> None:
         self.quotas = quotas
-        # A lower quota takes nothing away, so the tenant may still have what the higher one allowed.
+        # Lowering a quota does not end any lease, so the tenant may still have as many as the higher quota allowed.
         self._leases_max = max(self._leases_max, quotas.held + quotas.waiters + quotas.sessions * groups, 1)
         rate = max(quotas.rate, RATE_MIN)
         self.bucket.resize(EXCESS_PER_RATE * rate, OPERATIONS_PER_BATCH_MAX + quotas.burst, now)
         self._turnover.resize(TURNOVER_PER_RATE * rate, 2 * self._leases_max + quotas.burst, now)
 
     def assess(self, request: PriorityRequest, now: float) -> None:
-        """Compute what the request costs now."""
+        """Compute the current cost of the request, and store it in the request."""
         due = unknown = 0
         request.changes_at = inf
         for key in set(request.leases) - {NO_LEASE}:
@@ -144,7 +158,8 @@ class _Budget:
         request.only_repeats = not request.has_renewal and NO_LEASE not in request.leases
 
     def tokens_needed(self, request: PriorityRequest, now: float) -> float:
-        """Return the level of the bucket at which the request is admitted. It is negative if it may overdraw."""
+        """Return the bucket level at which the request is admitted. The level is negative if the request may
+        overdraw."""
         if not request.cost:
             return -inf
         excess = paid = 0.0
@@ -152,11 +167,13 @@ class _Budget:
             excess, paid = max(sender.clean_at - now, 0.0) * self._forgiven_per_s, sender.paid
         if request.only_repeats and (excess or paid):
             return request.cost
-        # What is in flight counts half: an honest sender may have all its leases in flight to a group without a leader.
+        # Requests in flight count half, because a well-behaved sender may have renewals of all its leases in flight to
+        # a group that has no leader.
         trust = max(1.0 - (excess + paid / 2) / self._leases_max, 0.0) ** 2
         overdraft = trust * (2 * self._leases_max + RESERVE_BATCHES * OPERATIONS_PER_BATCH_MAX)
         if request.has_renewal or request.is_vital:
-            # One connection can carry a flood and the renewals of others, as that of an agent does.
+            # Allow extra overdraft, because an agent's connection can carry one process's flood together with the
+            # renewals of other processes.
             overdraft += self._leases_max / 2
         return request.cost - overdraft
 
@@ -165,7 +182,7 @@ class _Budget:
         return self.bucket.rate / FORGIVEN_PART
 
     def admit(self, request: PriorityRequest, now: float) -> None:
-        """Take the request's cost. Its leases are no longer due, so that a second renewal is not free."""
+        """Charge the request's cost, and treat its leases as no longer due so that a second renewal is not free."""
         request.admitted, request.due = now, {}
         for key in request.leases:
             lease = self._leases.get(key)
@@ -188,7 +205,7 @@ class _Budget:
                 every_s = max(result, TTL_MS_MIN) / 1000 / DUE_PART
                 due = request.arrived + every_s
                 if known is not None:
-                    # A renewal that came too early does not postpone the next needed one.
+                    # An early renewal does not postpone the next needed renewal.
                     due = max(due, known[0] - known[1] + every_s) if was_due else min(due, known[0])
                 self._leases[key] = due, every_s
                 turnover += known is None
@@ -206,7 +223,8 @@ class _Budget:
     def settle(self, request: PriorityRequest, cost: int, now: float, *, is_refunded: bool = False) -> None:
         """Replace what the request paid in advance with its real cost."""
         assert request.due is not None
-        # Without a response, holders send their renewals again. Those are free only if these cannot have been a flood.
+        # Holders resend renewals that got no response. The resent renewals are free only if the original request cannot
+        # have been part of a flood.
         for key, lease in request.due.items():
             if is_refunded:
                 self._leases[key] = lease
@@ -236,10 +254,11 @@ def _cost_of(excess: int) -> int:
 
 
 class PriorityBudgets:
-    """The budgets of all tenants at one router, for all its interfaces.
+    """The priority budgets of all tenants on one router, shared by all its interfaces.
 
-    Call :meth:`admit_unseen` first. If that fails, describe the request and call :meth:`admit`, then :meth:`wait`. Call
-    :meth:`answered` or :meth:`unanswered` once for every described request. ``groups`` returns the number of groups.
+    Call :meth:`admit_unseen` first. If it returns False, build a :class:`PriorityRequest` and call :meth:`admit`, and
+    then :meth:`wait` if the request was not admitted. Call :meth:`answered` or :meth:`unanswered` once for every
+    :class:`PriorityRequest`. ``groups`` returns the number of groups.
     """
 
     def __init__(
@@ -259,7 +278,10 @@ class PriorityBudgets:
         self._timer: asyncio.TimerHandle | None = None
 
     def admit_unseen(self, tenant: int, operations: int) -> bool:
-        """Admit a request without looking at its operations, if none waits and the bucket stays half full."""
+        """Admit a request without inspecting its operations if no request is waiting and the bucket stays half full.
+
+        Returns whether the request was admitted.
+        """
         now, quotas = self._clock(), self._quotas[tenant]
         budget = self._budgets.get(tenant)
         if budget is None:
@@ -277,7 +299,7 @@ class PriorityBudgets:
         return True
 
     def admit(self, request: PriorityRequest) -> float:
-        """Admit the request and return 0, or return the seconds until the bucket has enough for it."""
+        """Admit the request and return 0, or return the seconds until the bucket has enough tokens for it."""
         now = request.arrived = self._clock()
         budget = self._budgets[request.tenant]
         budget.assess(request, now)
@@ -285,12 +307,12 @@ class PriorityBudgets:
         if needed > budget.bucket.tokens:
             return (needed - budget.bucket.tokens) / budget.bucket.rate
         if needed > budget.least_needed - 1:
-            return CHECK_EVERY_S  # Requests that wait go first if they need no more.
+            return CHECK_EVERY_S  # Waiting requests go first unless they need more tokens.
         budget.admit(request, now)
         return 0.0
 
     def wait(self, request: PriorityRequest) -> None:
-        """Queue a request that was not admitted. A full queue refuses the requests that would wait longest."""
+        """Queue a request that was not admitted. If the queue is full, reject the requests that would wait longest."""
         budget, now = self._budgets[request.tenant], self._clock()
         budget.waiting[request] = None
         budget.waiting_bytes += request.size_bytes
@@ -304,13 +326,17 @@ class PriorityBudgets:
             self._refuse_last(budget, now)
 
     def answered(self, request: PriorityRequest, results: Sequence[int], more_excess: int = 0) -> None:
-        """Refund what was needed. ``more_excess``: the cost of the rows that its reads looked at."""
+        """Refund the needed operations of a completed request. ``more_excess`` is the cost of the rows that it
+        scanned."""
         budget, now = self._budgets.get(request.tenant), self._clock()
         if budget is not None:
             budget.settle(request, _cost_of(budget.count_excess(request, results, now) + more_excess), now)
 
     def unanswered(self, request: PriorityRequest, *, was_sent: bool) -> None:
-        """End a request that was refused or whose caller has gone. ``was_sent``: it may have reached a group."""
+        """End a request that was rejected or whose caller disconnected.
+
+        ``was_sent`` is true if the request may have reached a group.
+        """
         budget = self._budgets.get(request.tenant)
         if budget is None:
             return
@@ -345,14 +371,14 @@ class PriorityBudgets:
             self._timer = self._later(CHECK_EVERY_S, self._check)
 
     def _serve(self, budget: _Budget, now: float) -> None:
-        """Admit waiting requests, beginning with the one that needs the fewest tokens."""
+        """Admit waiting requests, starting with the request that needs the fewest tokens."""
         budget.bucket.refill(now)
         while budget.waiting:
             request = min(budget.waiting, key=lambda each: budget.tokens_needed(each, now))
             budget.least_needed = budget.tokens_needed(request, now)
             if budget.least_needed > budget.bucket.tokens:
                 return
-            # Another request may have renewed its leases since it was assessed.
+            # Another request may have renewed the same leases since this request was assessed.
             budget.assess(request, now)
             if budget.tokens_needed(request, now) <= budget.bucket.tokens:
                 self._dequeue(budget, request)

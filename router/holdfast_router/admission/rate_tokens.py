@@ -1,7 +1,7 @@
-"""Tokens that this router has taken from the shared buckets in Redis, and usage that Redis does not know yet. Sans-io.
+"""A sans-io cache of the tokens that this router has taken from Redis, and of the usage that it has yet to report.
 
-Tokens are fetched before they are needed, about as many as are used in :data:`AHEAD_S`, so that most batches are
-decided at once. When none are cached, a batch waits for the answer in flight or the next one, and no longer.
+Tokens are prefetched, about as many as the tenant uses in :data:`AHEAD_S`, so that most batches are decided
+immediately. If no tokens are cached, a batch waits at most for the Redis call in flight and the next call.
 """
 
 from __future__ import annotations
@@ -17,20 +17,23 @@ from .decision import LATER, RATE, Decided, Decision, Denied, Later
 from .limiter import BOOKED_S_MAX, RATE_MIN
 
 AHEAD_S: Final = 0.1
-"""Tokens are fetched for so much of a tenant's recent use. A router keeps no more from the others."""
+"""The period for which tokens are prefetched, at the tenant's recent rate.
+
+This bounds the tokens that one router withholds from the other routers.
+"""
 PAUSE_S: Final = 0.01
-"""Shortest pause after a bucket had fewer tokens than were asked for."""
+"""The minimum delay before the next fetch after a bucket had fewer tokens than requested."""
 PAUSE_S_MAX: Final = 0.25
-"""Longest pause, because other routers may have returned tokens."""
+"""The maximum delay before the next fetch. It is limited because other routers may return tokens."""
 IDLE_S: Final = 0.5
-"""Tokens that nobody uses for so long go back."""
+"""The idle time after which unused tokens are returned to Redis."""
 WAITING_MAX: Final = 1024
-"""Batches of one tenant that may wait for an answer."""
+"""The maximum number of batches per tenant that may wait for Redis."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One tenant's part of a call; the fields are those of ``bucket.lua``."""
+    """The arguments for one tenant in a call of ``bucket.lua``, which documents the fields."""
 
     tenant: int
     rate: float
@@ -61,17 +64,17 @@ class _Account:
         self.limit = quotas.rate
         self.rate = max(float(quotas.rate), RATE_MIN)
         self.cached = 0
-        """Tokens left; negative when batches took more."""
+        """The number of cached tokens. It is negative if batches have taken more tokens than were cached."""
         self.exempt = 0
         self.refused = 0
-        """Priority and refused operations since the last call."""
+        """The numbers of priority operations (``exempt``) and rejected operations since the last Redis call."""
         self.ceiling = -1.0
         self.waiting: deque[tuple[int, Decided]] = deque()
         self.waiting_since = 0.0
         self.asked = 0
         self.asked_at = self.called_at = self.measured_at = now
         self.demand = 0.0
-        """Operations per second, smoothed."""
+        """The smoothed number of operations that the tenant requests per second."""
         self.empty_until = now
         self.free_at = now
         self.booked_until = now
@@ -94,8 +97,11 @@ class _Account:
         return Denied(RATE, self.limit, booked - now)
 
     def serve(self, now: float, *, has_more: bool) -> None:
-        """Admit those who wait as long as there are cached tokens. If the shared bucket ``has_more``, the others came
-        during the call and wait for the next one."""
+        """Admit waiting batches for as long as there are cached tokens.
+
+        If the shared bucket has more tokens (``has_more``), the remaining batches arrived during the Redis call, and
+        they wait for the next call. Otherwise they are rejected.
+        """
         waiting, self.waiting, self.waiting_since = self.waiting, deque(), self.called_at
         for operations, decided in waiting:
             if self.cached > 0:
@@ -108,8 +114,14 @@ class _Account:
 
 
 class RateTokenCache:
-    """``estimate`` gives the tokens that a tenant's bucket may hold, for one that Redis does not know;
-    ``learned(tenant, quotas, tokens)`` takes what Redis says; ``wake`` is called when :meth:`rows` should be."""
+    """Admits batches from cached tokens, and prepares the Redis calls that refill the cache.
+
+    Args:
+        clock: Returns the current time in seconds.
+        estimate: Returns the initial number of tokens for a tenant's bucket that does not exist in Redis yet.
+        learned: Receives the tenant, its quotas and the number of tokens that Redis reports as left.
+        wake: Called when the owner of the cache should call :meth:`rows`.
+    """
 
     def __init__(
         self,
@@ -124,9 +136,9 @@ class RateTokenCache:
         self._wake = wake
         self._accounts: dict[int, _Account] = {}
         self._urgent: dict[int, None] = {}
-        """Tenants to ask for at once: batches wait, few tokens are left, or too many were used."""
+        """The tenants that need a Redis call now, because batches are waiting or their tokens are low or overdrawn."""
 
-    # Asking.
+    # Admission.
 
     def _account(self, tenant: int, quotas: Quotas, now: float) -> _Account:
         account = self._accounts.get(tenant)
@@ -139,7 +151,7 @@ class RateTokenCache:
         return account
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:
-        """After :data:`LATER`, call :meth:`wait`."""
+        """Decide whether to admit a batch. If the result is :data:`LATER`, call :meth:`wait`."""
         now = self._clock()
         account = self._account(tenant, quotas, now)
         account.asked += operations
@@ -154,7 +166,7 @@ class RateTokenCache:
         return LATER
 
     def wait(self, tenant: int, operations: int, decided: Decided) -> None:
-        """``decided`` is called when Redis has answered."""
+        """Queue a batch until Redis responds, and then call ``decided`` with the decision."""
         account = self._accounts[tenant]
         if not account.waiting:
             account.waiting_since = account.asked_at
@@ -172,21 +184,23 @@ class RateTokenCache:
         self._urgent[tenant] = None
         self._wake()
 
-    # Calls.
+    # Redis calls.
 
     @property
     def idle(self) -> bool:
-        """Whether there is nothing to ask or to tell Redis."""
+        """Whether there is nothing to request from Redis and nothing to report to it."""
         return not self._accounts
 
     def waiting_since(self, rows: list[Row], now: float) -> float:
-        """Since when the first of these tenants has waited."""
+        """Return the time since which the oldest batch of these rows' tenants has waited, or ``now`` if none waits."""
         accounts = [self._accounts[row.tenant] for row in rows]
         return min((account.waiting_since for account in accounts if account.waiting), default=now)
 
     def rows(self, everything: bool) -> list[Row]:
-        """The next call to Redis: for urgent tenants, or for all with something to ask or to tell. Its contents count
-        as told."""
+        """Return the rows of the next Redis call, and treat the usage in them as reported.
+
+        The rows cover only the urgent tenants, unless ``everything`` is true.
+        """
         now = self._clock()
         if everything:
             self._forget(now)
@@ -234,10 +248,10 @@ class RateTokenCache:
             if account.cached < 0:
                 self._hurry(row.tenant)
 
-    # Without Redis.
+    # Redis outages.
 
     def close(self) -> list[tuple[int, Quotas, int, Decided]]:
-        """Forget everything. Returns the batches that wait: (tenant, quotas, operations, decided)."""
+        """Clear the cache, and return the waiting batches as tuples of tenant, quotas, operations and callback."""
         waiting = [
             (tenant, account.quotas, operations, decided)
             for tenant, account in self._accounts.items()
@@ -248,13 +262,14 @@ class RateTokenCache:
         return waiting
 
     def reopen(self, ceilings: list[tuple[int, Quotas, float]]) -> None:
-        """Redis is back. No bucket may hold more than its ceiling, because tenants were served in the meantime."""
+        """Resume after an outage. Each bucket is capped at its ceiling, because tenants were served during the
+        outage."""
         now = self._clock()
         for tenant, quotas, tokens in ceilings:
             self._account(tenant, quotas, now).ceiling = max(tokens, 0.0)
 
     def _forget(self, now: float) -> None:
-        """Drop accounts with nothing to ask or to tell. New ones would be the same."""
+        """Drop idle accounts with nothing to request or report. A newly created account would be identical."""
         for tenant, account in list(self._accounts.items()):
             told = not (account.cached or account.exempt or account.refused or account.waiting or account.ceiling >= 0)
             if told and now - account.asked_at >= 2 * IDLE_S and now >= account.booked_until:

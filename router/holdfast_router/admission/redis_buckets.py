@@ -1,4 +1,4 @@
-"""Rates that all routers share through Redis. While it does not answer, each router admits an even share."""
+"""Rate limits that all routers share through Redis. While Redis is unavailable, each router admits an equal share."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from .limiter import LocalLimiter
 from .rate_tokens import Granted, RateTokenCache, Row
 
 ANSWER_S_MAX: Final = 0.1
-"""Longest wait of a batch for Redis. Then the local limiter decides."""
+"""The maximum time for which a batch waits for Redis before the local limiter decides instead."""
 ANSWER_S_MIN: Final = 0.02
-"""Shortest timeout of a call, also when a batch has waited before it."""
+"""The minimum timeout of a Redis call, even if a batch was already waiting before the call."""
 TELL_EVERY_S: Final = 0.05
-"""How often usage that is not urgent is told."""
+"""The interval at which non-urgent usage is reported to Redis."""
 PROBE_EVERY_S: Final = 1.0
 CONNECT_S_MAX: Final = 1.0
-"""Timeout of a new connection with its first answer. No batch waits for it."""
+"""The timeout for connecting to Redis and receiving the first response. Batches do not wait for a connection."""
 HANG_UP_S_MAX: Final = 0.5
-"""Timeout for closing a connection."""
+"""The timeout for closing a connection."""
 ROWS_MAX: Final = 512
-"""Most tenants in one call."""
+"""The maximum number of tenants in one Redis call."""
 _SCRIPT: Final = resources.files(__package__).joinpath("bucket.lua").read_text()
 _PROBE: Final = Row(tenant=-1, rate=1.0, burst=1.0, start=1.0, ceiling=-1.0, spent=0, exempt=0, refused=0, want=0)
 
@@ -41,21 +41,25 @@ log = logging.getLogger("holdfast.router")
 
 
 class RedisBuckets:
-    """``cluster`` tells clusters apart that use the same Redis. ``local`` decides while Redis does not answer."""
+    """The rate limiter that keeps its token buckets in Redis.
+
+    ``cluster`` separates the keys of clusters that use the same Redis server. ``local`` decides while Redis is
+    unavailable.
+    """
 
     def __init__(self, url: str, cluster: str, local: LocalLimiter, clock: Callable[[], float]) -> None:
-        """Raises :class:`RedisUrlUnusable`."""
+        """Create the limiter without connecting yet. Raise :class:`RedisUrlUnusable` if ``url`` is invalid."""
         try:
-            # Timeouts are kept here, because with its own ones the library sometimes swallows a cancellation.
+            # This class applies the timeouts, because redis-py sometimes swallows a cancellation when it uses its own.
             self._redis = Redis.from_url(url, retry=Retry(NoBackoff(), 0), protocol=2, socket_timeout=None)
-        except ValueError:  # Its message may show the password.
+        except ValueError:  # The original message may contain the password.
             raise RedisUrlUnusable(
-                "HOLDFAST_REDIS_URL is not the URL of a Redis: write redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], with "
+                "HOLDFAST_REDIS_URL must be a Redis URL: use redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], the same with "
                 "rediss:// for TLS, or unix://PATH"
             ) from None
         where = self._redis.connection_pool.connection_kwargs
         self._address = str(where.get("path") or f"{where.get('host', 'localhost')}:{where.get('port', 6379)}")
-        # The braces put all keys into one slot of a Redis cluster, as a script needs.
+        # The braces put all keys into one Redis Cluster slot, which a script requires.
         self._prefix = f"holdfast:{{{cluster}}}:rate:"
         self._clock = clock
         self._local = local
@@ -64,10 +68,10 @@ class RedisBuckets:
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.shared = False
-        """Whether Redis decides, and not the local limiter."""
+        """Whether Redis currently decides, rather than the local limiter."""
         self.fallbacks = 0
-        self._told: set[str] = set()
-        """What was logged since Redis answered last."""
+        self._logged: set[str] = set()
+        """The kinds of failure that have been logged since Redis last worked."""
         self.calls = 0
 
     def start(self) -> None:
@@ -80,13 +84,13 @@ class RedisBuckets:
         self._decide_locally()
         await self._hang_up()
 
-    # Asking.
+    # Admission.
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:
         return (self._tokens if self.shared else self._local).ask(tenant, quotas, operations)
 
     def wait(self, tenant: int, operations: int, decided: Decided) -> None:
-        """Call it after :data:`LATER`."""
+        """Wait for the decision on a batch after :meth:`ask` has returned :data:`LATER`."""
         self._tokens.wait(tenant, operations, decided)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
@@ -106,7 +110,7 @@ class RedisBuckets:
             "redis_fallbacks": self.fallbacks,
         }
 
-    # What is known of the buckets in Redis: an even share of each is kept as if it were this router's own.
+    # The local limiter mirrors an equal share of each Redis bucket, so that it can take over during an outage.
 
     def _estimate(self, tenant: int, quotas: Quotas) -> float:
         now = self._clock()
@@ -118,7 +122,7 @@ class RedisBuckets:
         now = self._clock()
         self._local.bucket(tenant, quotas, now).set(tokens / self._local.routers, now)
 
-    # Calls.
+    # Redis calls.
 
     def _wake_up(self) -> None:
         self._wake.set()
@@ -127,13 +131,13 @@ class RedisBuckets:
         while True:
             try:
                 await self._work()
-            except Exception as error:  # noqa: BLE001 - without this task nobody who waits is decided
+            except Exception as error:  # noqa: BLE001 - waiting batches depend on this task
                 self._fall_back(error)
             await self._hang_up()
             await asyncio.sleep(PROBE_EVERY_S)
 
     async def _work(self) -> None:
-        """Runs for as long as Redis answers."""
+        """Connect to Redis and exchange tokens with it until a call fails."""
         async with asyncio.timeout(CONNECT_S_MAX):
             await self._call([_PROBE])
         async with asyncio.timeout(ANSWER_S_MAX):
@@ -155,7 +159,7 @@ class RedisBuckets:
                 self._tokens.answered(some, answers)
 
     async def _pause(self, tell_at: float) -> None:
-        """Wait until something is urgent, or the rest is due."""
+        """Wait until a tenant needs an urgent call, or until the next regular report is due."""
         timer = None
         if not self._tokens.idle:
             timer = asyncio.get_running_loop().call_later(max(tell_at - self._clock(), 0.0), self._wake.set)
@@ -177,20 +181,20 @@ class RedisBuckets:
                 raise NoScriptError
             answer = await self._redis.evalsha(self._sha, len(keys), *keys, *arguments)
         except NoScriptError:
-            # Redis was restarted, or nobody has used the script yet.
+            # Redis was restarted, or the script has not been loaded yet.
             self._sha = str(await self._redis.script_load(_SCRIPT))
             answer = await self._redis.evalsha(self._sha, len(keys), *keys, *arguments)
         if len(answer) != 3 * len(rows):
-            raise ResponseError("Redis sent an answer of the wrong length")
+            raise ResponseError("Redis sent a response of the wrong length")
         return [Granted(answer[at], answer[at + 1] / 1000, answer[at + 2] / 1000) for at in range(0, len(answer), 3)]
 
     async def _hang_up(self) -> None:
-        """A late answer must not be taken for that of the next call."""
-        with contextlib.suppress(RedisError, OSError):  # of which TimeoutError is one
+        """Close the connection, so that a late response is not mistaken for the response to the next call."""
+        with contextlib.suppress(RedisError, OSError):  # This includes TimeoutError.
             async with asyncio.timeout(HANG_UP_S_MAX):
                 await self._redis.connection_pool.disconnect()
 
-    # Changing between Redis and the local limiter.
+    # Switching between Redis and the local limiter.
 
     def _share(self) -> None:
         self.shared = True
@@ -200,14 +204,14 @@ class RedisBuckets:
     def _fall_back(self, error: Exception) -> None:
         if self.shared or not self.fallbacks:
             self.fallbacks += 1
-            self._told.clear()
+            self._logged.clear()
         trouble = "refuses" if isinstance(error, AuthenticationError | ResponseError) else "does not answer"
-        if trouble not in self._told:
-            # One line for each cause: after the first is fixed, the next one must show.
-            self._told.add(trouble)
+        if trouble not in self._logged:
+            # Log each cause once, so that a second cause still appears after the first is fixed.
+            self._logged.add(trouble)
             log.warning(
                 f"Redis {trouble}: until it does, tenants have this router's even share of their rates",
-                extra={"redis": self._address, "why": str(error) or f"no answer within {ANSWER_S_MAX:g} s"},
+                extra={"redis": self._address, "why": str(error) or f"no response within {ANSWER_S_MAX:g} s"},
             )
         self._decide_locally()
 

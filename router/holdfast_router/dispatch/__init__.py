@@ -1,1 +1,1 @@
-"""How requests reach the leader of their group: queues, limits, and connections to the nodes."""
+"""Delivery of requests to the leader of their group: queues, concurrency limits and connections to the nodes."""

@@ -1,8 +1,9 @@
-"""Takes batches for one group and puts them into group requests to its leader. Sans-io.
+"""Sans-io logic that combines the batches for one group into group requests to the group's leader.
 
-Batches that arrive while enough requests are in flight leave together in the next one, tenants in turn. A batch may be
-sent to several leaders one after the other. That is safe, because operations are exactly-once by (client, seq). The
-batch may be called rejected only when every copy that was sent was certainly refused.
+Batches that arrive while enough requests are in flight are sent together in the next request, with tenants taking
+turns. A batch may be sent to several leaders in succession. This is safe because a group applies each operation exactly
+once, identified by client and sequence number. A batch may be reported as rejected only if every copy that was sent was
+definitely rejected.
 """
 
 from __future__ import annotations
@@ -21,61 +22,66 @@ from .queues import SendQueue
 from .records import GroupRequest, InFlight, Outcome, PendingBatch, decode_tokens
 
 RETRY_S = 0.02
-"""Pause before a leader that refuses and names no other is asked again."""
+"""The delay before retrying a node that denied being the leader without naming another leader."""
 _PAUSE_MS = 100
-"""Retry-After for callers whose batches are not sent again. By then a busy group has earned more budget."""
+"""The Retry-After for batches that exceed the resend budget. A busy group has gained more budget by then."""
 
 _PAIR = b"\x92"
-"""msgpack's header of a :class:`~holdfast.protocol.messages.GroupRequestBody`, which is made of encoded parts."""
+"""The msgpack header of a :class:`~holdfast.protocol.messages.GroupRequestBody`, which is built from encoded parts."""
 _TRIPLE = b"\x93"
-"""Likewise, of one with a trace context."""
+"""The msgpack header of a group request body that also has a trace context."""
 
 PUT_OFF_ROWS: Final = 32
-"""What it costs, in rows, to carry a read that the group put off: its client sends it again."""
+"""The cost, in rows, of a read that the group postponed and that the client has to resend."""
 
 _AGAIN = "send the same operations again with the same sequence numbers"
 _ELSEWHERE = (Code.NOT_LEADER, Code.OUTCOME_UNKNOWN, Code.NO_SUCH_GROUP)
-"""Refusals after which another node may help."""
+"""The error codes after which the request may succeed on another node."""
 
 
 class GroupDispatch:
+    """The send queues, the requests in flight and the known leader of one group."""
+
     def __init__(self, group: int) -> None:
         self.group = group
         self.leader = 0
-        """The node that leads the group; 0 when unknown."""
+        """The node that leads the group, or 0 if the leader is unknown."""
         self.term = 0
-        """Highest term of a leader seen so far."""
+        """The highest leader term seen so far."""
         self.level = 0
-        """Of the group's state, as its leader said last."""
+        """The level of the group's state, as last reported by its leader."""
         self.send_queues = {int(Msg.OPS): SendQueue(group), int(Msg.READ): SendQueue(group)}
         self.breaker = Breaker()
         self._budget = ResendBudget()
         self._in_flight: dict[int, InFlight] = {}
-        self._too_often = f"group {group} loses its leader again and again"
+        self._too_often = f"group {group} keeps losing its leader"
         self._next_request = 1
-        self._ask_again_at = 0.0
-        self._asking = False
-        """Whether the leader said that it does not lead, and no node has named another one since."""
+        self._retry_at = 0.0
+        self._probing = False
+        """Whether the last known leader has denied being the leader, and no node has named a new leader since."""
         self._now = 0.0
         self.unanswered: dict[object, dict[PendingBatch, None]] = {}
-        """Batches without an outcome, by caller, in the order in which they came."""
+        """The batches that have no outcome yet, by caller and in order of arrival."""
         self._first_deadline = inf
-        """No unanswered batch has an earlier deadline."""
+        """A lower bound on the deadlines of all batches that have no outcome yet."""
         self.group_requests: list[GroupRequest] = []
         self.outcomes: list[Outcome] = []
         self.looked: Counter[int] = Counter()
-        """Rows that reads looked at, by the tenant to be charged for them, also when its caller has gone."""
+        """The rows that reads have scanned, by the tenant to charge. The tenant pays even if its caller has
+        disconnected."""
         self.refusals: Counter[int] = Counter()
-        """Operations refused here or by the group since the start, by code."""
+        """The number of operations that the router or the group has rejected since the router started, by error
+        code."""
 
     # Input.
 
     def submit(self, batch: PendingBatch, *, looked: bool = False) -> None:
-        """``looked``: :meth:`SendQueue.refusal` has just found room and time for it."""
+        """Queue a batch, or reject it. Pass ``looked=True`` if :meth:`SendQueue.refusal` has just accepted the
+        batch."""
         queue = self.send_queues[batch.kind]
         refusal = None if looked else queue.refusal(batch)
         if refusal is None and self.breaker.open:
-            refusal = self._broken(batch)
+            refusal = self._breaker_refusal(batch)
         if refusal is not None:
             self._finish(batch, None, refusal)
             return
@@ -90,21 +96,21 @@ class GroupDispatch:
         if batch.deadline < self._first_deadline:
             self._first_deadline = batch.deadline
 
-    def _broken(self, batch: PendingBatch) -> Refusal | None:
+    def _breaker_refusal(self, batch: PendingBatch) -> Refusal | None:
         if batch.priority:
             return None
         again_s = self.breaker.admits_in_s(batch.arrived)
         if not again_s:
             return None
-        text = f"group {self.group} does not answer: try again later"
+        text = f"group {self.group} does not respond: try again later"
         return Refusal(Code.UNAVAILABLE, text, ceil(1000 * again_s))
 
     def role(self, sender: int, role: GroupRole) -> None:
-        """A node says who leads. Only the leader itself is believed, and a higher term wins."""
+        """Handle a node's report of the group's leader. Only the leader's own report counts, and a higher term wins."""
         if role.ready and role.node == sender and role.term >= self.term:
             if role.term > self.term or self.leader != sender:
                 self._recall(lambda in_flight: in_flight.node != sender or in_flight.term < role.term)
-                self._asking = False
+                self._probing = False
                 self.breaker.leader_found()
             self.leader, self.term, self.level = sender, role.term, role.level
         elif self.leader == sender and not role.ready:
@@ -117,7 +123,7 @@ class GroupDispatch:
         self._recall(lambda in_flight: in_flight.node == node)
 
     def unsent(self, group_request: GroupRequest) -> None:
-        """There was no connection to send the group request over."""
+        """Requeue the batches of a group request that could not be sent because there was no connection."""
         in_flight = self._failed(group_request.request)
         if in_flight is not None:
             for batch in in_flight.batches:
@@ -126,7 +132,7 @@ class GroupDispatch:
         self.disconnected(group_request.node)
 
     def timed(self, request: int, body: bytes) -> None:
-        """The leader says how long a traced group request took."""
+        """Pass the leader's timings of a traced group request to the traced batches in it."""
         in_flight = self._in_flight.get(request)
         if in_flight is not None:
             for batch in in_flight.batches:
@@ -140,13 +146,15 @@ class GroupDispatch:
             return
         self.send_queues[in_flight.kind].ended(in_flight.sample, now)
         self.breaker.answered(now)
-        self._asking = False
+        self._probing = False
         try:
             answers = decode_raw_list(body)
         except UNREADABLE:
             answers = []
         if len(answers) != len(in_flight.batches):
-            self._reject(in_flight, Refusal(Code.BAD_MESSAGE, "the node could not read a batch of this group request"))
+            self._reject(
+                in_flight, Refusal(Code.BAD_MESSAGE, "the node could not decode a batch in this group request")
+            )
             return
         for batch, answer in zip(in_flight.batches, map(bytes, answers), strict=True):
             if batch.looks and answer != DROPPED:
@@ -165,57 +173,58 @@ class GroupDispatch:
             for batch in in_flight.batches:
                 batch.copies -= 1
         if refusal.code in _ELSEWHERE:
-            self._look_elsewhere(in_flight.node, refusal.leader, now)
+            self._follow_redirect(in_flight.node, refusal.leader, now)
             self._requeue(in_flight)
             return
         self.breaker.answered(now)
         if refusal.code == Code.OVERLOADED:
             self.send_queues[in_flight.kind].limit.overloaded(now)
-            self._ask_again_at = now + refusal.retry_after_ms / 1000
+            self._retry_at = now + refusal.retry_after_ms / 1000
             self._requeue(in_flight)
         else:
             self._reject(in_flight, refusal)
 
-    def _look_elsewhere(self, node: int, leader: int, now: float) -> None:
-        """``node`` does not lead. ``leader``: who does, as far as it knows, or 0."""
+    def _follow_redirect(self, node: int, leader: int, now: float) -> None:
+        """Handle a response that ``node`` is not the leader. ``leader`` is the leader that the node knows, or 0."""
         if self.leader != node:
             return
         if leader not in (0, node):
             self.leader = leader
-            self._asking = False
+            self._probing = False
         else:
-            # It will say who leads when it knows. In case that message is lost, it is asked again.
-            self._ask_again_at = now + RETRY_S
-            self._asking = True
+            # The node will report the new leader when it knows it. Retry anyway, in case that message is lost.
+            self._retry_at = now + RETRY_S
+            self._probing = True
 
     def _reject(self, in_flight: InFlight, refusal: Refusal) -> None:
         for batch in in_flight.batches:
             self._reject_one(batch, refusal)
 
     def _reject_one(self, batch: PendingBatch, refusal: Refusal) -> None:
-        """The last copy had no effect. An earlier one may have had one."""
+        """Fail a batch whose last copy was rejected. The outcome is unknown if an earlier copy may have had an
+        effect."""
         if batch.copies > 1:
-            text = f"{refusal.message}; an earlier copy may have been carried out"
+            text = f"{refusal.message}; an earlier copy may have been executed"
             self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text))
         else:
             self._finish(batch, None, refusal)
 
-    # Work.
+    # Sending and expiry.
 
     def turn(self, now: float) -> None:
-        """Make as many group requests as may be sent."""
+        """Create as many group requests as the limits allow."""
         self._now = now
-        if not self.leader or not self.unanswered or now < self._ask_again_at:
+        if not self.leader or not self.unanswered or now < self._retry_at:
             return
-        if self._asking:
-            self._ask(now)
+        if self._probing:
+            self._probe(now)
             return
         for kind, queue in self.send_queues.items():
             while batches := queue.gather():
                 self._send(kind, batches, now)
 
-    def _ask(self, now: float) -> None:
-        """Send one batch to find out whether the node leads again; the others wait."""
+    def _probe(self, now: float) -> None:
+        """Send a single batch to find out whether the node has become the leader again. The other batches wait."""
         for kind, queue in self.send_queues.items():
             if not self._in_flight and (batches := queue.gather(batches_max=1)):
                 self._send(kind, batches, now)
@@ -237,7 +246,7 @@ class GroupDispatch:
             if batch.trace is not None:
                 batch.trace.sent(self.leader)
                 traceparent = batch.trace.traceparent
-            # Releases and keepalives are of use however late they arrive.
+            # Priority batches get no deadline, because releases and keepalives are useful however late they arrive.
             time_left_ms.append(0 if batch.priority else max(int(1000 * (batch.deadline - now)), 1))
         self._budget.sent(first_time, now)
         queue = self.send_queues[kind]
@@ -249,7 +258,10 @@ class GroupDispatch:
         self.group_requests.append(GroupRequest(self.leader, kind, request, body))
 
     def expire(self, now: float) -> None:
-        """Answer batches past their deadline: outcome unknown when a copy may have been carried out, else rejected."""
+        """Fail the batches that are past their deadline.
+
+        The outcome of a batch is unknown if a copy may have been executed. Otherwise the batch is rejected.
+        """
         self._now = now
         if self.busy:
             self.breaker.look(now)
@@ -267,7 +279,7 @@ class GroupDispatch:
         if batch.deadline > now:
             return
         if batch.copies:
-            text = f"group {self.group} did not answer in time; {_AGAIN}"
+            text = f"group {self.group} did not respond in time; {_AGAIN}"
             self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text))
         elif self.leader:
             self._finish(batch, None, self.send_queues[batch.kind].overdue(batch))
@@ -276,18 +288,18 @@ class GroupDispatch:
             self._finish(batch, None, Refusal(Code.UNAVAILABLE, text, int(1000 * RETRY_S)))
 
     def drop_caller(self, caller: object) -> None:
-        """The caller has gone. Its batches in flight are not recalled."""
+        """Drop the queued batches of a caller that has disconnected. Its batches in flight are not cancelled."""
         for batch in self.unanswered.pop(caller, ()):
             batch.done = True
             self.send_queues[batch.kind].remove(batch)
 
     @property
     def busy(self) -> bool:
-        """Whether anything waits or is in flight, also for callers that have gone."""
+        """Whether any batch is queued or in flight, including batches of callers that have disconnected."""
         return bool(self._in_flight or self.unanswered)
 
     def _failed(self, request: int) -> InFlight | None:
-        """A group request failed."""
+        """Remove a failed group request from the requests in flight, and return it if it was still there."""
         in_flight = self._in_flight.pop(request, None)
         if in_flight is not None:
             self.send_queues[in_flight.kind].ended(in_flight.sample, None)
@@ -300,7 +312,8 @@ class GroupDispatch:
             self._requeue(in_flight)
 
     def _requeue(self, in_flight: InFlight) -> None:
-        """Queue its batches in front, in their order, as far as the budget for sending again allows."""
+        """Put the batches of a failed request at the front of the queue, in order, as far as the resend budget
+        allows."""
         again: list[PendingBatch] = []
         for batch in in_flight.batches:
             if batch.done:
@@ -339,36 +352,36 @@ def _array_header(count: int) -> bytes:
 
 
 def looked_at(kinds: bytes, answers: bytes) -> int:
-    """Rows and slots that the reads of a batch looked at; 0 when the node does not say it."""
+    """Return the number of rows and slots that the reads of a batch scanned, or 0 if the node did not report it."""
     found = decode_tokens(answers)
     rows = sum(token for kind, token in zip(kinds, found.tokens, strict=False) if kind in LOOKING_AT_MANY)
     return rows + found.statuses.count(Status.AGAIN) * PUT_OFF_ROWS
 
 
 SILENT_S: Final = 3.0
-"""Silence after which the breaker opens. An election takes half of it at worst, so one leaves it closed."""
+"""The time without a response after which the breaker opens. An election takes at most half as long."""
 PROBE_S_MIN: Final = 0.25
 PROBE_S_MAX: Final = 1.0
-"""Pause between two probes, doubled each time. Callers are told to retry when the next one is due."""
+"""The bounds of the delay between two probes, which doubles each time. Callers are told to retry at the next probe."""
 
 
 class Breaker:
-    """A circuit breaker (Nygard, *Release It!*, 2007): a group that does not answer is spared the load.
+    """A circuit breaker that keeps load away from a group that does not respond (Nygard, *Release It!*, 2007).
 
-    It opens when answers were outstanding for ``SILENT_S`` in all and none came. Then it lets one batch through at a
-    time, and any answer closes it.
+    The breaker opens when requests have been outstanding for a total of ``SILENT_S`` without any response. It then lets
+    one batch through at a time as a probe, and any response closes it.
     """
 
     def __init__(self) -> None:
         self.open = False
         self._silent_s = 0.0
         self._counted_until = 0.0
-        """Until when the silence was counted. It counts only while an answer is outstanding."""
+        """The time up to which silence has been counted. Silence counts only while a response is outstanding."""
         self._probe_at = 0.0
         self._pause_s = PROBE_S_MIN
 
     def admits_in_s(self, now: float) -> float:
-        """0 when a batch may pass now, and then it must be sent; else seconds until the next one may."""
+        """Return 0 if a batch may pass now, in which case it must be sent. Otherwise return the seconds to wait."""
         if not self.open:
             return 0.0
         if now < self._probe_at:
@@ -387,7 +400,7 @@ class Breaker:
         self._counted_until = now
 
     def look(self, now: float) -> None:
-        """To be called regularly while an answer is outstanding."""
+        """Count the silence so far, and open the breaker if needed. Call this regularly while a response is due."""
         self._silent_s += max(now - self._counted_until, 0.0)
         self._counted_until = now
         if not self.open and self._silent_s >= SILENT_S:
@@ -396,23 +409,23 @@ class Breaker:
             self._probe_at = now + self._pause_s
 
     def leader_found(self) -> None:
-        """The next batch may pass as a probe."""
+        """Let the next batch pass as a probe, because the group has a new leader."""
         self._probe_at = 0.0
 
 
 RATIO: Final = 0.1
 FLOOR: Final = 1_024
-"""Batches that may always be sent again within ``MEMORY_S``: what a quiet group had in flight."""
+"""The number of batches that may always be resent within ``MEMORY_S``. It covers what a quiet group has in flight."""
 MEMORY_S: Final = 10.0
 
 
 class ResendBudget:
-    """Limits how many batches of a lost leader are sent to the next one, so that trouble does not add load.
+    """Limits how many batches are resent after a leader is lost, so that a failure does not add load.
 
-    The budget is a part of what was sent lately: both counts fade with the time constant ``MEMORY_S``. It is not saved
-    up, because everything in flight comes back at once. A router refuses what is beyond the budget, since the caller
-    still has the batch. An SDK cannot refuse, because its sequence numbers have to be answered some day; it waits
-    (``holdfast.core.runtime``).
+    The budget is a fraction of the recently sent batches. The counts of sent and of resent batches both decay with the
+    time constant ``MEMORY_S``. The budget does not accumulate, because all batches in flight fail at the same moment. A
+    router rejects the batches that exceed the budget, since their callers still have them. An SDK waits instead
+    (``holdfast.core.runtime``), because each of its sequence numbers must eventually get a response.
     """
 
     def __init__(self) -> None:
@@ -421,12 +434,12 @@ class ResendBudget:
         self._at = 0.0
 
     def sent(self, batches: int, now: float) -> None:
-        """So many batches were sent for the first time. Earlier ones count less from now on."""
+        """Count batches that were sent for the first time."""
         self._decay(now)
         self._sent += batches
 
     def take(self, now: float) -> bool:
-        """Whether one more batch may be sent again."""
+        """Take the budget for resending one batch, and return whether there was enough."""
         self._decay(now)
         if self._again + 1 > FLOOR + RATIO * self._sent:
             return False

@@ -1,6 +1,6 @@
-"""All groups of a cluster as its router sees them: their leaders, and when group requests are sent.
+"""The router's view of all groups in the cluster. It tracks their leaders and schedules the sending of requests.
 
-Which group stores a name, clients look up in the slot table; ``sdk.requests.RequestChecker`` checks it.
+Clients look up the group of a lock name in the slot table, and ``sdk.requests.RequestChecker`` checks their choice.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ def no_such_group(group: int) -> Refusal:
 
 
 class Groups:
-    """Call :meth:`start` first. ``looked(tenant, rows)`` charges a tenant for rows that its reads looked at."""
+    """Drives the :class:`GroupDispatch` of every group from the event loop. Call :meth:`start` before use.
+
+    ``looked(tenant, rows)`` charges a tenant for the rows that its reads have scanned.
+    """
 
     _nodes: Mapping[int, Connection]
     _deliver: Deliver
@@ -37,61 +40,64 @@ class Groups:
         self._loop = asyncio.get_running_loop()
         self._dispatches: dict[int, GroupDispatch] = {}
         self.of_locks: dict[int, GroupDispatch] = {}
-        """All groups but the meta group. Callers may send to them."""
+        """The lock groups, that is, all groups except the meta group. Callers may send batches only to these."""
         self._roles: dict[int, GroupRole] = {}
-        """Leaders, as callers were told last."""
-        self._said: dict[int, dict[int, GroupRole]] = {}
-        """By connected node and group, the role that the node said last."""
-        self._times_told = 0
+        """The leader of each group, as last announced to callers."""
+        self._reported_roles: dict[int, dict[int, GroupRole]] = {}
+        """The role that each connected node last reported, by node and group."""
+        self._announcements = 0
         self._turn_end = turn_end()
         self._due: dict[GroupDispatch, None] = {}
-        """Groups to look after when all messages of this loop tick were read."""
+        """The groups to process after all messages of the current event loop iteration have been read."""
         self._expiry: asyncio.TimerHandle | None = None
 
     def start(self, nodes: Mapping[int, Connection], deliver: Deliver) -> None:
-        """``nodes``: the connections that there are. ``deliver(group, outcome)`` gives an outcome to its caller."""
+        """Set the open connections by node, and the function ``deliver(group, outcome)`` that responds to callers."""
         self._nodes = nodes
         self._deliver = deliver
 
-    # Looking.
+    # Queries.
 
     @property
     def led(self) -> bool:
-        """Whether every group has a leader, and there is one."""
+        """Whether at least one group is known and every group has a leader."""
         dispatches = self._dispatches.values()
         return bool(dispatches) and all(dispatch.leader for dispatch in dispatches)
 
     @property
     def leaders(self) -> dict[int, int]:
-        """The leading node of each group; 0 when unknown."""
+        """The leader node of each group, or 0 for a group whose leader is unknown."""
         return {group: dispatch.leader for group, dispatch in self._dispatches.items()}
 
     @property
     def dispatches(self) -> list[GroupDispatch]:
-        """For metrics."""
+        """The dispatch state of every group, for metrics."""
         return list(self._dispatches.values())
 
     def roles(self) -> list[GroupRole]:
-        """The leaders, for a new caller."""
+        """Return the leader of each group, to be sent to a new caller."""
         return list(self._roles.values())
 
     def roles_again(self, groups: Iterable[int]) -> list[GroupRole]:
-        """The leaders, for callers that may have missed events: they ask for their tickets then. A group without a
-        leader is left out until it has one."""
-        self._times_told += 1
+        """Return a new announcement of the leaders of ``groups``, for callers that may have missed events.
+
+        The announcement makes callers query their tickets. Groups without a leader are omitted.
+        """
+        self._announcements += 1
         led = [group for group in groups if self._dispatches[group].leader]
         for group in led:
             dispatch = self._dispatches[group]
-            # SDKs of the first release ask only when the term or the node has changed.
+            # SDK 0.1.0 queries its tickets only when the term or the node has changed, so the term is raised
+            # artificially.
             self._roles[group] = GroupRole(
-                group, dispatch.term + self._times_told, dispatch.leader, True, dispatch.level
+                group, dispatch.term + self._announcements, dispatch.leader, True, dispatch.level
             )
         return [self._roles[group] for group in led]
 
     # From callers.
 
     def submit(self, group: int, batch: PendingBatch, *, looked: bool = False) -> None:
-        """As :meth:`GroupDispatch.submit`."""
+        """Queue a batch for a group. See :meth:`GroupDispatch.submit`."""
         dispatch = self._dispatches.get(group)
         if dispatch is None:
             self._deliver(group, Outcome(batch, None, no_such_group(group)))
@@ -120,12 +126,14 @@ class Groups:
         return found
 
     def heard(self, node: int, roles: list[GroupRole]) -> list[int]:
-        """A node says its roles. Returns the groups whose leader, term or level changed by that. Call :meth:`wake`
-        afterwards."""
+        """Handle a node's report of its roles, and return the groups whose leader, term or level has changed.
+
+        Call :meth:`wake` afterwards.
+        """
         changed: list[int] = []
-        said = self._said.setdefault(node, {})
+        reported = self._reported_roles.setdefault(node, {})
         for role in roles:
-            said[role.group] = role
+            reported[role.group] = role
             dispatch = self._dispatch(role.group)
             before = (dispatch.leader, dispatch.term, dispatch.level)
             dispatch.role(node, role)
@@ -134,15 +142,18 @@ class Groups:
         return changed
 
     def repeated(self, node: int, roles: list[GroupRole]) -> list[int]:
-        """The groups that the node leads, if it repeats itself: then it had events for us that it could not send."""
-        said = self._said.get(node, {})
-        if any(said.get(role.group) != role for role in roles):
+        """Return the groups that the node leads if this report repeats its previous one, or else an empty list.
+
+        A node repeats its roles to signal that it had events for this router that it could not send.
+        """
+        reported = self._reported_roles.get(node, {})
+        if any(reported.get(role.group) != role for role in roles):
             return []
         return [role.group for role in roles if role.ready and self._dispatches[role.group].leader == node]
 
     def disconnected(self, node: int) -> None:
-        """Call :meth:`wake` afterwards."""
-        self._said.pop(node, None)
+        """Requeue the batches that were in flight to a disconnected node. Call :meth:`wake` afterwards."""
+        self._reported_roles.pop(node, None)
         for dispatch in self._dispatches.values():
             dispatch.disconnected(node)
 
@@ -162,10 +173,10 @@ class Groups:
             dispatch.refused(request, refusal, self._loop.time())
             self._wake(dispatch)
 
-    # Turns.
+    # Scheduling.
 
     def wake(self) -> None:
-        """Look after every group at the end of this loop tick."""
+        """Schedule every group for processing at the end of the current event loop iteration."""
         for dispatch in self._dispatches.values():
             self._wake(dispatch)
 
@@ -192,7 +203,7 @@ class Groups:
                 self._deliver_all(dispatch)
 
     def _expire(self) -> None:
-        """Runs regularly while a group is busy."""
+        """Fail the batches that are past their deadline. This runs on a timer while any group is busy."""
         self._expiry = None
         now = self._loop.time()
         for dispatch in self._dispatches.values():
@@ -203,7 +214,7 @@ class Groups:
                 self._wake(dispatch)
 
     def settle(self, group: int) -> None:
-        """Deliver the outcomes of a group now, not at the end of the loop tick."""
+        """Deliver a group's outcomes now instead of at the end of the event loop iteration."""
         if group in self._dispatches:
             self._deliver_all(self._dispatches[group])
 

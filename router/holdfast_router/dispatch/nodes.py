@@ -1,4 +1,4 @@
-"""One connection to each node, made again when it breaks."""
+"""The router's connections to the nodes: one per node, with automatic reconnection."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ log = logging.getLogger("holdfast.router")
 
 
 class NodeConnections:
-    """Call :meth:`keep` with the addresses of all nodes. Their messages go to the callbacks."""
+    """Maintains the connections to all nodes and passes their messages to callbacks. Call :meth:`keep` to connect."""
 
     def __init__(
         self,
@@ -74,12 +74,12 @@ class NodeConnections:
         self._addresses: dict[int, str] = {}
         self._dialers: dict[int, asyncio.Task[None]] = {}
         self.live: dict[int, Connection] = {}
-        """By node, for whoever has something to send."""
+        """The open connections, by node."""
         self._asked: dict[int, asyncio.Future[bytes]] = {}
         self._next_request = 0
 
     def keep(self, addresses: dict[int, str]) -> None:
-        """Keep a connection to each of these nodes."""
+        """Maintain a connection to each of the given nodes, and reconnect to a node whose address has changed."""
         for node, address in addresses.items():
             if self._addresses.get(node) != address:
                 self._addresses[node] = address
@@ -90,7 +90,7 @@ class NodeConnections:
 
     @property
     def alone(self) -> bool:
-        """Whether no node can be reached."""
+        """Whether the router has no connection to any node."""
         return not self.live
 
     @property
@@ -98,11 +98,11 @@ class NodeConnections:
         return dict(self._addresses)
 
     def up(self) -> dict[int, bool]:
-        """Whether each node is connected."""
+        """Return whether each node is connected."""
         return {node: node in self.live for node in self.addresses}
 
     async def status(self, node: int, timeout_s: float, tenants: Sequence[int] = ()) -> Any:
-        """The status of a node, with what ``tenants`` use there; None when it does not answer."""
+        """Return a node's status, including the usage of ``tenants`` on that node, or None if it does not respond."""
         try:
             body = encode(tenants) if tenants else b""
             return msgspec.msgpack.decode(await self.ask(node, Msg.STATUS, 0, body, timeout_s))
@@ -110,7 +110,10 @@ class NodeConnections:
             return None
 
     async def ask(self, node: int, kind: Msg, group: int, body: bytes, timeout_s: float) -> bytes:
-        """The body of the answer. Raises ``TimeoutError``, also when there is no connection."""
+        """Send a request to a node and return the body of the response.
+
+        Raises ``TimeoutError`` if the node does not respond in time or is not connected.
+        """
         connection = self.live.get(node)
         if connection is None:
             raise TimeoutError

@@ -1,4 +1,7 @@
-"""Batches that wait to be sent to a group: which goes next, how many may be in flight, and which would be too late."""
+"""Queues for the batches that wait to be sent to a group.
+
+They decide which batch is sent next, how many operations may be in flight, and which batches would complete too late.
+"""
 
 from __future__ import annotations
 
@@ -18,45 +21,51 @@ from holdfast.protocol.messages import Refusal
 from .records import PendingBatch, Sample
 
 PRIORITY_SHARE: Final = 3
-"""While both wait, so many operations of priority batches are sent for each one of the others."""
+"""The number of priority operations that are sent per ordinary operation while both kinds are waiting."""
 WAIT_S_MAX: Final = 0.1
-"""Longest estimated wait in a queue. Queues are there for bursts. Under lasting load any queue is full, and a longer
-one only makes everybody wait longer."""
+"""The maximum estimated wait in a queue.
+
+Queues exist to absorb bursts. Under sustained overload any queue fills up, and a longer queue only adds latency.
+"""
 MARGIN: Final = 2.0
-"""Waits may take so many times longer than estimated. Work that comes too late costs the group all the same."""
+"""The safety factor for wait estimates. A batch that completes after its deadline still costs the group work."""
 RETRY_MS_MIN: Final = 10
 
 
 class SendQueue:
+    """The waiting batches for one group and one message kind, in one fair queue for priority and one for the rest."""
+
     def __init__(self, group: int) -> None:
         self._group = group
-        self._too_busy = f"group {group} is too busy to answer in time"
+        self._too_busy = f"group {group} is too busy to respond in time"
         self._priority = FairQueue()
         self._others = FairQueue()
         self._priority_lead = 0
-        """Operations by which priority batches are ahead of their share since both queues began to wait."""
+        """The number of operations by which priority batches are ahead of their share since both queues became busy."""
         self.limit = ConcurrencyLimit()
         self.requests_in_flight = 0
 
     @property
     def operations(self) -> int:
-        """How many wait."""
+        """The number of waiting operations."""
         return self._priority.operations + self._others.operations
 
-    # In.
+    # Enqueueing.
 
     def refusal(self, batch: PendingBatch) -> Refusal | None:
-        """Why ``batch`` cannot wait here: the queue is full, or (unless it has priority) it would be answered too
-        late."""
+        """Return the reason to reject ``batch``, or None if it may be queued.
+
+        A batch is rejected if the queue is full, or if it has no priority and would complete too late.
+        """
         if not (self._others.waiting or self._priority.waiting):
             return None
         if not self._queue_for(batch).has_room(batch):
             return self._overloaded(f"the queue for group {self._group} is full", self._wait_s(batch) / 2)
-        # Without a wait nothing is refused: only another request can show that requests are answered fast again.
+        # Never reject a batch that would not wait, because only a new request can show that the group is fast again.
         if batch.priority or not (wait_s := self._wait_s(batch)):
             return None
         late_s = self._late_s(batch, wait_s)
-        # Others retry, too: when half of what waits has left, there is room for more than one.
+        # Other clients retry too, so ask this client to wait until half of the queue has drained.
         return self._overloaded(self._too_busy, max(late_s, wait_s / 2)) if late_s > 0 else None
 
     def push(self, batch: PendingBatch) -> None:
@@ -71,26 +80,26 @@ class SendQueue:
         return self._priority if batch.priority else self._others
 
     def overdue(self, batch: PendingBatch) -> Refusal:
-        """The refusal of a batch that waited here until its deadline."""
+        """Return the rejection for a batch that waited in the queue until its deadline."""
         return self._overloaded(self._too_busy, self._wait_s(batch))
 
     def _overloaded(self, text: str, again_s: float) -> Refusal:
         return Refusal(Code.OVERLOADED, text, max(ceil(1000 * again_s), RETRY_MS_MIN))
 
     def _wait_s(self, batch: PendingBatch) -> float:
-        """Estimated wait of ``batch`` until it is sent."""
+        """Return the estimated time until ``batch`` would be sent."""
         ahead = self._queue_for(batch).ahead(batch.tenant, batch.weight)
         return (ahead + (0 if batch.priority else self._priority.operations)) / self.limit.rate
 
     def _late_s(self, batch: PendingBatch, wait_s: float) -> float:
-        """Seconds by which it would be sent or answered too late."""
+        """Return the seconds by which the batch would miss its deadline or exceed the maximum wait."""
         time_left_s = batch.deadline - batch.arrived
         return max(wait_s - (time_left_s - self.limit.round_trip_s) / MARGIN, wait_s - WAIT_S_MAX)
 
-    # Out.
+    # Dequeueing.
 
     def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX) -> list[PendingBatch]:
-        """The batches of the next group request; empty when nothing waits or nothing may be sent."""
+        """Remove and return the batches for the next group request. The list is empty if nothing can be sent now."""
         batches: list[PendingBatch] = []
         waiting = self._others.waiting + self._priority.waiting
         if not waiting or self.requests_in_flight >= REQUESTS_IN_FLIGHT_MAX:
@@ -98,7 +107,7 @@ class SendQueue:
         room = min(self.limit.room(self.operations), OPERATIONS_PER_GROUP_REQUEST_MAX)
         if not room:
             return batches
-        if waiting == 1:  # There is nothing to choose.
+        if waiting == 1:  # A single batch needs no scheduling.
             self._priority_lead = 0
             return [(self._others if self._others.waiting else self._priority).pop()]
         size = operations = 0
@@ -128,7 +137,7 @@ class SendQueue:
             self._priority_lead -= batch.operations * PRIORITY_SHARE
 
     def ended(self, sample: Sample, answered_at: float | None) -> None:
-        """A group request was answered, or failed (``None``)."""
+        """Record that a group request has ended. ``answered_at`` is the time of the response, or None if it failed."""
         self.requests_in_flight -= 1
         if answered_at is None:
             self.limit.failed(sample)
@@ -139,13 +148,13 @@ class SendQueue:
             self._settle()
 
     def remove(self, batch: PendingBatch) -> None:
-        """Remove it if it waits here."""
+        """Remove the batch if it is in the queue."""
         self._queue_for(batch).remove(batch)
         if not self.requests_in_flight:
             self._settle()
 
     def _settle(self) -> None:
-        """Nothing is in flight. If nothing waits either, all tenants are equal again."""
+        """Reset the scheduling state of the empty queues. Call this only when no request is in flight."""
         if not (self._others.waiting or self._priority.waiting):
             self.limit.reset_rate()
         for queue in (self._others, self._priority):
@@ -158,7 +167,7 @@ QUEUE_BATCHES_MAX: Final = 65_536
 
 
 class _Flow:
-    """One tenant's batches, first come first served."""
+    """The waiting batches of one tenant, in order of arrival."""
 
     __slots__ = ("batches", "bytes", "in_heap", "operations", "order", "tag", "weight")
 
@@ -168,49 +177,51 @@ class _Flow:
         self.operations = 0
         self.weight = 1
         self.tag = tag
-        """Start tag of the first that waits; while none does, the finish tag of the last that left."""
+        """The start tag of the first waiting batch or, if none is waiting, the finish tag of the last batch sent."""
         self.order = 0
-        """Which tenant came first, among those with the same tag."""
+        """The arrival order, which breaks ties between tenants with the same tag."""
         self.in_heap = False
 
 
 class FairQueue:
-    """Batches of many tenants, taken in turn: start-time fair queueing (Goyal, Vin and Cheng, 1996;
-    docs/internals/adr/0005).
+    """A queue in which tenants take turns, using start-time fair queueing (Goyal, Vin and Cheng, 1996; ADR 5).
 
-    A batch costs as much as it has operations. Its start tag is the finish tag of its tenant's batch before, or the
-    queue's virtual time when it came, whichever is later. Its finish tag is the start tag plus cost / weight. The batch
-    with the smallest start tag leaves first and sets the virtual time. So a tenant that was idle is next, whatever
-    others have waiting, and tenants that always have something waiting share by weight.
+    The cost of a batch is its number of operations. Its start tag is the finish tag of the tenant's previous batch or
+    the queue's virtual time at its arrival, whichever is later. Its finish tag is the start tag plus cost / weight. The
+    batch with the smallest start tag leaves first and sets the virtual time. As a result, a tenant that was idle goes
+    next regardless of the backlog of other tenants, and tenants with a constant backlog share the group by weight.
 
-    The queue has no bound of its own: call :meth:`has_room` before :meth:`push`.
+    The queue does not enforce a size limit itself, so call :meth:`has_room` before :meth:`push`.
     """
 
     def __init__(self) -> None:
         self._flows: dict[int, _Flow] = {}
-        """By tenant, since the last rest."""
+        """The flow of each tenant that has used the queue since the last call of :meth:`rest`."""
         self._heap: list[tuple[float, int, int]] = []
-        """(start tag, order, tenant), once for each tenant with something waiting. After :meth:`remove` an entry may be
-        outdated."""
+        """A heap with one entry (start tag, order, tenant) for each tenant that has waiting batches.
+
+        An entry may be stale after :meth:`remove`.
+        """
         self._returned: OrderedDict[PendingBatch, None] = OrderedDict()
-        """Batches that were sent and came back. They have had their turn and go first."""
+        """The batches that were sent and have to be resent. They have already had their turn, so they go first."""
         self._virtual_time = 0.0
         self._order = 0
         self._weight = 0
-        """Sum of all tenants with something waiting."""
+        """The sum of the weights of all tenants that have waiting batches."""
         self.waiting = 0
         self.bytes = 0
         self.operations = 0
         self.rested = True
-        """Nothing was pushed since the last rest."""
+        """Whether no batch has been pushed since the last call of :meth:`rest`."""
 
     def __len__(self) -> int:
         return self.waiting
 
     def has_room(self, batch: PendingBatch) -> bool:
-        """Whether the tenant uses no more than what is free (dynamic thresholds: Choudhury and Hahne, 1998).
+        """Return whether the batch's tenant would use no more of the queue than is currently free.
 
-        One tenant alone can fill half of the queue, and however many flood it, another one finds room.
+        With this rule (dynamic thresholds; Choudhury and Hahne, 1998), a single tenant can fill half of the queue.
+        However many tenants flood the queue, another tenant still finds room.
         """
         flow = self._flows.get(batch.tenant)
         waiting, size = (len(flow.batches), flow.bytes) if flow is not None else (0, 0)
@@ -219,7 +230,7 @@ class FairQueue:
         )
 
     def ahead(self, tenant: int, weight: int) -> float:
-        """About how many operations leave before a batch of this tenant that comes now."""
+        """Estimate how many operations would be sent before a batch of this tenant that arrives now."""
         flow = self._flows.get(tenant)
         if flow is None or not flow.batches:
             return 0.0
@@ -249,26 +260,27 @@ class FairQueue:
         self.operations += operations
 
     def put_back(self, batch: PendingBatch) -> None:
-        """Put it in front of everything. Call it in the reverse of the order in which they left."""
+        """Put a batch at the very front of the queue. Put several batches back in the reverse of their original
+        order."""
         self._returned[batch] = None
         self._returned.move_to_end(batch, last=False)
         self._count(batch, 1)
 
     def head(self) -> PendingBatch | None:
-        """The next batch."""
+        """Return the next batch without removing it, or None if the queue is empty."""
         if self._returned:
             return next(iter(self._returned))
         flow = self._first()
         return next(iter(flow.batches)) if flow is not None else None
 
     def pop(self) -> PendingBatch:
-        """Take the next batch. There must be one."""
+        """Remove and return the next batch. The queue must not be empty."""
         if self._returned:
             batch, _ = self._returned.popitem(last=False)
             self._count(batch, -1)
             return batch
         flow = self._first()
-        assert flow is not None, "nothing waits"
+        assert flow is not None, "the queue is empty"
         batch = next(iter(flow.batches))
         self._virtual_time = flow.tag
         flow.tag += batch.operations / batch.weight
@@ -283,7 +295,7 @@ class FairQueue:
         return batch
 
     def _first(self) -> _Flow | None:
-        """The tenant whose turn it is. Outdated entries of the heap are put right."""
+        """Return the flow of the tenant whose turn it is, and repair stale heap entries along the way."""
         while self._heap:
             tag, order, tenant = self._heap[0]
             flow = self._flows[tenant]
@@ -297,7 +309,7 @@ class FairQueue:
         return None
 
     def remove(self, batch: PendingBatch) -> None:
-        """Remove it if it is here. Its tenant is not charged."""
+        """Remove the batch if it is in the queue. The batch does not count against its tenant's share."""
         if batch in self._returned:
             del self._returned[batch]
             self._count(batch, -1)
@@ -318,7 +330,7 @@ class FairQueue:
         self.operations -= operations
 
     def rest(self) -> None:
-        """Nothing waits and nothing is in flight: forget who had how much."""
+        """Forget how much each tenant was served. Call this only when no batch is waiting or in flight."""
         assert not self.waiting
         self._flows.clear()
         self._heap.clear()
@@ -333,58 +345,62 @@ class FairQueue:
 
 REQUESTS_IN_FLIGHT_MAX: Final = 4
 LIMIT_MIN: Final = 512
-"""With fewer, a group would spend too much CPU per operation."""
+"""The lowest concurrency limit. With smaller requests, a group would spend too much CPU time per operation."""
 LIMIT_START: Final = 2_048
 LIMIT_MAX: Final = REQUESTS_IN_FLIGHT_MAX * OPERATIONS_PER_GROUP_REQUEST_MAX
 LITTLE: Final = 64
-"""With so few operations in flight, a group request takes the shortest time."""
+"""The number of operations in flight up to which a round trip counts as the unloaded latency."""
 MANY: Final = LIMIT_MIN // 2
-"""With so many operations in flight, a group shows how many it can do."""
+"""The number of operations in flight from which a round trip is used to measure the group's throughput."""
 INCREASE: Final = 128
-"""Operations by which the limit grows per limit's worth of answers."""
+"""The number of operations by which the limit grows each time a full limit of operations has completed."""
 DECREASE: Final = 0.8
 LOWEST_CUT: Final = 0.5
-"""The part of the limit that a single decrease leaves at least."""
+"""The smallest factor by which a single decrease multiplies the limit."""
 TARGET_S_MIN: Final = 0.025
-"""Group requests that take less are too small to be efficient."""
+"""The lowest target for the round trip time. Faster group requests are too small to be efficient."""
 TARGET_BASES: Final = 3.0
 BASE_WINDOW_S: Final = 10.0
 SMOOTHING: Final = 1 / 8
 
 
 class ConcurrencyLimit:
-    """How many operations may be in flight to a group, learned from how long its requests take
-    (docs/internals/adr/0006).
+    """An adaptive limit on the operations in flight to a group, based on the latency of its requests (ADR 6).
 
-    The rule is that of Swift (Kumar et al., SIGCOMM 2020): additive increase while a request takes no longer than a
-    target, multiplicative decrease in proportion to the excess, at most once per round trip. The target is a multiple
-    of the shortest round trip, which is measured while little is in flight. If that never happens, the limit is lowered
-    for one round trip (as BBR does), because a figure measured under load would rise with the load.
+    The algorithm is that of Swift (Kumar et al., SIGCOMM 2020). The limit increases additively while requests take no
+    longer than a target. Otherwise it decreases multiplicatively, in proportion to the excess and at most once per
+    round trip. The target is a multiple of the shortest round trip, which is measured while few operations are in
+    flight. If the load never drops that far, the limit is lowered for one round trip, as in BBR, because a baseline
+    measured under load would rise with the load.
     """
 
     def __init__(self) -> None:
         self.limit = float(LIMIT_START)
         self.in_flight = 0
-        """Operations."""
+        """The number of operations in flight."""
         self.round_trip_s = 0.005
-        """Smoothed."""
+        """The smoothed round trip time."""
         self.rate = inf
-        """Operations per second that the group does while more waits than may be sent. Infinite until that was measured
-        with many in flight: a few small requests show nothing."""
+        """The group's throughput in operations per second while there is a backlog.
+
+        It is infinite until it has been measured with many operations in flight, because a few small requests do not
+        show the group's capacity.
+        """
         self.target_s = TARGET_S_MIN
-        """Longest round trip with which the limit grows."""
+        """The longest round trip time at which the limit still grows."""
         self._base_s = inf
-        """Shortest round trip with little in flight, in this window and in the last one that had any."""
+        """The shortest unloaded round trip in the current window. The next field holds the last earlier measurement."""
         self._base_before_s = inf
         self._window_ends = -inf
         self._probing_since = inf
         self._lowered_at = -inf
 
     def room(self, waiting: int) -> int:
-        """How many of the ``waiting`` operations the next group request may have. Its last batch may exceed it.
+        """Return how many of the ``waiting`` operations the next group request may contain.
 
-        At most half of the limit, so that one request travels while another is worked on. It is 0 rather than a few,
-        because small requests would only ever make room for small ones (silly windows, RFC 813).
+        The last batch of the request may exceed this number. The result is at most half of the limit, so that one
+        request is in transit while the group processes another. It is 0 instead of a small number, because small
+        requests would only ever make room for more small requests (silly window syndrome, RFC 813).
         """
         allowed = LITTLE if self._probing_since < inf else int(self.limit)
         room = allowed - self.in_flight
@@ -397,11 +413,11 @@ class ConcurrencyLimit:
         return Sample(now, operations, self.in_flight)
 
     def failed(self, sample: Sample) -> None:
-        """Without an answer there is no round trip to learn from."""
+        """Record a request that got no response, and therefore provides no round trip time."""
         self.in_flight -= sample.operations
 
     def answered(self, sample: Sample, now: float, *, backlog: bool) -> None:
-        """``backlog``: whether more was waiting than could be sent."""
+        """Adjust the limit after a response. ``backlog`` is true if more operations were waiting than could be sent."""
         self.in_flight -= sample.operations
         took_s = max(now - sample.at, 0.0)
         self.round_trip_s += (took_s - self.round_trip_s) * SMOOTHING
@@ -417,7 +433,7 @@ class ConcurrencyLimit:
             self._lower(1 - DECREASE * (took_s - target_s) / took_s, now)
 
     def overloaded(self, now: float) -> None:
-        """The group refused a request for load."""
+        """Lower the limit because the group has rejected a request as overloaded."""
         self._lower(LOWEST_CUT, now)
 
     def reset_rate(self) -> None:

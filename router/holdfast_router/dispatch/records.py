@@ -1,6 +1,6 @@
-"""Records of what is on its way to a group, and partial views of encoded batches and answers.
+"""Records for the batches and requests that are sent to groups, and partial decoders for batches and their results.
 
-They have a module of their own, because compiled modules cannot define msgspec structs (ADR 7).
+They are in a separate module because compiled modules cannot define msgspec structs (ADR 7).
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from holdfast.protocol.messages import Refusal
 
 
 class BatchObserver(Protocol):
-    """Follows a traced batch to its leader."""
+    """Receives the timing events of a traced batch on its way to the leader and back."""
 
     traceparent: str
 
     def sent(self, node: int) -> None:
-        """A copy leaves."""
+        """Record that a copy of the batch was sent to ``node``."""
 
     def timed(self, body: bytes) -> None:
-        """The leader's TIMES has come."""
+        """Record the leader's TIMES message for the batch."""
 
 
 class PendingBatch(msgspec.Struct, eq=False):
-    """A batch between its caller and its group, compared by identity.
+    """A batch that the router has received and not yet completed. Instances are compared by identity.
 
-    ``caller`` and ``request`` say whom to answer. Times are those of the event loop.
+    ``caller`` and ``request`` identify the recipient of the response. Times are on the event loop's clock.
     """
 
     caller: object
@@ -40,25 +40,27 @@ class PendingBatch(msgspec.Struct, eq=False):
     operations: int = 1
     tenant: int = 0
     weight: int = 1
-    """Of the tenant: its share of a busy group."""
+    """The tenant's weight, which determines its share of a busy group."""
     priority: bool = False
-    """Whether it has only operations that holders need (:mod:`holdfast.protocol.frames`): they go first and are not
-    refused for load."""
+    """Whether the batch has only priority operations (:mod:`holdfast.protocol.frames`).
+
+    Such batches are sent first and are not rejected because of load.
+    """
     arrived: float = 0.0
     sends: int = 0
-    """How often it was sent."""
+    """The number of times that the batch was sent."""
     copies: int = 0
-    """How many copies were sent and not certainly refused. Any of them may have an effect."""
+    """The number of copies that were sent and not definitely rejected. Any of these copies may take effect."""
     done: bool = False
     looks: bytes = b""
-    """Kinds of its operations, when its tenant is charged for the rows that they look at."""
+    """The kinds of the batch's operations if the tenant is charged for the rows that they scan, or else empty."""
     began_s: float = 0.0
-    """``arrived`` by ``perf_counter``: the event loop counts whole milliseconds."""
+    """The arrival time according to ``perf_counter``. The event loop's clock has only millisecond resolution."""
     trace: BatchObserver | None = None
 
 
 class GroupRequest(msgspec.Struct):
-    """A message for ``node``."""
+    """An encoded group request that is ready to be sent to ``node``."""
 
     node: int
     kind: int
@@ -73,16 +75,16 @@ class Outcome(msgspec.Struct, eq=False):
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
-    """What the concurrency limit notes when a group request is sent."""
+    """The values that the concurrency limit records when a group request is sent."""
 
     at: float
     operations: int
     in_flight: int
-    """All operations in flight then, its own included."""
+    """The total number of operations in flight at that time, including those of this request."""
 
 
 class InFlight(msgspec.Struct, eq=False):
-    """A group request without an answer."""
+    """A group request that has been sent and has no response yet."""
 
     node: int
     term: int

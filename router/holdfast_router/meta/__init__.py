@@ -1,1 +1,1 @@
-"""The cluster's meta group as the router sees it: what it says, and changes on their way to it."""
+"""The router's side of the meta group: a copy of the group's state, and the changes and reports that are sent to it."""

@@ -1,4 +1,4 @@
-"""Requests that the router itself sends to groups: changes of tenants and keys, and entries of the audit log."""
+"""Requests that the router itself sends to groups, such as changes to tenants and API keys, and audit records."""
 
 from __future__ import annotations
 
@@ -43,20 +43,23 @@ from ..dispatch.records import Outcome, PendingBatch
 from .directory import Directory
 
 CHANGE_WAIT_S: Final = 10.0
-"""How long a change is retried."""
+"""The total time for which a change is retried."""
 TRY_S: Final = 3.0
 PAUSE_S: Final = 0.05
 TEXT_MAX: Final = 256
-"""Longest text in an entry of the audit log."""
+"""The maximum length of a string in an audit record."""
 
 Ended = Callable[[str], None]
-"""Writes to the audit log how an action ended."""
+"""A function that records the outcome of an action in the audit log."""
 
 log = logging.getLogger("holdfast.router")
 
 
 class MetadataClient:
-    """``draw`` makes random bytes. ``roles`` returns the leaders of the groups, with their levels."""
+    """Sends changes and audit records to the meta group, and reads the audit log.
+
+    ``draw(n)`` returns ``n`` random bytes. ``roles`` returns the leader and the level of each group.
+    """
 
     def __init__(
         self,
@@ -74,10 +77,14 @@ class MetadataClient:
     async def make(
         self, principal: Principal, address: str, action: Action, *, number: bytes = b"", expected: int = 0
     ) -> Changed:
-        """Make a change exactly once, however often it has to be sent. It is in force on this router on return.
+        """Apply a change exactly once, retrying as needed, and wait until it has taken effect on this router.
 
-        ``number``: the id of the change, random when empty. Raises what the meta group answers, :class:`Unavailable`
-        when the change was certainly not made, and :class:`OutcomeUnknown`.
+        ``number`` is the id of the change. A random id is used if it is empty. Errors that the meta group returns are
+        raised.
+
+        Raises:
+            Unavailable: The change was definitely not applied.
+            OutcomeUnknown: The change may have been applied.
         """
         number = number or self._draw(CHANGE_ID_BYTES)
         change = Change(number, principal.key, address, int(time.time() * 1000), action, expected)
@@ -106,7 +113,7 @@ class MetadataClient:
             await asyncio.sleep(PAUSE_S)
 
     def _check_labels(self, action: Action) -> None:
-        """Refuse labels that the meta group cannot apply alike on every replica at its present level."""
+        """Reject labels that replicas of the meta group might validate differently at the group's current level."""
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
         if level is not None and level >= HARDENED:
             return
@@ -118,9 +125,9 @@ class MetadataClient:
             raise
 
     async def note(self, principal: Principal, address: str, note: Note) -> Ended:
-        """Write to the audit log what is about to be done. Returns a function that writes how it ended.
+        """Record an intended action in the audit log, and return a function that records its outcome.
 
-        When this raises, the audit log was not written and the action must not be done.
+        If this method raises, the record was not written, and the caller must not perform the action.
         """
         _, ended = await self.note_once(principal, address, note)
         return ended
@@ -128,20 +135,22 @@ class MetadataClient:
     async def note_once(
         self, principal: Principal, address: str, note: Note, number: bytes = b""
     ) -> tuple[dict[int, int], Ended]:
-        """As :meth:`note`, for requests that may be repeated under the same ``number``. Also returns the clients, by
-        group, under which the first copy was carried out.
+        """Record an action like :meth:`note`, for a request that may be retried with the same id ``number``.
 
-        Raises :class:`Conflict` when another request has the number.
+        Returns the client numbers, by group, that the first attempt used, and the function that records the outcome.
+
+        Raises:
+            Conflict: A different request has used the same id.
         """
         note = msgspec.structs.replace(note, detail=_short(note.detail), before=_short(note.before))
         try:
             changed = await self.make(principal, address, note, number=number)
         except OutcomeUnknown:
-            if number:  # an earlier copy of the request may have been carried out
+            if number:  # An earlier attempt of the request may have been executed.
                 raise
-            raise Unavailable("the meta group did not answer in time: try again") from None
+            raise Unavailable("the meta group did not respond in time: try again") from None
         if changed.tenant != note.tenant or bool(changed.under) != bool(note.under):
-            raise Conflict("this request id was used for something else: use a new one")
+            raise Conflict("this request id was already used for a different request: use a new id")
 
         def ended(outcome: str) -> None:
             after = msgspec.structs.replace(note, before={}, outcome=outcome[:TEXT_MAX])
@@ -153,12 +162,12 @@ class MetadataClient:
 
     async def _note_end(self, principal: Principal, address: str, note: Note, number: bytes) -> None:
         if number:
-            # Each copy of a request ends it. The log says so once.
+            # Every attempt of a request reports an outcome. A common id ensures that only one is recorded.
             number = blake2b(number, digest_size=CHANGE_ID_BYTES, person=b"outcome").digest()
         try:
             await self.make(principal, address, note, number=number)
         except HoldfastError as error:
-            # The audit log still says that it was begun.
+            # The audit log still shows that the action was started.
             log.error(
                 "could not write to the audit log how an administrator's action ended",
                 extra={"note": note, "why": str(error)},
@@ -169,7 +178,7 @@ class MetadataClient:
             task.cancel()
 
     async def page(self, tenant: int, below: int, limit: int, wanted: AuditFilter) -> AuditPage:
-        """A page of the audit log, as ``tenant`` may see it."""
+        """Return one page of the audit records that ``tenant`` is allowed to see."""
         options = Options(limit=limit, change=encode(wanted))
         answers = await self._internal.ask(
             META_GROUP, 0, Kind.AUDIT, wait_s=TRY_S, lease=tenant, token=below, options=options
@@ -179,27 +188,27 @@ class MetadataClient:
         return msgspec.convert(answers.details[0], AuditPage)
 
 
-def _short(said: dict[str, str]) -> dict[str, str]:
-    return {name: text[:TEXT_MAX] for name, text in said.items() if text}
+def _short(fields: dict[str, str]) -> dict[str, str]:
+    return {name: text[:TEXT_MAX] for name, text in fields.items() if text}
 
 
 def _changed_of(answers: Answers) -> Changed:
     try:
         return msgspec.convert(answers.details[0], Changed)
     except (KeyError, msgspec.ValidationError) as error:
-        raise BadMessage(f"cannot read the meta group's answer: {error!r}") from None
+        raise BadMessage(f"cannot decode the meta group's response: {error!r}") from None
 
 
 NO_SLOT = 0xFFFF
 AGAIN_S: Final = 0.02
-"""Pause before an operation is sent again that its group could not answer yet."""
+"""The delay before an operation is resent that its group could not complete yet."""
 _MOVED: Final = bytes([Status.MOVED])
 
 T = TypeVar("T")
 
 
 class InternalCall:
-    """The caller of a batch whose answer the router waits for itself."""
+    """Stands in for the caller of a batch that the router itself has sent, and receives its outcome."""
 
     __slots__ = ("_answer",)
 
@@ -215,14 +224,17 @@ class InternalCall:
 
 
 class InternalClient:
-    """``submit`` queues a batch for a group. Every batch is answered by its deadline."""
+    """Sends the router's own operations to groups.
+
+    ``submit`` queues a batch for a group. It must guarantee that every batch gets an outcome by its deadline.
+    """
 
     def __init__(self, submit: Callable[[int, PendingBatch], None], clock: Callable[[], float]) -> None:
         self._submit = submit
         self._clock = clock
 
     async def carry(self, group: int, batch: PendingBatch, wait_s: float) -> Outcome:
-        """Send a batch and wait for its answer, ``wait_s`` at most."""
+        """Send a batch and wait up to ``wait_s`` seconds for its outcome."""
         call, now = InternalCall(), self._clock()
         self._submit(group, msgspec.structs.replace(batch, caller=call, arrived=now, deadline=now + wait_s))
         return await call.outcome()
@@ -242,8 +254,11 @@ class InternalClient:
         options: Options | None = None,
         charged: bool = False,
     ) -> Answers:
-        """Send one operation, the first of ``client``. ``charged``: the tenant pays for rows that it looks at. Raises
-        when it is refused."""
+        """Send a single operation as the first operation of ``client``, and return the results.
+
+        If ``charged`` is true, the rows that the operation scans count against the tenant's rate. If the batch is
+        rejected, the corresponding error is raised.
+        """
         until, seq = self._clock() + wait_s, 0
         while True:
             seq += 1
@@ -252,13 +267,14 @@ class InternalClient:
                 {0: options} if options else {},
             )  # fmt: skip
             answers = await self._ask(group, tenant, slot, batch, until - self._clock(), charged=charged)
-            # A delegated hold is settled first. Whoever repeats the request counts on as this did.
+            # MOVED means that a delegated hold must be settled first. A retry of the whole request goes through the
+            # same sequence numbers as this loop.
             if answers.statuses != _MOVED or self._clock() + AGAIN_S >= until:
                 return answers
             await asyncio.sleep(AGAIN_S)
 
     async def ask_each(self, group: int, kind: Kind, tokens: list[int], *, lease: int, wait_s: float) -> Answers:
-        """Send a read of the service itself, once for each token."""
+        """Send one batch that contains an internal read of the given kind for each value in ``tokens``."""
         count = len(tokens)
         none = [0] * count
         batch = OperationBatch(0, 0, bytes([kind]) * count, none, [""] * count, [lease] * count, tokens, none, none, {})
@@ -270,34 +286,34 @@ class InternalClient:
         kind = operations.kinds[0]
         body = encode(Stamped(tenant, slot.to_bytes(2, "little") * len(operations.kinds), operations))
         message = Msg.READ if kind >= FIRST_READ else Msg.OPS
-        # They are few and small, and must not wait behind a tenant's load.
+        # Internal batches get priority. They are few and small, and must not wait behind a tenant's load.
         looks = operations.kinds if charged else b""
         batch = PendingBatch(None, 0, message, body, 0.0, operations.client, tenant=tenant, priority=True, looks=looks)
         return answers_of(await self.carry(group, batch, wait_s))
 
 
 def answers_of(outcome: Outcome) -> Answers:
-    """Raises the refusal."""
+    """Decode the results of a batch, or raise the error with which the batch was rejected."""
     if outcome.answers is None:
-        assert outcome.refusal is not None, "a batch ends with answers or with a refusal"
+        assert outcome.refusal is not None, "an outcome has either results or a refusal"
         raise outcome.refusal.error()
     try:
         return decode_answers(outcome.answers)
     except UNREADABLE as error:
-        raise BadMessage(f"cannot read the answers: {error}") from None
+        raise BadMessage(f"cannot decode the results of a batch: {error}") from None
 
 
 def detail_of(answers: Answers, kind: type[T]) -> T:
-    """The answer to a read. Raises when it was refused."""
+    """Convert the result of a single read to the type ``kind``, or raise the error with which the read failed."""
     status = answers.statuses[0] if answers.statuses else -1
     detail: Any = answers.details.get(0)
     if status == Status.INVALID:
         raise InvalidArgument(str(detail))
     if status == Status.MOVED:
-        raise Unavailable("an agent has this lock and has not said yet who uses it: try again")
+        raise Unavailable("an agent holds this lock and has not yet reported which process uses it: try again")
     if status == Status.AGAIN:
         raise Unavailable("the group was too busy for this read: try again")
     try:
         return msgspec.convert(detail, kind)
     except msgspec.ValidationError as error:
-        raise BadMessage(f"cannot read the answer to a read: {error}") from None
+        raise BadMessage(f"cannot decode the result of a read: {error}") from None

@@ -1,7 +1,8 @@
 """The router's copy of the meta group's state: tenants, API keys, nodes, groups and the slot table.
 
-Only messages of the meta group's leader keep it fresh. After ``silence_s`` without one, a key may have been revoked
-unnoticed. So the router admits no new callers and no new locks then; operations that holders need go on.
+Only messages from the meta group's leader keep the copy fresh. After ``silence_s`` without a message, the router may
+have missed the revocation of a key. It then accepts no new callers and no new acquires, but still serves the operations
+that holders need.
 """
 
 from __future__ import annotations
@@ -32,37 +33,39 @@ from ..admission.meters import Meters
 
 replace = msgspec.structs.replace
 
-_NOBODY = ApiKey("", "", KeyRole.READ, "", bytes(SALT_BYTES), bytes(DIGEST_BYTES), 0)
-_NOTHING = Quotas(0, 0, 0, 0, 0, 0, 0, 0, 0)
+_DUMMY_KEY = ApiKey("", "", KeyRole.READ, "", bytes(SALT_BYTES), bytes(DIGEST_BYTES), 0)
+_ZERO_QUOTAS = Quotas(0, 0, 0, 0, 0, 0, 0, 0, 0)
 _NO_SECRET = "-" * SECRET_CHARS
 
 Gone = Mapping[str, HoldfastError]
-"""Ids of keys that are no longer valid, and the reason."""
+"""A mapping from the id of each API key that has become invalid to the reason."""
 
 log = logging.getLogger("holdfast.router")
 
 
 class _QuotasOfAll(dict[int, Quotas]):
-    """A tenant that was deleted may do nothing."""
+    """Quotas by tenant number. All quotas of a deleted tenant are zero."""
 
     def __missing__(self, number: int) -> Quotas:
-        return _NOTHING
+        return _ZERO_QUOTAS
 
 
 class Directory:
+    """Stores the tenants and API keys that the meta group has sent, and authenticates callers against them."""
+
     def __init__(self, clock: Callable[[], float], silence_s: float = META_SILENCE_S) -> None:
-        """``clock``: seconds, monotonic."""
+        """Create an empty directory. ``clock`` returns monotonic time in seconds."""
         self._clock = clock
         self.silence_s = silence_s
         self.fresh_until = -math.inf
-        """On ``clock``, unless the meta group is heard before."""
+        """The time on ``clock`` at which the copy becomes stale, unless another heartbeat arrives first."""
         self.record: MetaRecord | None = None
-        """All but the tenants."""
+        """The meta group's latest state, without the tenants."""
         self.routers = 1
-        """Routers alive, this one included, as the meta group's leader counts them."""
+        """The number of live routers, including this one, as counted by the meta group's leader."""
         self.tenants: dict[int, Tenant] = {}
         self.quotas = _QuotasOfAll()
-        """By tenant; the same object for as long as the tenant does not change."""
+        """The quotas by tenant number. A tenant's entry remains the same object until the tenant changes."""
         self.meters = Meters(clock)
         self._by_id: dict[str, Tenant] = {}
         self._keys: dict[str, tuple[Tenant, ApiKey]] = {}
@@ -70,10 +73,10 @@ class Directory:
         self._on_gone: list[Callable[[Gone], None]] = []
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
 
-    # What the watch says.
+    # Updates from the meta group.
 
     def adopt(self, record: MetaRecord) -> bool:
-        """Take a whole record. Returns whether it is newer than the present one."""
+        """Replace the state with a complete record if the record is newer, and return whether it was."""
         if self.record is not None and record.version <= self.record.version:
             return False
         before = self.tenants
@@ -83,10 +86,11 @@ class Directory:
         return True
 
     def follow(self, delta: MetaDelta) -> bool:
+        """Apply an incremental update if it fits the current version, and return whether it was applied."""
         if self.record is None or not delta.base <= self.record.version < delta.version:
             return False
-        said = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
-        others = {name: value for name, value in said.items() if value is not None}
+        update = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
+        others = {name: value for name, value in update.items() if value is not None}
         self._put(replace(self.record, version=delta.version, **others), delta.changed, delta.deleted)
         return True
 
@@ -96,7 +100,7 @@ class Directory:
             self.routers = max(beat.routers, 1)
 
     def _put(self, record: MetaRecord, changed: Collection[Tenant], deleted: Collection[int]) -> None:
-        """Looks only at what has changed, because there may be many tenants."""
+        """Store an update. Only changed and deleted tenants are processed, because there may be many tenants."""
         self.record = record
         before: list[tuple[Tenant, ApiKey]] = []
         for number in (*deleted, *(tenant.number for tenant in changed)):
@@ -129,12 +133,14 @@ class Directory:
         return None
 
     def on_gone(self, listener: Callable[[Gone], None]) -> None:
-        """``listener`` is called at once when keys are revoked, or their tenant is suspended or deleted: it has to
-        close their connections."""
+        """Register a listener that is called as soon as API keys are revoked or their tenant is suspended or deleted.
+
+        The listener must close the connections that use those keys.
+        """
         self._on_gone.append(listener)
 
     async def reached(self, version: int, wait_s: float) -> None:
-        """Wait until this version has arrived here. Raises :class:`OutcomeUnknown` when it does not in time."""
+        """Wait until this router has received ``version``. Raise :class:`OutcomeUnknown` after ``wait_s`` seconds."""
         if self.record is not None and self.record.version >= version:
             return
         entry = (version, asyncio.get_running_loop().create_future())
@@ -144,17 +150,17 @@ class Directory:
                 await entry[1]
         except TimeoutError:
             raise OutcomeUnknown(
-                "the change was made, but this router has not heard of it yet: check it again"
+                "the change was made, but this router has not received it yet: check the result later"
             ) from None
         finally:
             if entry in self._waiting:
                 self._waiting.remove(entry)
 
-    # What others ask.
+    # Queries.
 
     @property
     def fresh_for_s(self) -> float:
-        """Seconds, unless the meta group is heard before."""
+        """The number of seconds until the copy becomes stale, unless another heartbeat arrives first."""
         return max(self.fresh_until - self._clock(), 0.0)
 
     @property
@@ -162,31 +168,40 @@ class Directory:
         return self._clock() < self.fresh_until
 
     def check_fresh(self) -> None:
-        """Raises :class:`Unavailable` when nothing new may be admitted."""
+        """Raise :class:`Unavailable` if the copy is stale, in which case no new work may be admitted."""
         if not self.is_fresh:
-            raise Unavailable("this router has lost the meta group and admits nothing new: try another one")
+            raise Unavailable("this router has lost the meta group and accepts no new work: try another router")
 
     def named(self, text: str) -> Tenant | None:
-        """By the id that people use."""
+        """Return the tenant with the given human-readable id, or None."""
         return self._by_id.get(text)
 
     def key(self, number: str) -> tuple[Tenant, ApiKey] | None:
         return self._keys.get(number)
 
     def authenticate(self, text: str, address: str = "") -> Principal:
-        """Whose key this is. Raises :class:`Unauthenticated`; :class:`Forbidden` when its tenant is suspended;
-        :class:`Throttled` when too many wrong ones came from ``address`` (empty for a caller that was let in before);
-        :class:`Unavailable` while this router knows no keys.
+        """Check an API key and return the principal that it belongs to.
 
-        An unknown or malformed key takes as long as a known one, so that nobody can time which ids exist. A valid key
-        is never refused because others sent wrong ones from the same address: over HTTP and gRPC each renewal shows its
-        key, and strangers behind the same proxy must not cost anybody a lock.
+        An unknown or malformed key takes as long to check as a known key, so that timing does not reveal which key ids
+        exist. A valid key is never rejected because other callers sent invalid keys from the same address. Over HTTP
+        and gRPC every renewal carries the key, so other callers behind the same proxy could otherwise make a holder
+        lose its lock.
+
+        Args:
+            text: The API key.
+            address: The caller's host, or empty if the caller was authenticated before.
+
+        Raises:
+            Unauthenticated: The key is invalid.
+            Forbidden: The key's tenant is suspended.
+            Throttled: The key is invalid, and too many invalid keys came from ``address``.
+            Unavailable: This router has not received the keys yet.
         """
         self._check_known()
         parts = split_key(text)
         number, secret = parts if parts is not None else ("", _NO_SECRET)
         found = self._keys.get(number)
-        right = is_secret_of(found[1] if found is not None else _NOBODY, secret)
+        right = is_secret_of(found[1] if found is not None else _DUMMY_KEY, secret)
         if found is None or not right:
             if address:
                 self._note_failure(address)
@@ -197,8 +212,13 @@ class Directory:
         return principal
 
     def principal(self, number: str) -> Principal:
-        """Of the key with this id, for callers who have proved before that they have it. Raises
-        :class:`Unauthenticated`, :class:`Forbidden`; :class:`Unavailable` while this router knows no keys."""
+        """Return the principal for a key id, for a caller that has already proved that it has the key.
+
+        Raises:
+            Unauthenticated: The key was revoked.
+            Forbidden: The key's tenant is suspended.
+            Unavailable: This router has not received the keys yet.
+        """
         self._check_known()
         found = self._keys.get(number)
         if found is None:
@@ -209,8 +229,11 @@ class Directory:
         return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix)
 
     def visible(self, home: int, text: str) -> Tenant:
-        """The tenant that a caller of ``home`` means; empty for its own. Nobody but the operator learns which others
-        there are. Raises :class:`NotFound`."""
+        """Return the tenant with the id ``text`` as seen by a caller of tenant ``home``. An empty id means ``home``.
+
+        Raises :class:`NotFound` if the tenant does not exist. Only the operator may learn which other tenants exist, so
+        all other callers get the same error for any tenant but their own.
+        """
         tenant = self._by_id.get(text) if text else self.tenants.get(home)
         if tenant is None or home not in (OPERATOR, tenant.number):
             raise NotFound(f"there is no tenant {text!r}")
@@ -218,10 +241,10 @@ class Directory:
 
     def _check_known(self) -> None:
         if self.record is None:
-            raise Unavailable("this router has not reached the meta group yet: try another one")
+            raise Unavailable("this router has not reached the meta group yet: try another router")
 
     def _note_failure(self, address: str) -> None:
-        """Raises :class:`Throttled` when there were too many."""
+        """Count a failed login, or raise :class:`Throttled` if the address has had too many."""
         wait_ms = math.ceil(self._failed_logins.wait_s(address) * 1000)
         if wait_ms:
             told = f"too many wrong API keys came from this address: try again in {wait_ms} ms"
@@ -230,21 +253,21 @@ class Directory:
 
 
 def _suspended(tenant: Tenant) -> Forbidden:
-    return Forbidden(f"tenant {tenant.id} is suspended: ask the operator of this cluster")
+    return Forbidden(f"tenant {tenant.id} is suspended: contact the operator of this cluster")
 
 
 class MetaWatchdog:
-    """Logs once when the meta group has been silent for too long, and once when it is heard again."""
+    """Logs once when the meta group has been silent for too long, and once when its messages resume."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._loop = asyncio.get_running_loop()
         self._silent = False
-        # Also when nothing is heard from the beginning.
+        # Start the timer now, so that the warning also appears if the meta group is never reached.
         self._timer: asyncio.TimerHandle | None = self._loop.call_later(directory.silence_s, self._check_silence)
 
     def heard(self) -> None:
-        """The meta group's leader has spoken, whatever it said."""
+        """Handle any message from the meta group's leader."""
         if not self._directory.is_fresh:
             return
         if self._silent:

@@ -1,4 +1,4 @@
-"""Reports to the meta group what API keys did on this router."""
+"""Reports the API key usage on this router to the meta group."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ from .client import TRY_S, InternalClient
 from .directory import Directory
 
 LAST_REPORT_S: Final = 1.0
-"""How long a router that stops waits for the meta group."""
+"""The timeout for the final report when the router shuts down."""
 
 log = logging.getLogger("holdfast.router")
 
 
 class KeyReporter:
-    """``identity`` differs with every start. ``roles``: of the groups that have had a leader.
+    """Sends the counters of the API key meters to the meta group at regular intervals.
 
-    One report is in flight at a time. While the meta group is away the meters go on counting, so nothing queues up.
+    ``identity`` must be different for every start of the router. ``roles`` returns the role of each group that has had
+    a leader. One report is in flight at a time. While the meta group is unreachable, the meters keep counting, so no
+    queue of reports builds up.
     """
 
     def __init__(
@@ -42,34 +44,34 @@ class KeyReporter:
         self._seq = 0
         self._unanswered: RouterReport | None = None
         self._sending = asyncio.Lock()
-        self._task = asyncio.create_task(self._run(), name="report the use of keys")
+        self._task = asyncio.create_task(self._run(), name="report API key usage")
 
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(REPORT_EVERY_MS / 1000)
             self._meters.tick(self._directory.key)
-            # The next round repeats it, and the watchdog logs that the meta group is away.
+            # A failed report is resent in the next round, and the watchdog logs that the meta group is unreachable.
             with contextlib.suppress(HoldfastError):
                 await self.report(self._meters.tenants, TRY_S)
 
     async def report(self, tenants: Iterable[int], wait_s: float) -> None:
-        """Returns when the meta group has what was counted of these tenants. Raises when it does not answer."""
+        """Report the usage of ``tenants`` and wait until the meta group has stored it. Raise an error if that fails."""
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
         left = list(tenants) if level is not None else []
         try:
             async with asyncio.timeout(wait_s), self._sending:
                 await self._send()
                 while parts := self._take(left):
-                    # Usage begins with the upgrade, here as in the other groups.
+                    # Usage from before the upgrade to this level is discarded, as it is in the lock groups.
                     if level is not None and level >= COORDINATING:
                         self._seq += 1
                         self._unanswered = RouterReport(self._identity, self._seq, parts)
                         await self._send()
         except TimeoutError:
-            raise Unavailable("the meta group did not answer in time") from None
+            raise Unavailable("the meta group did not respond in time") from None
 
     def _take(self, left: list[int]) -> list[TenantReport]:
-        """As much as fits a report. Removes the tenants that are done."""
+        """Collect as much usage as fits into one report, and remove the fully collected tenants from ``left``."""
         parts, room = [], KEYS_PER_REPORT_MAX
         while left and room:
             part = self._meters.take(left[-1], time.time(), room)

@@ -17,9 +17,9 @@ from ..dispatch.groups import META_GROUP, Groups
 from ..dispatch.nodes import NodeConnections
 
 ANSWER_S: Final = 2.0
-"""How long a node may take to answer."""
+"""The timeout for a node's response."""
 RISE_S: Final = 4.0
-"""How long a group may take, a change of its leader included."""
+"""The timeout for raising the level of one group. It allows for a leader change."""
 RETRY_S: Final = 0.1
 
 
@@ -29,7 +29,7 @@ class _Group(msgspec.Struct):
 
 
 class _Node(msgspec.Struct):
-    """The status of a node. Releases without levels leave them out."""
+    """The parts of a node's status that an upgrade needs. Releases that predate levels omit these fields."""
 
     levels: tuple[int, int] = (OLDEST, OLDEST)
     older: list[str] = []
@@ -37,42 +37,51 @@ class _Node(msgspec.Struct):
 
 
 class Upgrade:
-    """Every step can be repeated, so an interrupted upgrade continues where it stopped."""
+    """Runs a cluster upgrade. Every step is idempotent, so an interrupted upgrade can be resumed by running it
+    again."""
 
     def __init__(self, node_connections: NodeConnections, groups: Groups) -> None:
         self._node_connections = node_connections
         self._groups = groups
 
     async def run(self) -> ClusterLevel:
-        """Raises :class:`Conflict` while a server is too old and :class:`Unavailable` while one does not answer. Then
-        nothing has changed. Later errors are :class:`OutcomeUnknown`."""
+        """Raise all groups to the newest level, and return the new and the previous level.
+
+        Raises:
+            Conflict: A server runs a release that is too old. Nothing was changed.
+            Unavailable: A node does not respond. Nothing was changed.
+            OutcomeUnknown: The upgrade failed after it had started.
+        """
         nodes = await self._nodes()
         before = min(group.level for node in nodes.values() for group in node.groups)
-        # First every disk requires the new level, because an older release would skip entries that it does not know.
+        # First record on every node's disk that the new level is required, because an older release would skip log
+        # entries that it does not understand.
         first, *others = nodes
         _check(await self._ask(first, Msg.REQUIRE, 0))
         try:
             for node in others:
                 _check(await self._ask(node, Msg.REQUIRE, 0))
-            # The meta group last: its level is what all have reached.
+            # The meta group is raised last, so that its level shows what all groups have reached.
             for group in sorted(self._groups.leaders, key=lambda group: (group == META_GROUP, group)):
                 await self._rise(group)
         except HoldfastError as error:
             raise OutcomeUnknown(
-                f"the upgrade has begun and is not finished: {error}; run it again to continue"
+                f"the upgrade was started but did not finish: {error}; run it again to continue"
             ) from error
         return ClusterLevel(NEWEST, before)
 
     async def _nodes(self) -> dict[int, _Node]:
-        """The status of all nodes."""
+        """Return the status of every node, after checking that all servers support the newest level."""
         found: dict[int, _Node] = {}
         for number in sorted(self._node_connections.addresses):
             status = await self._node_connections.status(number, ANSWER_S)
             if status is None:
-                raise Unavailable(f"node {number} does not answer: every node takes part in an upgrade")
+                raise Unavailable(f"node {number} does not respond: an upgrade needs all nodes to be running")
             node = found[number] = msgspec.convert(status, _Node)
             if node.levels[1] < NEWEST:
-                raise Conflict(f"node {number} knows level {node.levels[1]} at most: install this release there first")
+                raise Conflict(
+                    f"node {number} only supports levels up to {node.levels[1]}: install this release there first"
+                )
             if node.older:
                 raise Conflict(f"{node.older[0]} does not know level {NEWEST}: install this release there first")
         return found
@@ -85,13 +94,13 @@ class Upgrade:
                         raise refusal.error()
                     await asyncio.sleep(RETRY_S)
         except TimeoutError:
-            raise Unavailable(f"group {group} has no leader that answers") from None
+            raise Unavailable(f"group {group} has no leader that responds") from None
 
     async def _ask(self, node: int, kind: Msg, group: int) -> Refusal | None:
         try:
             return decode_outcome(await self._node_connections.ask(node, kind, group, encode(NEWEST), ANSWER_S))
         except TimeoutError:
-            return Refusal(Code.OUTCOME_UNKNOWN, f"node {node} does not answer")
+            return Refusal(Code.OUTCOME_UNKNOWN, f"node {node} does not respond")
 
 
 def _check(refusal: Refusal | None) -> None:

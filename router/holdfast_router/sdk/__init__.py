@@ -1,1 +1,1 @@
-"""Connections of SDKs: what they ask on its way to the groups, and what they are told."""
+"""The interface for SDKs: their connections, their requests to the groups, and the events that they receive."""

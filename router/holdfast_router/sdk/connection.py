@@ -1,4 +1,4 @@
-"""A connection of an SDK: its requests in flight, and when the router stops reading from it."""
+"""The state of an SDK connection: its requests in flight, and the rules for pausing reads from it."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from ..admission.priority import PriorityRequest
 from ..dispatch.records import PendingBatch
 
 OUTSTANDING_MAX = 256
-"""Requests in flight of one connection. Beyond, the router stops reading until half of them are answered."""
+"""The limit on requests in flight per connection. At the limit, reading pauses until half of them have completed."""
 
 
 _numbers = count()
 
 
 def attribution(principal: Principal, address: str) -> str:
-    """A caller as :class:`~holdfast.protocol.frames.Attributed` names it."""
+    """Return the string that identifies a caller in :class:`~holdfast.protocol.frames.Attributed`."""
     return f"{principal.key} {address}"[:CALLER_CHARS_MAX]
 
 
 class ClientConnection:
-    """One connection of an SDK."""
+    """The router's state for one connection from an SDK."""
 
     __slots__ = (
         "admitted",
@@ -54,53 +54,62 @@ class ClientConnection:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.number = next(_numbers)
-        """Rises with every connection."""
+        """A number that is higher for each new connection."""
         self.principal: Principal | None = None
-        """None until HELLO is accepted."""
+        """The authenticated caller, or None until its HELLO has been accepted."""
         self.kinds_allowed = b""
-        """What :func:`kinds_allowed` says of it."""
+        """The operation kinds that the caller may use on any lock name, as returned by :func:`kinds_allowed`."""
         self.host = ""
         self.attribution = ""
-        """What groups are told of who calls."""
+        """The API key id and the address that identify the caller to the groups."""
         self.meter = KeyMeter()
-        """Of its key, once it is welcomed. What the router sends itself is counted elsewhere."""
+        """The usage meter of the caller's API key, set by the handshake. The router's own requests are counted
+        elsewhere."""
         self.outstanding = 0
         self.admitted = 0
-        """Operations in flight that the rate limiter admitted."""
+        """The number of operations in flight that the rate limiter has admitted."""
         self.budgeted: dict[PendingBatch, tuple[PriorityRequest, OperationBatch]] = {}
-        """Unanswered priority batches that the tenant's budget has looked at."""
+        """The priority batches in flight that the tenant's priority budget has assessed."""
         self.paused = False
         self.penalized = False
-        """Whether nothing is read for a moment, because it retried too early."""
+        """Whether reading is briefly paused because the client retried too early."""
         self.retry_abuse = RetryAbuse()
         self.is_router = False
-        """Whether this is the router itself, on behalf of callers of HTTP and gRPC that were admitted before."""
+        """Whether this is the router's internal connection for HTTP and gRPC callers, whose requests are already
+        admitted."""
         self.changing = 0
-        """Administrators' changes in flight."""
+        """The number of administrative changes in flight on this connection."""
         self.last_word: Refusal | None = None
-        """Set when its key ended while a change was in flight, which may have been the reason. Nothing more is
-        accepted; once the change is answered, this is sent and the connection is closed."""
+        """The error with which the connection will be closed, or None.
+
+        If the API key becomes invalid while an administrative change is in flight, that change may be the cause. The
+        router then accepts no more requests, and sends this error after the response to the change.
+        """
 
     def welcomed(self, principal: Principal) -> None:
         self.principal = principal
         self.kinds_allowed = kinds_allowed(principal)
 
     def answered(self, operations: int = 0) -> None:
-        """A request was answered. ``operations``: how many of them had been admitted."""
+        """Count a request as completed. ``operations`` is the number of its operations that were admitted."""
         self.outstanding -= 1
         self.admitted -= operations
         if self.paused:
             self.read_or_not()
 
     def asked(self, operations: int = 0) -> None:
-        """A request came. ``operations``: how many were admitted."""
+        """Count a new request as in flight. ``operations`` is the number of its operations that were admitted."""
         self.outstanding += 1
         self.admitted += operations
         if self.outstanding >= OUTSTANDING_MAX:
             self.read_or_not()
 
     def read_or_not(self) -> None:
-        """Stop reading while it has much in flight, does not take its answers, or is penalized."""
+        """Pause or resume reading from the connection.
+
+        Reading is paused while the client has too many requests in flight, does not read its responses, or is
+        penalized.
+        """
         connection, few = self.connection, OUTSTANDING_MAX // 2 if self.paused else OUTSTANDING_MAX - 1
         stop = connection.paused or self.penalized or self.outstanding > few
         transport = connection.transport
@@ -115,7 +124,7 @@ class ClientConnection:
         return True
 
     def end(self, last_word: Refusal) -> None:
-        """Close it, at once or after the answer to a change that is in flight."""
+        """Close the connection with an error, after responding to any administrative change that is in flight."""
         self.last_word = last_word
         self.connection.receivers.clear()
         if not self.changing:
@@ -123,7 +132,7 @@ class ClientConnection:
             self.connection.close()
 
     def changed(self) -> None:
-        """An administrator's change was answered."""
+        """Count an administrative change as completed, and close the connection if the close was waiting for it."""
         self.changing -= 1
         if self.last_word is not None:
             self.end(self.last_word)
@@ -145,7 +154,7 @@ class ClientConnection:
     def refuse_for_load(
         self, group: int, request: int, refusal: Refusal, kind: int, time_left_s: float, size: int
     ) -> None:
-        """As :meth:`refuse`. During a penalty the refusal is remembered for batches like this one."""
+        """Reject a batch like :meth:`refuse`. During a penalty, remember the error so that similar batches reuse it."""
         self.refuse(group, request, refusal)
         if self.penalized:
             self.retry_abuse.remember(refusal, group, kind, time_left_s, size)
@@ -157,44 +166,45 @@ class ClientConnection:
 
 
 EARLY_MAX: Final = 16
-"""Batches in a row that may come too early: they may have been on their way when the first one was refused."""
+"""The number of consecutive early retries that are tolerated. They may have been sent before the first rejection."""
 PENALTY_S: Final = 0.05
-"""How long nothing is read from a client that retries too early. Its releases and keepalives wait, too."""
+"""The time for which reading pauses when a client retries too early. This also delays its releases and keepalives."""
 
 
 class RetryAbuse:
-    """Finds a client that ignores Retry-After; it is then read less often, and its batches are refused together.
+    """Detects a client that ignores Retry-After, so that the router reads from it less often.
 
-    To refuse a batch costs two system calls and some Python. A client that retries at once makes the router spend that
-    without end, at the cost of clients whose work gets done (receive livelock: Mogul and Ramakrishnan, 1997, with the
-    same remedy). Batches that are read together share the system calls, and a client that sends faster than it is read
-    is slowed down by its own connection.
+    Rejecting a batch costs two system calls and some Python code. A client that retries immediately makes the router
+    pay this cost continuously, at the expense of clients that get useful work done. This is receive livelock, and the
+    remedy is the one of Mogul and Ramakrishnan (1997). Batches that are read together share the system calls, and a
+    client that sends faster than the router reads is slowed down by its own connection.
     """
 
     __slots__ = ("_early", "_last", "_until")
 
     def __init__(self) -> None:
         self._until: dict[int, float] = {}
-        """By group, when the client may retry."""
+        """The time at which the client may retry, by group."""
         self._early: dict[int, int] = {}
-        """By group, how often in a row it came earlier."""
+        """The number of consecutive early retries, by group."""
         self._last: dict[tuple[int, int], tuple[Refusal, float, int]] = {}
-        """During a penalty, by group and kind: the last refusal for load, with the time left and the size of the
-        batch."""
+        """The last overload rejection during a penalty, by group and message kind, with the batch's time left and
+        size."""
 
     def refused(self, group: int, retry_after_ms: int, now: float) -> bool:
-        """The client is told when it may retry. Returns whether it has come too early too often."""
+        """Record a rejection with a Retry-After, and return whether the client has retried too early too often."""
         early = self._early.get(group, 0) + 1 if now < self._until.get(group, 0.0) else 0
         self._early[group] = early
         self._until[group] = now + retry_after_ms / 1000
         return early > EARLY_MAX
 
     def remember(self, refusal: Refusal, group: int, kind: int, time_left_s: float, size: int) -> None:
-        """A batch of ``size`` bytes, whose caller would wait for ``time_left_s``, was refused during a penalty."""
+        """Remember a rejection during a penalty, with the size in bytes and the time left of the rejected batch."""
         self._last[group, kind] = refusal, time_left_s, size
 
     def same_refusal(self, group: int, kind: int, time_left_s: float, size: int) -> Refusal | None:
-        """The last refusal, if it holds for this batch, too: it is no smaller, and its caller waits no longer."""
+        """Return the remembered rejection if this batch is at least as large and has no more time left, or else
+        None."""
         last = self._last.get((group, kind))
         return last[0] if last is not None and time_left_s <= last[1] and size >= last[2] else None
 

@@ -1,4 +1,4 @@
-"""Accepts connections of SDKs, and sends events to the connection that a client uses now."""
+"""Accepts SDK connections, and sends each event to the connection that its client currently uses."""
 
 from __future__ import annotations
 
@@ -39,19 +39,20 @@ from ..meta.directory import Directory, Gone
 from .connection import ClientConnection, attribution
 
 META_WAIT_S = 5.0
-"""How long a new caller waits while the router cannot reach the meta group."""
+"""The maximum time for which a new caller's handshake waits while the router cannot reach the meta group."""
 REQUEST_BYTES_MAX = BATCH_BYTES_MAX + 64
 
-ALONE = Refusal(Code.UNAVAILABLE, "this router cannot reach any node: try another one", 1000)
-_NOT_YET = Refusal(Code.UNAVAILABLE, "this router cannot reach the meta group: try another one", 1000)
+ALONE = Refusal(Code.UNAVAILABLE, "this router cannot reach any node: try another router", 1000)
+_NOT_YET = Refusal(Code.UNAVAILABLE, "this router cannot reach the meta group: try another router", 1000)
 
 _BATCHES: Final = (int(Msg.OPS), int(Msg.READ))
 
 
 class ClientListener:
-    """A connection begins with HELLO and an API key. Batches, watches and administrators' requests may follow.
+    """Performs the handshake on SDK connections, and passes their requests to callbacks.
 
-    Batches go to ``on_batch(caller, kind, group, request, body)``.
+    A connection starts with a HELLO that contains an API key. Batches, watches and administrative requests may follow.
+    Batches are passed to ``on_batch(caller, kind, group, request, body)``.
     """
 
     def __init__(
@@ -80,13 +81,13 @@ class ClientListener:
         self._loop = asyncio.get_running_loop()
         self._callers: dict[Connection, ClientConnection] = {}
         self._own: dict[Connection, ClientConnection] = {}
-        """The router as a client of its own, on behalf of callers of HTTP and gRPC."""
+        """The router's internal connections, which it uses on behalf of HTTP and gRPC callers."""
         self._early: dict[Connection, Hello] = {}
-        """Callers that came while the router could not reach the meta group."""
+        """The handshakes that are waiting because the router cannot reach the meta group."""
         self._new = NewConnections("router")
 
     def acceptor(self, tls: Certificates | None) -> Acceptor:
-        """Accepts connections for this listener."""
+        """Return an acceptor that passes new connections to this listener."""
         return Acceptor(
             self.protocol, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
         )
@@ -115,7 +116,7 @@ class ClientListener:
             caller.read_or_not()
 
     def _on_open(self, connection: Connection) -> None:
-        # What is turned away is not one of the callers: its messages are ignored.
+        # A rejected connection is not added to the callers, so its messages are ignored.
         if self._new.enter(connection):
             self._callers[connection] = ClientConnection(connection)
 
@@ -128,7 +129,7 @@ class ClientListener:
             self._new.leave(connection)
             self._on_gone(caller)
 
-    # The router itself (``operations.local_link``).
+    # The router's internal connections (``operations.local_link``).
 
     def admit(self, connection: Connection, principal: Principal) -> None:
         self._own[connection] = caller = ClientConnection(connection)
@@ -158,7 +159,7 @@ class ClientListener:
         elif caller.principal is None or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)
         elif body is None:
-            text = f"a request has at most {REQUEST_BYTES_MAX} bytes: send fewer operations in one batch"
+            text = f"a request must be at most {REQUEST_BYTES_MAX} bytes: send fewer operations in one batch"
             self.refuse(connection, group, request, Refusal(Code.TOO_LARGE, text))
         elif kind == Msg.WATCH:
             self._on_watch(caller, group, request, body)
@@ -169,14 +170,14 @@ class ClientListener:
         elif kind == Msg.PING:
             connection.send(Msg.PONG, 0, request, b"")
         else:
-            self.refuse(connection, group, request, Refusal(Code.BAD_MESSAGE, f"a client does not send kind {kind}"))
+            self.refuse(connection, group, request, Refusal(Code.BAD_MESSAGE, f"unexpected message kind {kind}"))
 
     def _on_hello(self, caller: ClientConnection, kind: int, body: bytes | None) -> None:
         connection = caller.connection
         try:
             hello = self._new.hello(connection, kind, body)
             if hello.role != Role.CLIENT:
-                raise Unauthenticated("a router serves clients")
+                raise Unauthenticated("a router accepts connections only from clients")
         except HoldfastError as error:
             self._turn_away(connection, refusal_of(error))
             return
@@ -185,14 +186,17 @@ class ClientListener:
         elif self._directory.is_fresh:
             self._welcome(caller, hello)
         elif len(self._early) >= HELLOS_WAITING_MAX:
-            text = f"{HELLOS_WAITING_MAX} callers wait already for this router to reach its cluster: try another one"
+            text = f"{HELLOS_WAITING_MAX} callers are waiting for this router to reach its cluster: try another router"
             self._turn_away(connection, Refusal(Code.OVERLOADED, text, 1000))
         else:
             self._early[connection] = hello
             self._loop.call_later(META_WAIT_S, self._expect_meta, connection)
 
     def _on_early(self, caller: ClientConnection, kind: int, request: int) -> None:
-        """While the meta group is silent, the operator is told how the cluster is, and nobody anything else."""
+        """Handle a message from a caller whose handshake is waiting for the meta group.
+
+        Only the operator's status requests are served. Any other message closes the connection.
+        """
         connection = caller.connection
         if kind == Msg.STATUS and self._directory.record is not None:
             try:
@@ -211,7 +215,7 @@ class ClientListener:
             self._turn_away(connection, _NOT_YET)
 
     def settle_early(self) -> None:
-        """The meta group was reached: answer callers that wait for it."""
+        """Complete the waiting handshakes if the meta group has been reached."""
         if not self._early or not self._directory.is_fresh:
             return
         early, self._early = self._early, {}
@@ -221,7 +225,7 @@ class ClientListener:
     def _welcome(self, caller: ClientConnection, hello: Hello) -> None:
         connection = caller.connection
         meta = self._directory.record
-        assert meta is not None, "a directory that is fresh has a record"
+        assert meta is not None, "a fresh directory has a record"
         try:
             principal = self._directory.authenticate(hello.key, host_of(connection))
         except HoldfastError as error:
@@ -257,7 +261,7 @@ class ClientListener:
                 caller.connection.send(kind, 0, 0, body)
 
     def _close_gone(self, gone: Gone) -> None:
-        """These keys are no longer valid."""
+        """Close the connections whose API keys have become invalid."""
         for connection, caller in list(self._callers.items()):
             error = gone.get(caller.principal.key) if caller.principal is not None else None
             if error is not None:
@@ -265,7 +269,7 @@ class ClientListener:
                 caller.end(refusal_of(error))
 
     def send_away(self, refusal: Refusal) -> None:
-        """Refuse all callers and close their connections."""
+        """Send an error to all callers and close their connections."""
         for connection in list(self._callers):
             self.refuse(connection, 0, 0, refusal)
             connection.close()
@@ -282,10 +286,13 @@ class ClientListener:
 ROUTES_MAX = 1_000_000
 REMIND_EVERY_S = 1.0
 REMINDED_MAX = 1000
-"""Callers reminded at a time. With too many routes, their questions push out the routes of others."""
+"""The maximum number of callers that are notified of missed events at a time.
+
+When the route table is full, the queries that these callers send in response evict the routes of other callers.
+"""
 
 Route = tuple[int, int, int]
-"""(group, tenant, client number). With the tenant in it, no client gets events of another tenant."""
+"""The group, tenant and client number. The tenant is included so that no client receives another tenant's events."""
 
 _UNREGISTERED = bytes([Status.UNREGISTERED])
 
@@ -298,9 +305,9 @@ _decode_statuses = msgspec.msgpack.Decoder(_StatusesOf).decode
 
 
 class Routes:
-    """Sends events to the connection that last got answers for the same client.
+    """Sends each event to the connection that most recently received a response for the event's client.
 
-    ``remind(caller, groups)`` tells a caller that it missed events of these groups.
+    ``remind(caller, groups)`` notifies a caller that it has missed events from the given groups.
     """
 
     def __init__(
@@ -312,13 +319,13 @@ class Routes:
         self._later = later
         self._timer: asyncio.TimerHandle | None = None
         self._missed: dict[ClientConnection, set[int]] = {}
-        """Groups whose events a caller missed, because it did not read or its route was dropped."""
+        """The groups whose events each caller has missed, because it stopped reading or its route was evicted."""
         self._routes: OrderedDict[Route, ClientConnection] = OrderedDict()
-        """Least recently used first. Its size is bounded."""
+        """The connection for each route, least recently used first. There are at most ``ROUTES_MAX`` routes."""
         self._routes_of: dict[ClientConnection, set[Route]] = {}
 
     def learn(self, group: int, batch: PendingBatch, caller: ClientConnection, answers: bytes) -> None:
-        """Answers of a batch went to ``caller``: its client is there."""
+        """Record that the batch's client uses the connection ``caller``, which is receiving the batch's results."""
         number = batch.client
         if number == 0:
             return
@@ -338,7 +345,7 @@ class Routes:
         routes = self._routes
         before = routes.get(route)
         if before is not None and before.number > caller.number:
-            # A late answer over a connection that the client has left already.
+            # This is a late response on a connection that the client has already replaced.
             return
         if before is not None:
             self._routes_of[before].discard(route)
@@ -351,7 +358,7 @@ class Routes:
             self._miss(its, oldest[0])
 
     def tell(self, group: int, body: bytes) -> list[Event]:
-        """Send events of a group to their clients. Returns them all."""
+        """Send a group's events to their clients, and return all decoded events."""
         events = decode_events(body)
         by_caller: dict[ClientConnection, list[Event]] = {}
         for event in events:
@@ -372,7 +379,7 @@ class Routes:
             self._timer = self._later(REMIND_EVERY_S, self._catch_up)
 
     def _catch_up(self) -> None:
-        """Remind callers that read again."""
+        """Notify the callers that have missed events and are reading again."""
         reading = (caller for caller in self._missed if not caller.connection.paused)
         for caller in list(islice(reading, REMINDED_MAX)):
             self._remind(caller, sorted(self._missed.pop(caller)))

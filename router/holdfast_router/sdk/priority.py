@@ -1,4 +1,4 @@
-"""Describes batches of priority operations and their answers for the budget (``admission.priority``)."""
+"""Converts batches of priority operations and their results to the form that ``admission.priority`` needs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from holdfast.protocol.frames import Kind, OperationBatch, Status, decode_answer
 from ..admission.priority import ENDED, FAILED, NO_LEASE
 
 ROWS_PER_EXCESS: Final = 16
-"""Rows that HOLDS may look at for the cost of one operation."""
+"""The number of rows that a HOLDS read may scan for the cost of one operation."""
 
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
 _HOLDS: Final = int(Kind.HOLDS)
@@ -37,30 +37,29 @@ def leases_of(group: int, batch: OperationBatch) -> list[int]:
 
 
 def is_vital(batch: OperationBatch) -> bool:
-    """Return whether a lease may depend on the batch: after ``CHANGED`` it is extended only when HOLDS is answered."""
+    """Return whether a lease may depend on the batch. After ``CHANGED``, a client needs a HOLDS result to extend it."""
     return _HOLDS in batch.kinds
 
 
 def only_withdraws_offers(batch: OperationBatch) -> bool:
-    """Return whether the batch has nothing but withdrawals without a token. SDK 0.4.0 sends them as priority
-    operations."""
+    """Return whether the batch has only withdrawals without a token, which SDK 0.4.0 sends as priority operations."""
     return batch.kinds.count(_WITHDRAW) == len(batch.kinds) and not any(batch.tokens)
 
 
 def results_of(batch: OperationBatch, encoded: bytes) -> tuple[list[int], int]:
-    """Return the result of each operation, and the cost of the rows that reads looked at."""
+    """Return the result of each operation, and the cost of the rows that the batch's reads scanned."""
     answers = decode_answers(encoded)
     results, rows = [FAILED] * len(batch.kinds), 0
     for at, (kind, status) in enumerate(zip(batch.kinds, answers.statuses, strict=False)):
         if kind == _HOLDS:
             rows += answers.tokens[at]
         elif kind in _ENDING:
-            # A release whose answer has a detail has only revoked the lock, and can be repeated.
+            # A release whose result has a detail only revoked the lock, so it can be repeated and does not count.
             is_holders = kind != _WITHDRAW or batch.tokens[at]
             if status == _OK and is_holders and at not in answers.details:
                 results[at] = ENDED
         elif (kind == _KEEPALIVE or kind in _RENEWING_BY_TOKEN) and status in (_OK, _CHANGED):
-            # A client that asks for less than the lease has left renews by what it asked for.
+            # If a client requests less time than the lease has left, it will renew according to the requested time.
             left_ms = max(answers.deadlines[at], 1)
             results[at] = min(batch.ttls[at], left_ms) if kind == _KEEPALIVE and batch.ttls[at] > 0 else left_ms
     return results, rows // ROWS_PER_EXCESS

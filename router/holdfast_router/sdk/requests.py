@@ -1,4 +1,4 @@
-"""The way of a request through the router: admit it, check it, add slots and tenant, queue it for its group, answer."""
+"""The path of an SDK request through the router: admission, validation, queueing for its group, and the response."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ from .priority import is_vital, leases_of, only_withdraws_offers, results_of
 from .watches import Watches
 
 CLAIMED_NAMES_PER_OPERATION: Final = 16
-"""A claim is charged one more operation for so many names that it chooses from."""
+"""The number of candidate names in a claim that cost one additional operation."""
 DECODED_BYTES: Final = 256
-"""The memory that a decoded operation takes while its batch waits, besides its name."""
+"""The memory that a decoded operation uses while its batch waits, not counting its name."""
 BUDGET_WAIT_PART: Final = 0.9
-"""A batch waits for the priority budget for this part of its time at most, so that its refusal arrives in time."""
+"""The fraction of its time left that a batch may wait for the priority budget, so that a rejection arrives in time."""
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _CLAIM: Final = int(Kind.CLAIM)
@@ -69,7 +69,7 @@ _DELETED: Final = Refusal(Code.UNAUTHENTICATED, "this tenant was deleted")
 
 
 class Requests:
-    """Call :meth:`follow` first."""
+    """Handles the batches, watches and administrative requests of SDK connections. Call :meth:`follow` before use."""
 
     def __init__(
         self,
@@ -94,25 +94,25 @@ class Requests:
         self._loop = asyncio.get_running_loop()
         self._checker: RequestChecker | None = None
         self._watches_asked: set[tuple[ClientConnection, int]] = set()
-        """(caller, request) of watches that the rate limiter has not decided yet."""
+        """The caller and request id of each watch that is waiting for the rate limiter's decision."""
 
     def follow(self, table: SlotTable) -> None:
-        """From now on ``table`` says which group stores a name."""
+        """Use ``table`` from now on to check which group stores a lock name."""
         self._checker = RequestChecker(table)
 
     def on_batch(self, caller: ClientConnection, kind: int, group: int, request: int, body: bytes) -> None:
-        """A batch of writes or of reads, with the time that its caller waits for the answer."""
+        """Admit or reject a batch of writes or reads. ``body`` contains the batch and the caller's deadline."""
         principal = caller.principal
-        assert principal is not None, "only who was welcomed asks"
+        assert principal is not None, "requests are accepted only after the handshake"
         dispatch = self._groups.of_locks.get(group)
         tenant = self._directory.tenants.get(principal.tenant)
         try:
             decoded = decode_traced_request(body)
         except UNREADABLE as error:
-            caller.refuse(group, request, Refusal(Code.BAD_MESSAGE, f"cannot read this request: {error}"))
+            caller.refuse(group, request, Refusal(Code.BAD_MESSAGE, f"cannot decode this request: {error}"))
             return
         if not 0 < decoded.deadline_ms <= DEADLINE_MS_MAX:
-            text = f"a deadline is 1 to {DEADLINE_MS_MAX} ms, not {decoded.deadline_ms}"
+            text = f"deadline must be between 1 and {DEADLINE_MS_MAX} ms, got {decoded.deadline_ms}"
             caller.refuse(group, request, Refusal(Code.INVALID, text))
             return
         if dispatch is None or tenant is None:
@@ -120,7 +120,7 @@ class Requests:
             return
         data, time_left_s, now = bytes(decoded.batch), decoded.deadline_ms / 1000, self._loop.time()
         operations, priority = charge_of(data, vouched=caller.is_router)
-        # Refuse before charging and decoding: it must cost little when there is much to refuse.
+        # Reject before charging and decoding, because rejections must be cheap under overload.
         if caller.penalized and not priority:
             refusal = caller.retry_abuse.same_refusal(group, kind, time_left_s, len(data))
             if refusal is not None:
@@ -164,23 +164,23 @@ class Requests:
         self._carry(caller, group, batch, looked=True)
 
     def _ask_budget(self, caller: ClientConnection, group: int, batch: PendingBatch, rate: int) -> bool:
-        """Return whether a priority batch may go on now. Otherwise it waits, or has been refused."""
+        """Return whether a priority batch may proceed now. If not, the batch is waiting or has been rejected."""
         try:
             decoded = decode_batch(batch.body)
             leases = leases_of(group, decoded) if len(decoded.kinds) == batch.operations else []
         except UNREADABLE:
             leases = []
         if not leases:
-            return True  # The checker refuses it.
+            return True  # The request checker will reject the batch.
         deadline = batch.arrived + (batch.deadline - batch.arrived) * BUDGET_WAIT_PART
-        # Reads have a sender of their own: the many TICKETS after a change of leader must not delay releases.
+        # Reads count as a separate sender, so that the many TICKETS reads after a leader change do not delay releases.
         request = PriorityRequest(
             batch.tenant, (caller.number, batch.kind), leases, len(batch.body) + DECODED_BYTES * batch.operations,
             deadline, partial(self._budget_decided, caller, group, batch), is_vital(decoded),
         )  # fmt: skip
         wait_s = self._budgets.admit(request)
         if wait_s and only_withdraws_offers(decoded):
-            # If it waited here, it would fill its client's window. No keepalive travels with it.
+            # Waiting here would fill the client's send window. Rejecting is safe because the batch has no keepalives.
             self._refuse(caller, group, batch, refusal_of(Denied(RATE, rate, wait_s).error()))
             return False
         caller.budgeted[batch] = request, decoded
@@ -192,7 +192,7 @@ class Requests:
     def _budget_decided(
         self, caller: ClientConnection, group: int, batch: PendingBatch, error: Overloaded | None
     ) -> None:
-        """A priority batch has waited for the budget."""
+        """Forward or reject a priority batch that has waited for the budget."""
         if error is None and batch.tenant in self._directory.tenants:
             self._limiter.ask(batch.tenant, batch.operations, priority=True)
             self._decided(caller, group, batch, None)
@@ -205,7 +205,7 @@ class Requests:
             self._refuse(caller, group, batch, _DELETED)
 
     def _settle_budget(self, caller: ClientConnection, batch: PendingBatch, answers: bytes | None) -> None:
-        """Tell the budget how a batch has ended, if it has looked at it."""
+        """Report the outcome of a batch to the priority budget, if the budget has assessed the batch."""
         if batch not in caller.budgeted:
             return
         request, decoded = caller.budgeted.pop(batch)
@@ -222,12 +222,12 @@ class Requests:
             self._tracer.end_batch(batch, caller.connection, refusal)
 
     def _count_refused(self, dispatch: GroupDispatch, tenant: int, refusal: Refusal, operations: int) -> None:
-        """Operations refused for load. They are not charged."""
+        """Count operations that were rejected because of overload. The tenant is not charged for them."""
         dispatch.refusals[refusal.code] += operations
         self._limiter.overloaded(tenant, operations)
 
     def _decided(self, caller: ClientConnection, group: int, batch: PendingBatch, decision: Decision) -> None:
-        """The rate limiter has decided about a batch that had to wait."""
+        """Forward or reject a batch that has waited for the rate limiter's decision."""
         if decision is None:
             caller.admitted += batch.operations
         if caller.connection.closed:
@@ -239,11 +239,11 @@ class Requests:
             self._carry(caller, group, batch, looked=False)
 
     def _carry(self, caller: ClientConnection, group: int, batch: PendingBatch, *, looked: bool) -> None:
-        """Check an admitted batch and queue it for its group. ``looked``: the queue was just seen to have room."""
-        assert self._checker is not None, "nobody is welcomed before the slot table is known"
+        """Validate an admitted batch and queue it. ``looked`` is true if the queue has just been checked for room."""
+        assert self._checker is not None, "handshakes complete only after the slot table is known"
         principal = caller.principal
         assert principal is not None
-        # A group below that level cannot read a batch that names its caller.
+        # A group below this level cannot decode a batch that identifies its caller.
         attributed = batch.kind != _READ and self._groups.of_locks[group].level >= COORDINATING
         try:
             batch.body, decoded = self._checker.check_batch(
@@ -279,7 +279,7 @@ class Requests:
             batch.client = -1
         elif kinds[0] < FIRST_READ or kinds[0] in PRIVATE_READS:
             batch.client = decoded.client
-        # For callers of HTTP and gRPC, the audit log was written before.
+        # The audit record for an HTTP or gRPC caller has already been written.
         suspect = decoded.options or _BREAK in kinds or _UNMARK in kinds
         if suspect and principal.role == KeyRole.ADMIN and not caller.is_router and acts_of(decoded):
             self._auditor.carry_noted(caller, group, batch, decoded, max(batch.deadline - self._loop.time(), 0.0))
@@ -287,19 +287,19 @@ class Requests:
             self._groups.submit(group, batch, looked=looked)
 
     def _end_all(self, caller: ClientConnection) -> None:
-        """The caller has gone, and with it all its operations in flight."""
+        """End all operations in flight of a caller that has disconnected."""
         assert caller.principal is not None
         operations, caller.admitted = caller.admitted, 0
         if operations and not caller.is_router:
             self._limiter.ended(caller.principal.tenant, operations, 0.0)
 
     def on_watch(self, caller: ClientConnection, group: int, request: int, body: bytes) -> None:
-        assert self._checker is not None, "nobody is welcomed before the slot table is known"
+        assert self._checker is not None, "handshakes complete only after the slot table is known"
         if group not in self._groups.of_locks:
             caller.refuse(group, request, no_such_group(group))
             return
         try:
-            assert caller.principal is not None, "only who was welcomed asks"
+            assert caller.principal is not None, "requests are accepted only after the handshake"
             asked = self._checker.check_watch(caller.principal, group, body)
         except HoldfastError as error:
             caller.refuse(group, request, refusal_of(error))
@@ -319,13 +319,13 @@ class Requests:
     def _watch_decided(
         self, caller: ClientConnection, group: int, request: int, asked: WatchRequest, decision: Decision
     ) -> None:
-        """The rate limiter has decided about a watch, which costs as much as one read."""
+        """Start or reject a watch after the rate limiter's decision. A watch costs as much as one read."""
         assert caller.principal is not None
         tenant = caller.principal.tenant
         if decision is None and not caller.is_router:
             self._limiter.ended(tenant, 1, 0.0)
         if (caller, request) not in self._watches_asked:
-            return  # The caller has ended it in the meantime.
+            return  # The caller has cancelled the watch in the meantime.
         self._watches_asked.discard((caller, request))
         if caller.connection.closed:
             return
@@ -339,8 +339,12 @@ class Requests:
             caller.refuse(group, request, refusal_of(error))
 
     def on_admin(self, caller: ClientConnection, request: int, body: bytes) -> None:
-        """Charged but never refused: however a key is abused, the tenant's administrator must be able to revoke it."""
-        assert caller.principal is not None, "only who was welcomed asks"
+        """Handle an administrative request.
+
+        The request is charged to the tenant's rate but never rejected by it, so that an administrator can always revoke
+        an API key that is being abused.
+        """
+        assert caller.principal is not None, "requests are accepted only after the handshake"
         self._limiter.charge(caller.principal.tenant, 1)
         self._auditor.on_call(caller, request, body)
 
@@ -365,6 +369,7 @@ class Requests:
             self._large_reads.charge(number, tenant.quotas, weight * size, self._loop.time())
 
     def deliver(self, group: int, outcome: Outcome) -> None:
+        """Send the outcome of a batch to its caller, and update the rate limiter, the metrics and the trace."""
         batch = outcome.batch
         caller = batch.caller
         if not isinstance(caller, ClientConnection):
@@ -374,7 +379,7 @@ class Requests:
         if batch.kind == _READ and not batch.priority and outcome.answers is not None:
             self._charge_read(caller, batch.tenant, len(outcome.answers))
         if caller.connection.closed:
-            return  # Its operations in flight ended with it.
+            return  # The caller's operations in flight were ended when it disconnected.
         caller.answered(batch.operations)
         if not caller.is_router:
             self._limiter.ended(batch.tenant, batch.operations, self._loop.time() - batch.arrived)
@@ -396,10 +401,11 @@ _MASK = SLOTS - 1
 
 
 class RequestChecker:
-    """Checks a batch and adds its tenant and slots to it. Works on columns, without an object per operation.
+    """Validates a batch and adds its tenant and slots. It works on whole columns, without an object per operation.
 
-    A batch is decoded as a whole, although only names and kinds are used: if a node could not read it, the other
-    batches of the same group request would fail, too. Groups are compared as two bytes per slot, little endian.
+    The whole batch is decoded although only the names and kinds are used. If a node could not decode the batch, the
+    other batches in the same group request would fail too. Group numbers are compared in their encoded form of two
+    little-endian bytes per slot.
     """
 
     def __init__(self, table: SlotTable) -> None:
@@ -410,17 +416,19 @@ class RequestChecker:
     def check_batch(
         self, principal: Principal, group: int, kind: int, data: bytes, *, allowed: bytes = b"", caller: str = ""
     ) -> tuple[bytes, OperationBatch]:
-        """The batch with tenant and slots, ready for a group request, and the decoded one. ``allowed``: what
-        :func:`kinds_allowed` says of the principal, where that is known. ``caller``: who sends it, if the group is to
-        know. Raises ``BadMessage``, ``TooLarge``, ``Moved``, ``Forbidden``."""
+        """Validate a batch, and return it both encoded for a group request, with tenant and slots, and decoded.
+
+        ``allowed`` is the result of :func:`kinds_allowed` for the principal, if it is known. ``caller`` identifies the
+        sender to the group, unless it is empty. Raises ``BadMessage``, ``TooLarge``, ``Moved`` or ``Forbidden``.
+        """
         try:
             decoded = decode_batch(data)
         except UNREADABLE as error:
-            raise BadMessage(f"cannot read this batch: {error}") from None
+            raise BadMessage(f"cannot decode this batch: {error}") from None
         kinds = decoded.kinds
         count = len(kinds)
         if not 0 < count <= OPERATIONS_PER_BATCH_MAX:
-            raise TooLarge(f"a batch has 1 to {OPERATIONS_PER_BATCH_MAX} operations, this one {count}")
+            raise TooLarge(f"a batch must have between 1 and {OPERATIONS_PER_BATCH_MAX} operations, got {count}")
         if not (
             count
             == len(decoded.seqs)
@@ -432,7 +440,7 @@ class RequestChecker:
         ):
             raise BadMessage("the columns of this batch differ in length")
         if kinds.translate(None, WRITES if kind == Msg.OPS else READS):
-            raise BadMessage("this batch has operations of a kind that does not go with its message")
+            raise BadMessage("this batch contains an operation kind that is not allowed in its message type")
         if decoded.options or kinds.translate(None, allowed):
             check_operations(principal, kinds, decoded.names, decoded.options)
         tenant = principal.tenant
@@ -442,18 +450,18 @@ class RequestChecker:
         return encode(StampedRaw(tenant, slots, msgspec.Raw(data))), decoded
 
     def check_watch(self, principal: Principal, group: int, body: bytes) -> WatchRequest:
-        """Decode and check a WATCH. Raises ``BadMessage``, ``InvalidName``, ``Moved``, ``Forbidden``."""
+        """Decode and validate a WATCH message. Raise ``BadMessage``, ``InvalidName``, ``Moved`` or ``Forbidden``."""
         try:
             asked = decode_watch(body)
         except UNREADABLE as error:
-            raise BadMessage(f"cannot read this watch: {error}") from None
+            raise BadMessage(f"cannot decode this watch request: {error}") from None
         if asked.name or not asked.prefix:
             check_name(asked.name)
         check_tenant(principal.tenant)
         check_permission(principal, KeyRole.READ, asked.name)
         slot = slot_of(principal.tenant, asked.name)
         if asked.on and not asked.prefix and self._groups[slot] != group.to_bytes(2, "little"):
-            raise Moved(f"group {group} does not hold this name: fetch the slot table again")
+            raise Moved(f"group {group} does not store this lock name: fetch the slot table again")
         return asked
 
     def _slots(self, tenant: int, group: int, kinds: bytes, names: list[str]) -> bytes:
@@ -468,9 +476,7 @@ class RequestChecker:
                 name = tag_of(name)
             slot = crc32(name.encode(), tenant) & _MASK
             if groups[slot] != wanted:
-                raise Moved(
-                    f"operation {at} is about a name that group {group} does not hold: fetch the slot table again"
-                )
+                raise Moved(f"group {group} does not store the lock name of operation {at}: fetch the slot table again")
             parts.append(packed[slot])
         return b"".join(parts)
 
@@ -482,10 +488,11 @@ def _claimed_names(batch: OperationBatch) -> int:
 
 
 def charge_of(data: bytes, *, vouched: bool) -> tuple[int, bool]:
-    """How many operations a batch is charged as, and whether all of them have priority. Only a part of it is decoded,
-    because a refusal must cost little. A batch that cannot be read costs as much as one operation.
+    """Return the number of operations to charge for a batch, and whether all of them are priority operations.
 
-    ``vouched``: the router has checked that sessions which are named by their ids belong to the caller.
+    Only part of the batch is decoded, because a rejection must be cheap. A batch that cannot be decoded costs one
+    operation. ``vouched`` is true if the router has verified that the sessions whose ids appear in the batch belong to
+    the caller.
     """
     try:
         kinds = decode_kinds(data).kinds[:OPERATIONS_PER_BATCH_MAX]

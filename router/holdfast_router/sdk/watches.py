@@ -1,7 +1,7 @@
-"""Watches of this router's callers. Callers that watch the same names share one watch at the group's leader.
+"""The watches of this router's callers. Callers that watch the same names share one watch at the group's leader.
 
-A watch tells the present state of a name, not every step. When a change may have been missed (after a change of leader,
-or because a caller did not read), the watcher is told that the watch is *fresh* and reads the names again.
+A watch reports the current state of a name, not every change. A change may be missed after a leader change, or when a
+caller stops reading. The watcher then receives a *fresh* notification and reads the names again.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from holdfast.protocol.messages import Refusal, Watched, WatchRequest, decode_wa
 FRESH = encode(Watched(True, []))
 CROWDED_RETRY_MS = 1000
 CATCH_UP_EVERY_S = 0.1
-"""How often watchers that did not read are tried again."""
+"""The interval at which notifications are retried for watchers that stopped reading."""
 
 Send = Callable[[int, int, int, bytes], bool]
-"""(node, group, request id, body of WATCH): False when there is no connection."""
+"""Sends a WATCH, given the node, group, request id and body. It returns False if the node is not connected."""
 Told = Callable[[int, int], None]
-"""(tenant, watchers): so many of its watchers were told of a change."""
+"""Charges a tenant for a notification, given the tenant and the number of watchers that were notified."""
 Later = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
-"""A loop's ``call_later``."""
+"""The signature of an event loop's ``call_later``."""
 
 
 class Watcher(Protocol):
-    """Gets the messages of a watch."""
+    """The receiver of a watch's messages."""
 
     def watched(self, group: int, request: int, body: bytes) -> bool:
-        """Take a WATCHED. Returns False when it cannot now."""
+        """Deliver a WATCHED message. Return False if the watcher cannot accept it now."""
 
     def unwatched(self, group: int, request: int, refusal: Refusal) -> None:
-        """The watch was refused."""
+        """Notify the watcher that its watch was rejected."""
 
 
 Seat = tuple[Watcher, int]
-"""(watcher, its request id)."""
+"""One subscription to a shared watch: the watcher and its request id."""
 
 
 @dataclass(eq=False, slots=True)
@@ -52,12 +52,14 @@ class _Watch:
     prefix: bool
     request: int
     node: int = 0
-    """The leader that was asked for it; 0 while none is known."""
-    stands: bool = False
+    """The leader to which the watch request was sent, or 0 while no leader is known."""
+    active: bool = False
     seats: dict[Seat, None] = field(default_factory=dict)
 
 
 class Watches:
+    """Registers shared watches with the group leaders, and forwards their notifications to the watchers."""
+
     def __init__(self, send: Send, told: Told, later: Later) -> None:
         self._send = send
         self._told = told
@@ -67,20 +69,20 @@ class Watches:
         self._by_request: dict[int, _Watch] = {}
         self._by_seat: dict[Seat, _Watch] = {}
         self._requests_of: dict[Watcher, set[int]] = {}
-        """By watcher, so that one that leaves is removed without a look at all watches."""
+        """The request ids of each watcher, so that a disconnected watcher is removed without scanning all watches."""
         self._leaders: dict[int, int] = {}
         self._lapsed: dict[Seat, None] = {}
-        """Watchers that could not take a message."""
+        """The subscriptions whose watchers could not accept a message."""
         self._of_tenant: Counter[int] = Counter()
         self._next_request = 0
 
     # Callers.
 
     def begin(self, watcher: Watcher, group: int, request: int, tenant: int, asked: WatchRequest) -> None:
-        """Raises :class:`Overloaded` when the tenant has too many watches."""
+        """Start a watch for a watcher. Raise :class:`Overloaded` if the tenant has too many watches."""
         self.end(watcher, request)
         if self._of_tenant[tenant] >= WATCHES_PER_TENANT_MAX:
-            text = f"a tenant has at most {WATCHES_PER_TENANT_MAX} watches at a router: watch a prefix instead"
+            text = f"a tenant may have at most {WATCHES_PER_TENANT_MAX} watches per router: watch a prefix instead"
             raise Overloaded(text, CROWDED_RETRY_MS)
         key = (group, tenant, asked.name, asked.prefix)
         watch = self._watches.get(key)
@@ -94,11 +96,11 @@ class Watches:
         self._by_seat[seat] = watch
         self._requests_of.setdefault(watcher, set()).add(request)
         self._of_tenant[tenant] += 1
-        if watch.stands:
+        if watch.active:
             self._tell(watch, seat, FRESH)
 
     def end(self, watcher: Watcher, request: int) -> None:
-        """Does nothing when there is no such watch."""
+        """End a watcher's watch, if it exists."""
         watch = self._by_seat.pop((watcher, request), None)
         if watch is None:
             return
@@ -129,7 +131,7 @@ class Watches:
         lapsed, self._lapsed = self._lapsed, {}
         for seat in lapsed:
             watch = self._by_seat[seat]
-            if watch.stands:
+            if watch.active:
                 self._tell(watch, seat, FRESH)
 
     def _tell(self, watch: _Watch, seat: Seat, body: bytes) -> None:
@@ -142,7 +144,7 @@ class Watches:
     # Leaders.
 
     def led(self, group: int, node: int) -> None:
-        """``node`` leads the group now; 0 when no leader is known."""
+        """Move the watches of a group to its new leader. ``node`` is 0 if no leader is known."""
         self._leaders[group] = node
         for watch in self._watches.values():
             if watch.group == group:
@@ -154,11 +156,11 @@ class Watches:
                 self.led(group, 0)
 
     def _place(self, watch: _Watch) -> None:
-        """Ask the leader for it. The first answer says that it is in place."""
+        """Register the watch with the group's leader. The leader's first response confirms the registration."""
         node = self._leaders.get(watch.group, 0)
         if watch.node not in (0, node):
             self._ask(watch, watch.node, on=False)
-        watch.stands = False
+        watch.active = False
         watch.node = node if node and self._ask(watch, node, on=True) else 0
 
     def _ask(self, watch: _Watch, node: int, *, on: bool) -> bool:
@@ -166,25 +168,25 @@ class Watches:
         return self._send(node, watch.group, watch.request, body)
 
     def heard(self, node: int, request: int, body: bytes) -> None:
-        """A WATCHED came. Raises one of ``UNREADABLE``."""
+        """Forward a WATCHED message from a node to the watchers. Raise one of ``UNREADABLE`` if it is malformed."""
         watch = self._by_request.get(request)
         if watch is None or watch.node != node:
             return
-        said = decode_watched(body)
-        if said.refusal is not None:
-            self._refused(watch, said.refusal)
+        update = decode_watched(body)
+        if update.refusal is not None:
+            self._refused(watch, update.refusal)
             return
-        watch.stands = watch.stands or said.fresh
-        if watch.stands:
+        watch.active = watch.active or update.fresh
+        if watch.active:
             for seat in list(watch.seats):
                 self._tell(watch, seat, body)
-            if not said.fresh:
+            if not update.fresh:
                 self._told(watch.tenant, len(watch.seats))
 
     def _refused(self, watch: _Watch, refusal: Refusal) -> None:
-        watch.node, watch.stands = 0, False
+        watch.node, watch.active = 0, False
         if refusal.code == Code.NOT_LEADER:
-            return  # The next leader is asked as soon as it is known.
+            return  # The watch is registered with the next leader as soon as that leader is known.
         for seat in list(watch.seats):
             self.end(*seat)
             seat[0].unwatched(watch.group, seat[1], refusal)

@@ -1,1 +1,2 @@
-"""Traces of sampled requests (``docs/operations/tracing.md``): ``tracer`` records them, ``recent`` keeps the latest."""
+"""Tracing of sampled requests (``docs/operations/tracing.md``). ``tracer`` records traces and ``recent`` stores
+them."""

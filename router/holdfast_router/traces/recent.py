@@ -1,4 +1,4 @@
-"""The latest traced requests of each tenant, in the router's memory."""
+"""An in-memory store of each tenant's most recent traces."""
 
 from __future__ import annotations
 
@@ -11,29 +11,32 @@ import msgspec
 from holdfast.servers.telemetry.tracing import Span
 
 KEPT_PER_TENANT_MAX: Final = 100
-"""Of requests that waited for a lock or failed, and as many of the others, which are far more frequent."""
+"""The number of traces stored per tenant for requests that waited for a lock or failed.
+
+The same number is stored separately for all other requests, which are far more frequent.
+"""
 KEPT_MAX: Final = 4_000
-"""Of all tenants. Beyond, the one with the most loses its oldest."""
+"""The limit on stored traces across all tenants. Above it, the longest queue loses its oldest trace."""
 
 _Key = tuple[int, bool]
-"""A tenant, and whether the requests waited or failed."""
+"""The key of a queue of traces: the tenant, and whether the requests waited or failed."""
 
 
 class Trace(msgspec.Struct, eq=False):
-    """One traced request. Several may have the same trace id: the caller's trace may be larger."""
+    """One traced request. Several requests have the same trace id if they are part of the same trace of the caller."""
 
     tenant: int
     front: str
-    """``sdk``, ``http`` or ``grpc``."""
+    """The interface through which the request arrived: ``sdk``, ``http`` or ``grpc``."""
     root: Span
-    """The router's span of the whole request."""
+    """The router's span that covers the whole request."""
     spans: list[Span]
-    """All, each after its parent. ``end_ns`` is 0 while one is open."""
+    """All spans of the request, each after its parent. A span's ``end_ns`` is 0 while it is open."""
     request_id: str = ""
     lock: str = ""
     outcome: str = "waiting"
     contended: bool = False
-    """Whether it stood in the queue of a lock."""
+    """Whether the request waited in the queue of a lock."""
     kept: bool = False
 
     @property
@@ -42,16 +45,16 @@ class Trace(msgspec.Struct, eq=False):
 
 
 class RecentTraces:
-    """Callers choose trace ids and request ids, so those mean something only together with the tenant."""
+    """The most recent traces, by tenant. Callers choose trace and request ids, so ids are unique only per tenant."""
 
     def __init__(self) -> None:
         self._queues: dict[_Key, deque[Trace]] = {}
         self._by_length: list[OrderedDict[_Key, None]] = [OrderedDict() for _ in range(KEPT_PER_TENANT_MAX + 1)]
-        """Finds the longest queue without a look at thousands of tenants."""
+        """The queue keys by queue length, for finding the longest queue without scanning thousands of tenants."""
         self._count = 0
 
     def add(self, trace: Trace) -> None:
-        """Once; it may still change afterwards."""
+        """Store a trace unless it was stored before. The trace may still be modified afterwards."""
         if trace.kept:
             return
         trace.kept = True
@@ -78,16 +81,16 @@ class RecentTraces:
             self._count += len(queue)
 
     def latest(self, tenant: int | None) -> list[Trace]:
-        """Newest first. None stands for all tenants."""
+        """Return the tenant's traces, newest first. If ``tenant`` is None, return the traces of all tenants."""
         found = [trace for key, queue in self._queues.items() if tenant in (None, key[0]) for trace in queue]
         return sorted(found, key=lambda trace: -trace.root.start_ns)
 
     def find(self, tenant: int | None, wanted: str) -> list[Trace]:
-        """Likewise, those with this trace id or request id."""
+        """Return the traces from :meth:`latest` whose trace id or request id is ``wanted``."""
         return [each for each in self.latest(tenant) if wanted and wanted in (each.trace_id, each.request_id)]
 
     def forget(self, tenants: Iterable[int]) -> None:
-        """These tenants were deleted."""
+        """Drop the traces of deleted tenants."""
         for tenant in tenants:
             for notable in (False, True):
                 self._take((tenant, notable))

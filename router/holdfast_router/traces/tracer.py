@@ -1,7 +1,7 @@
-"""Decides which requests are traced, and makes their spans.
+"""Decides which requests are traced, and creates their spans.
 
-On its way a traced batch only collects timestamps. Its spans are made when it has been answered, those of the leader
-included: the leader reports durations, so its clock need not agree with the router's.
+While a traced batch is in flight, it only collects timestamps. Its spans, including the leader's, are created when the
+response arrives. The leader reports durations, so its clock does not have to agree with the router's.
 """
 
 from __future__ import annotations
@@ -45,26 +45,33 @@ from .recent import RecentTraces, Trace
 
 WAITING_PER_TENANT_MAX: Final = 256
 WAITING_MAX: Final = 8_192
-"""Traced acquires that are followed while they wait for a lock. The spans of further ones end when they are queued."""
+"""The limits on traced acquires that are tracked while they wait for a lock, per tenant and in total.
+
+The spans of further acquires end as soon as the acquires are queued.
+"""
 WAIT_S_MAX: Final = 600.0
-"""How long one is followed."""
+"""The maximum time for which a waiting acquire is tracked."""
 SWEEP_S: Final = 1.0
 ERROR_CHARS_MAX: Final = 512
-"""A refusal may quote a name of any length."""
+"""The maximum length of a span's error message, which may quote a lock name of any length."""
 
-_ASKED_FOR: Final = bytes(
+_SAMPLED_KINDS: Final = bytes(
     [Kind.ACQUIRE, Kind.CLAIM, Kind.FORCE, Kind.RELEASE, Kind.RENEW, Kind.GET, Kind.CHECK, Kind.LIST]
 )
-"""What the router samples by itself, the most telling first. SDKs send the rest without being asked to."""
+"""The operation kinds that the router samples on its own, most informative first.
+
+The other kinds are omitted because SDKs send them in the background.
+"""
 _KINDS: Final = {int(kind): kind.name.lower() for kind in Kind}
 _STATUSES: Final = {int(status): status.name.lower() for status in Status}
 _CODES: Final = {int(code): code.name.lower() for code in Code}
 
 Ticket = tuple[int, int, int]
-"""Group, client and sequence number of an acquire that waits."""
+"""The group, client number and sequence number of a waiting acquire."""
 
 TRACEPARENT: Final[ContextVar[str]] = ContextVar("traceparent", default="")
-"""Of the traced request over HTTP or gRPC that this task serves, for the operations that follow from it."""
+"""The traceparent of the HTTP or gRPC request that the current task serves. It is the parent of the task's
+operations."""
 
 log = logging.getLogger("holdfast.router")
 
@@ -84,7 +91,7 @@ class _Waiter(msgspec.Struct):
 
 
 class BatchTrace:
-    """The traced operations of a batch, and when it passed where."""
+    """The traced operations of a batch, and the times at which the batch passed each stage."""
 
     def __init__(self, group: int, operations: list[_Operation]) -> None:
         self.group = group
@@ -103,8 +110,14 @@ class BatchTrace:
 
 
 class Tracer:
-    """``ratio``: of requests without a context. ``rate``: traces a second of one tenant. ``export`` gets finished
-    spans. ``tenant_id`` names a tenant by its number."""
+    """Samples requests, records their spans, and measures the latency of all batches.
+
+    Args:
+        ratio: The fraction of requests without a trace context that are traced.
+        rate: The maximum number of traces per second and tenant.
+        export: Receives the finished spans.
+        tenant_id: Returns the id of the tenant with the given number.
+    """
 
     def __init__(
         self,
@@ -116,16 +129,16 @@ class Tracer:
         self.ratio = ratio if rate else 0.0
         self.recent = RecentTraces()
         self.durations: defaultdict[int, Durations] = defaultdict(Durations)
-        """Of all batches, by tenant. Traced ones are the exemplars."""
+        """The latency histogram of all batches, by tenant. Traced batches provide the exemplars."""
         self.counts = Counter(recorded=0, over_rate=0)
         self.waiting: dict[int, dict[Ticket, _Waiter]] = {}
-        """By tenant; none is empty."""
-        # Two, so that the router's own samples leave no holes in the traces of callers.
+        """The tracked waiting acquires, by tenant and ticket. Tenants without any have no entry."""
+        # The budgets are separate so that the router's own samples cannot cause gaps in the callers' traces.
         self._asked, self._sampled = TraceBudget(rate), TraceBudget(rate)
         self._export = export
         self._tenant_id = tenant_id
         self._requests: dict[int, tuple[Trace, int]] = {}
-        """Of HTTP and gRPC, in flight, by span id; with the number of its operations so far."""
+        """The traced HTTP and gRPC requests in flight, by span id, each with its number of operations so far."""
         self._sweeper: asyncio.TimerHandle | None = None
 
     def _admits(self, budget: TraceBudget, tenant: int) -> bool:
@@ -148,7 +161,7 @@ class Tracer:
         if span is trace.root:
             trace.outcome = outcome
             for hop in trace.spans[: trace.spans.index(span)]:
-                hop.end_ns = span.end_ns  # or a little later, which nobody tells the router
+                hop.end_ns = span.end_ns  # The hop may end slightly later, but the router cannot know that.
             self.recent.add(trace)
         if self._export is not None:
             self._export([span])
@@ -156,7 +169,10 @@ class Tracer:
     # Requests over HTTP and gRPC.
 
     def begin_request(self, tenant: int, front: str, traceparent: str, tracestate: str) -> Trace | None:
-        """None if it is not traced. Else name its root, and call :meth:`end_request` in the same task."""
+        """Start the trace of an HTTP or gRPC request, or return None if the request is not traced.
+
+        The caller must set the name of the root span, and call :meth:`end_request` from the same task.
+        """
         parent = parse_traceparent(traceparent.strip()) if traceparent else None
         if parent is not None and parent[2] and self._admits(self._asked, tenant):
             trace = self._begin(tenant, front, parent[0], parent[1], tracestate)
@@ -178,8 +194,11 @@ class Tracer:
     # Batches.
 
     def begin_batch(self, group: int, batch: PendingBatch, contexts: bytes, *, own: bool) -> BatchTrace | None:
-        """Of a batch that is not checked yet. Without ``contexts`` the router has sampled it. ``own``: the router sends
-        it for callers of HTTP and gRPC."""
+        """Start tracing a batch that has not been validated yet, or return None if none of its operations is traced.
+
+        If ``contexts`` is empty, the router has sampled the batch itself. ``own`` is true if the router sends the batch
+        on behalf of HTTP or gRPC callers.
+        """
         try:
             operations = self._named(batch.tenant, contexts, own) if contexts else self._picked(batch)
             if not operations:
@@ -204,7 +223,7 @@ class Tracer:
 
     def _picked(self, batch: PendingBatch) -> list[_Operation]:
         kinds = decode_kinds(batch.body).kinds
-        for kind in _ASKED_FOR:
+        for kind in _SAMPLED_KINDS:
             if kind in kinds:
                 if not self._admits(self._sampled, batch.tenant):
                     break
@@ -215,7 +234,7 @@ class Tracer:
     def _named(self, tenant: int, contexts: bytes, own: bool) -> list[_Operation]:
         found: list[_Operation] = []
         for traced in decode_traced(contexts)[:TRACED_PER_BATCH_MAX] if len(contexts) <= TRACED_BYTES_MAX else ():
-            # Before anything else: this is all that a caller beyond its rate may cost.
+            # Check the budget first, so that a caller above its trace rate causes no further work.
             if not own and not self._admits(self._asked, tenant):
                 break
             parent = parse_traceparent(traced.traceparent)
@@ -236,7 +255,11 @@ class Tracer:
     def end_batch(
         self, batch: PendingBatch, connection: Connection, result: bytes | Refusal | None, took_s: float = 0.0
     ) -> None:
-        """``result``: its answers, or why it has none. ``took_s``: as it was added to :attr:`durations`, if it was."""
+        """Create the spans of a completed batch.
+
+        ``result`` is the batch's encoded results or its rejection. ``took_s`` is the latency that was added to
+        :attr:`durations`, or 0 if none was added.
+        """
         traced, now_ns = batch.trace, time_ns()
         assert isinstance(traced, BatchTrace)
         if took_s:
@@ -245,7 +268,7 @@ class Tracer:
         statuses = decode_tokens(result).statuses if isinstance(result, bytes) else b""
         for operation in traced.operations:
             trace, span = operation.trace, operation.span
-            spans = _way(batch, traced, operation, now_ns) if traced.sends else []
+            spans = _path_spans(batch, traced, operation, now_ns) if traced.sends else []
             trace.spans += spans
             if self._export is not None:
                 self._export(spans)
@@ -256,7 +279,7 @@ class Tracer:
             elif status != Status.QUEUED or not self._follow(operation, traced.node, connection, now_ns):
                 self._end(trace, span, outcome, outcome if status >= Status.UNREGISTERED else "", now_ns)
 
-    # Acquires that wait.
+    # Waiting acquires.
 
     def _follow(self, operation: _Operation, node: int, connection: Connection, now_ns: int) -> bool:
         trace = operation.trace
@@ -282,7 +305,7 @@ class Tracer:
                 self._end_wait(event.tenant, ticket, outcome)
 
     def on_cancels(self, tenant: int, group: int, batch: OperationBatch) -> None:
-        """No event follows when a client takes an acquire back."""
+        """End the spans of the acquires that a batch cancels. The group sends no event for a cancelled acquire."""
         for kind, seq in zip(batch.kinds, batch.tokens, strict=True):
             if kind == Kind.CANCEL and (group, batch.client, seq) in self.waiting.get(tenant, ()):
                 self._end_wait(tenant, (group, batch.client, seq), "cancelled")
@@ -295,7 +318,7 @@ class Tracer:
             self._end(waiter.operation.trace, span, outcome, "", now_ns)
 
     def _sweep(self) -> None:
-        """Events may be lost, or go through another router."""
+        """Stop tracking acquires that are too old or disconnected. Their events may be lost or go to another router."""
         self._give_up(monotonic())
         self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep) if self.waiting else None
 
@@ -306,7 +329,7 @@ class Tracer:
                     self._end_wait(tenant, ticket, "unknown")
 
     def forget(self, tenants: Iterable[int]) -> None:
-        """These tenants were deleted."""
+        """Drop the histograms and traces of deleted tenants."""
         for tenant in tenants:
             self.durations.pop(tenant, None)
             self.recent.forget([tenant])
@@ -322,7 +345,7 @@ def log_fields(trace: Trace | None) -> dict[str, object]:
 
 
 def log_answer(trace: Trace | None, request: str, status: int | str, fields: dict[str, object]) -> None:
-    """The line that leads from the id of a request to its trace."""
+    """Log a completed request. The log line links the request id to the trace id."""
     extra = {**fields, "request": request, "status": status, **log_fields(trace)}
     log.log(logging.DEBUG if trace is None else logging.INFO, "answered a request", extra=extra)
 
@@ -339,7 +362,7 @@ def _child(parent: Span, name: str, start_ns: int, end_ns: int, node: int = 0) -
 
 
 def _hop_spans(root: Span, hops: tuple[Hop, ...]) -> list[Span]:
-    """What the caller says of itself; nothing of it is trusted."""
+    """Create spans from the hops that the caller reports. The values are untrusted, so they are bounded."""
     spans: list[Span] = []
     for hop in hops[-HOPS_MAX:]:
         start_ns = root.start_ns - 1000 * min(max(hop.age_us, 0), int(WAIT_S_MAX * 1e6))
@@ -349,8 +372,11 @@ def _hop_spans(root: Span, hops: tuple[Hop, ...]) -> list[Span]:
     return spans
 
 
-def _way(batch: PendingBatch, traced: BatchTrace, operation: _Operation, now_ns: int) -> list[Span]:
-    """From the router's queue to the leader and back. Each trace gets these spans, so that it can be read alone."""
+def _path_spans(batch: PendingBatch, traced: BatchTrace, operation: _Operation, now_ns: int) -> list[Span]:
+    """Create the spans for the batch's path from the router's queue to the leader and back.
+
+    Every trace in the batch gets its own copy of these spans, so that each trace is complete.
+    """
     parent, times, node = operation.span, traced.times, traced.node
     queued = _child(parent, "router queue", parent.start_ns, traced.sent_ns)
     sent = _child(parent, "batch", traced.sent_ns, now_ns if times is None else traced.answered_ns)
@@ -361,7 +387,7 @@ def _way(batch: PendingBatch, traced: BatchTrace, operation: _Operation, now_ns:
     }  # fmt: skip
     if times is None:
         return [queued, sent]
-    # As NTP does: the way there is taken to be as long as the way back.
+    # Like NTP, assume that the network delay is the same in both directions.
     arrived_ns = sent.start_ns + max(sent.end_ns - sent.start_ns - 1000 * times.answered_us, 0) // 2
     proposed_ns, committed_ns, applied_ns, answered_ns = (
         min(arrived_ns + 1000 * us, sent.end_ns)
@@ -375,7 +401,7 @@ def _way(batch: PendingBatch, traced: BatchTrace, operation: _Operation, now_ns:
         "holdfast.group": traced.group, "holdfast.raft.term": times.term, "holdfast.raft.index": times.index,
     }  # fmt: skip
     if operation is traced.operations[0]:
-        commit.span_id = traced.commit_id  # The leader's exemplar names it.
+        commit.span_id = traced.commit_id  # The leader's exemplar refers to this span id.
     if batch.kind == Msg.READ:
         return [queued, sent, leader, commit, _child(leader, "read", applied_ns, answered_ns, node)]
     return [queued, sent, leader, commit, _child(leader, "apply", committed_ns, applied_ns, node)]

@@ -180,7 +180,7 @@ async def test_an_id_is_of_one_request(service: Service, one: Client) -> None:
     note = await service.metadata[0].note(ADMIN, "a:1", Note(1, "lock.break", "b"))
     note("done")
     used = next(iter(service.meta.tenancy._answers))
-    with pytest.raises(Conflict, match="use a new one"):
+    with pytest.raises(Conflict, match="use a new id"):
         await broken(router, used)
     assert service.locks.machine.counts()["held"] == 1
 

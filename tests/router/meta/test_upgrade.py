@@ -48,10 +48,10 @@ _OLDER = Refusal(Code.CONFLICT, "router 10.0.0.1 does not know level 3")
     ("refuses", "kind", "why"),
     [
         ({(1, Msg.REQUIRE): _OLDER}, Conflict, "router 10.0.0.1"),
-        ({(1, Msg.REQUIRE): None}, OutcomeUnknown, "node 1 does not answer"),
-        ({(2, Msg.REQUIRE): _OLDER}, OutcomeUnknown, "not finished: router 10.0.0.1"),
-        ({(2, Msg.REQUIRE): None}, OutcomeUnknown, "not finished: node 2 does not answer"),
-        ({(1, Msg.RISE): None}, OutcomeUnknown, "not finished: group 1 has no leader that answers"),
+        ({(1, Msg.REQUIRE): None}, OutcomeUnknown, "node 1 does not respond"),
+        ({(2, Msg.REQUIRE): _OLDER}, OutcomeUnknown, "did not finish: router 10.0.0.1"),
+        ({(2, Msg.REQUIRE): None}, OutcomeUnknown, "did not finish: node 2 does not respond"),
+        ({(1, Msg.RISE): None}, OutcomeUnknown, "did not finish: group 1 has no leader that responds"),
     ],
 )
 async def test_only_an_upgrade_that_changed_nothing_says_so(
