@@ -1,8 +1,8 @@
 # docker build -f infra/docker/Dockerfile -t holdfast .
-# Nodes, routers, the agent and all commands: docker run holdfast COMMAND
+# The image runs nodes, routers, the agent and all other commands: docker run holdfast COMMAND
 
 FROM python:3.11-slim AS build
-# With a compiler, the package compiles its most used modules. It would fall back to pure Python silently, hence "ls".
+# The build compiles the hot modules. It would silently fall back to pure Python, so "ls" checks that it did not.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
@@ -23,7 +23,7 @@ ENV PATH=/opt/holdfast/bin:$PATH
 USER 8420
 WORKDIR /var/lib/holdfast
 EXPOSE 8420 8421 8422
-# Of a router; for a node give --health-cmd with its port.
+# This health check is for a router. For a node, pass --health-cmd with the node's port.
 HEALTHCHECK --interval=5s --timeout=3s \
     CMD ["python", "-c", "import socket; socket.create_connection(('127.0.0.1', 8420), 2)"]
 ENTRYPOINT ["holdfast"]

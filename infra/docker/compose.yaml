@@ -1,4 +1,4 @@
-# Three nodes, two routers that share rates through Redis, and what watches them, on one machine and without TLS:
+# Three nodes, two routers that share rate limits through Redis, and monitoring, on one machine and without TLS:
 #   docker compose -f infra/docker/compose.yaml up --build
 # The API keys are in the volume "keys":
 #   docker compose -f infra/docker/compose.yaml run --rm --entrypoint cat form /keys/api_key
@@ -34,7 +34,7 @@ x-router: &router
   volumes: ["cluster:/cluster:ro"]
 
 services:
-  # Volumes belong to root at first.
+  # New volumes are owned by root.
   volumes:
     image: holdfast
     build:
@@ -83,7 +83,7 @@ services:
   prometheus:
     image: prom/prometheus:v3.5.0
     restart: unless-stopped
-    user: "8420" # whom the file with the operator's key belongs to
+    user: "8420" # the owner of the file with the operator's key
     entrypoint: ["sh", "-c"]
     command:
       - >-

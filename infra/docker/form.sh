@@ -1,5 +1,5 @@
 #!/bin/sh
-# Forms the cluster once: data directories of the nodes, formation.json for routers, and the two API keys in files.
+# Forms the cluster once. Creates the nodes' data directories, formation.json for routers, and files with the two API keys.
 set -eu
 cluster=$1 keys=$2
 shift 2

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes the certificates of the cluster that form.sh formed, or renews them. Servers take them without a restart.
+# Creates or renews the certificates of the cluster that form.sh formed. Servers load them without a restart.
 #   certify.sh DIR [NAMESPACE]
 set -eu
 directory=$1 namespace=${2:-holdfast} tls=$1/tls

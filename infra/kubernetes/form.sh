@@ -1,7 +1,7 @@
 #!/bin/sh
-# Forms the cluster of the StatefulSet, once, after "kubectl apply -k": its data, its certificates and its API keys.
+# Creates the cluster's data, certificates and API keys. Run it once, after "kubectl apply -k".
 #   form.sh DIR [NAMESPACE]
-# Keep DIR in a safe place: certify.sh needs the authority's key in it. It needs kubectl and holdfast.
+# Keep DIR in a safe place, because certify.sh needs the CA key in it. This script requires kubectl and holdfast.
 set -eu
 directory=$1 namespace=${2:-holdfast}
 nodes=""

@@ -1,6 +1,6 @@
-"""Writes the Grafana dashboards: ``python infra/monitoring/dashboards.py [DIRECTORY]``.
+"""Generates the Grafana dashboards: ``python infra/monitoring/dashboards.py [DIRECTORY]``.
 
-Change them here, not in the JSON files. The queries need the recording rules in ``rules.yaml``.
+Edit this script instead of the JSON files. The queries depend on the recording rules in ``rules.yaml``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 Json = dict[str, Any]
 Row = str | list[Json]
-"""A heading, or panels side by side."""
+"""A dashboard row: either a heading or a list of panels that are shown side by side."""
 
 GRID_WIDTH = 24
 HEIGHTS = {"stat": 4, "text": 5}
@@ -29,7 +29,7 @@ SERVERS = '{job=~"holdfast-(node|router)"}'
 
 
 def in_namespace(query: str) -> str:
-    """Limits every metric to the chosen cluster. Where there are no namespaces, the empty choice matches."""
+    """Restrict every metric in a query to the selected cluster. Without namespaces, the empty selection matches."""
     return METRIC.sub(lambda found: f'{found[1]}{{namespace=~"$namespace"{"," + found[2] if found[2] else ""}}}', query)
 
 
@@ -45,7 +45,7 @@ def quantile(part: float, histogram: str, by: str, matchers: str = "") -> str:
 
 
 def panel(kind: str, title: str, description: str, queries: dict[str, str], field: Json, options: Json) -> Json:
-    """``queries``: by legend."""
+    """Return the JSON of a panel. ``queries`` maps each legend to its query."""
     over_time = kind == "timeseries"
     targets = [
         {
@@ -113,7 +113,7 @@ def latency(title: str, description: str, histogram: str, by: str, matchers: str
 
 
 def table(title: str, description: str, query: str) -> Json:
-    """Of the labels alone."""
+    """Return a table panel that shows only the labels of the query's results."""
     made = panel("table", title, description, {"": query}, {}, {"showHeader": True})
     made["targets"][0]["format"] = "table"
     made["transformations"] = [{"id": "organize", "options": {"excludeByName": {"Time": True, "Value": True}}}]
@@ -134,44 +134,50 @@ SERVICE_ROWS: list[Row] = [
     [
         stat(
             "Alerts",
-            "Warnings and critical alerts that fire now.",
+            "Warnings and critical alerts that are currently firing.",
             'count(ALERTS{alertname=~"Holdfast.+",alertstate="firing",severity!="info"}) or vector(0)',
             color=NONE_IS_GOOD,
         ),
         stat(
             "Groups without a leader",
-            "They grant nothing.",
+            "A group without a leader cannot grant locks.",
             "sum(1 - max by (group) (holdfast_group_led))",
             color=NONE_IS_GOOD,
         ),
         stat(
             "Servers down",
-            "Nodes and routers that do not answer Prometheus.",
+            "Nodes and routers that Prometheus cannot scrape.",
             f"sum(1 - up{SERVERS})",
             color=NONE_IS_GOOD,
         ),
-        stat("Operations", "Admitted by all routers.", rate(ADMITTED, "namespace"), "ops"),
+        stat("Operations", "Operations admitted per second by all routers.", rate(ADMITTED, "namespace"), "ops"),
         stat(
             "Request p99",
-            "From arrival at a router to the answer.",
+            "Time from a request's arrival at a router to its response.",
             quantile(0.99, "holdfast_tenant_request_seconds", "namespace"),
             "s",
         ),
-        stat("Locks held", "Of all tenants.", "sum(max by (group) (holdfast_group_held))"),
+        stat("Locks held", "Locks currently held by all tenants.", "sum(max by (group) (holdfast_group_held))"),
     ],
     "Traffic",
     [
-        chart("Busiest tenants", "Admitted operations.", f"topk(10, {rate(ADMITTED, 'tenant')})", "{{tenant}}", "ops"),
+        chart(
+            "Busiest tenants",
+            "Operations admitted per second.",
+            f"topk(10, {rate(ADMITTED, 'tenant')})",
+            "{{tenant}}",
+            "ops",
+        ),
         chart(
             "Throttled tenants",
-            "Operations refused by a quota or for load. Empty is good.",
+            "Operations rejected by a quota or because of overload. Normally empty.",
             "topk(10, tenant_reason:holdfast_refusals:rate2m > 0)",
             "{{tenant}}: {{reason}}",
             "ops",
         ),
         bars(
             "Fullest quotas",
-            "Used now, of what the tenant may have.",
+            "Current usage as a percentage of the tenant's quota.",
             "topk(6, tenant_quota:holdfast_used:ratio)",
             "{{tenant}}: {{quota}}",
             "percentunit",
@@ -182,21 +188,21 @@ SERVICE_ROWS: list[Row] = [
     [
         chart(
             "Disk sync p99",
-            "Every grant waits for the disks of a majority.",
+            "Every grant waits until a majority of replicas have synced it to disk.",
             "instance:holdfast_sync_seconds:p99_2m",
             "{{instance}}",
             "s",
         ),
         chart(
             "Event loop delay p99",
-            "How late a process does what is due.",
+            "How late a server's event loop runs its scheduled callbacks.",
             "topk(10, instance:holdfast_event_loop_late_seconds:p99_2m)",
             "{{instance}}",
             "s",
         ),
         chart(
             "Clock offset",
-            "A node's clock less that of most nodes.",
+            "How far a node's clock is ahead of the clocks of most nodes.",
             "holdfast_clock_ahead_seconds",
             "{{instance}}",
             "s",
@@ -205,15 +211,21 @@ SERVICE_ROWS: list[Row] = [
     [
         chart(
             "CPU",
-            "A server uses one core at most.",
+            "CPU usage of each server. A server can use at most one core.",
             rate(f"process_cpu_seconds_total{SERVERS}", "instance"),
             "{{instance}}",
             "percentunit",
         ),
-        chart("Memory", "Resident.", f"process_resident_memory_bytes{SERVERS}", "{{instance}}", "bytes"),
+        chart(
+            "Memory",
+            "Resident memory of each server.",
+            f"process_resident_memory_bytes{SERVERS}",
+            "{{instance}}",
+            "bytes",
+        ),
         bars(
             "Certificates: days left",
-            "Of the first to end on each server. Empty without TLS.",
+            "Days until the first certificate on each server expires. Empty if TLS is not used.",
             "bottomk(6, floor((min by (instance) (holdfast_certificate_expiry_timestamp_seconds) - time()) / 86400))",
             "{{instance}}",
             "none",
@@ -224,19 +236,19 @@ SERVICE_ROWS: list[Row] = [
     [
         chart(
             "Grants by agents",
-            "Local ones never reach the service.",
+            "Locks granted by agents. Local grants need no request to the service.",
             rate("holdfast_agent_grants_total", "source"),
             "{{source}}",
             "ops",
         ),
         lines(
             "Locks at agents",
-            "Idle ones are kept for the next process.",
+            "Locks that agents hold. An agent keeps idle locks for the next process that needs them.",
             {"held": "sum(holdfast_agent_locks_held)", "idle": "sum(holdfast_agent_locks_idle)"},
         ),
         chart(
             "Agents without a router",
-            "Their locks run out.",
+            "Agents that cannot reach any router. Their locks will expire.",
             "sum(1 - min by (instance) (holdfast_agent_upstream_connected))",
             "agents",
         ),
@@ -248,18 +260,18 @@ def used(quota: str) -> str:
     return f'max by (tenant) (holdfast_tenant_used{{tenant=~"$tenant",quota="{quota}"}})'
 
 
-WAIT = latency("Wait", "From an acquire to its grant.", "holdfast_tenant_wait_seconds", "tenant", TENANT)
-HOLD = latency("Hold", "From a grant to its end.", "holdfast_tenant_hold_seconds", "tenant", TENANT)
+WAIT = latency("Wait", "Time from an acquire to its grant.", "holdfast_tenant_wait_seconds", "tenant", TENANT)
+HOLD = latency("Hold", "Time for which locks are held.", "holdfast_tenant_hold_seconds", "tenant", TENANT)
 HANDOVER = latency(
-    "Hand-over", "From a release to the next waiter's grant.", "holdfast_tenant_handover_seconds", "tenant", TENANT
+    "Hand-over", "Time from a release to the next waiter's grant.", "holdfast_tenant_handover_seconds", "tenant", TENANT
 )
-ESTIMATE = "In the chosen time range, estimated from samples. Bill by `holdfast usage`."
+ESTIMATE = "Total for the selected time range, estimated from samples. Use `holdfast usage` for billing."
 
 TENANT_ROWS: list[Row] = [
     [
-        stat("Locks held", "Now.", f"sum({used('held')})"),
-        stat("Waiters", "Acquires that wait now.", f"sum({used('waiters')})"),
-        stat("Sessions", "One counts in each group that it uses.", f"sum({used('sessions')})"),
+        stat("Locks held", "Locks that the tenant currently holds.", f"sum({used('held')})"),
+        stat("Waiters", "Acquires that are currently waiting.", f"sum({used('waiters')})"),
+        stat("Sessions", "A session counts once in each group that it uses.", f"sum({used('sessions')})"),
         stat("Lock-hours", ESTIMATE, f"sum(increase(holdfast_tenant_lock_seconds_total{TENANT}[$__range])) / 3600"),
         stat("Grants", ESTIMATE, f"round(sum(increase(holdfast_tenant_grants_total{TENANT}[$__range])))"),
         stat("Writes", ESTIMATE, f"round(sum(increase(holdfast_tenant_writes_total{TENANT}[$__range])))"),
@@ -268,7 +280,7 @@ TENANT_ROWS: list[Row] = [
     [
         bars(
             "Quota used",
-            "Now, of what the tenant may have.",
+            "Current usage as a percentage of the tenant's quota.",
             f"tenant_quota:holdfast_used:ratio{TENANT}",
             "{{tenant}}: {{quota}}",
             "percentunit",
@@ -276,14 +288,14 @@ TENANT_ROWS: list[Row] = [
         ),
         chart(
             "Operations",
-            "Admitted or refused by routers.",
+            "Operations that routers admitted or rejected.",
             rate(f"holdfast_admission_operations_total{TENANT}", "outcome"),
             "{{outcome}}",
             "ops",
         ),
         chart(
             "Refusals",
-            "By a quota or for load. Empty is good.",
+            "Operations rejected by a quota or because of overload. Normally empty.",
             f"tenant_reason:holdfast_refusals:rate2m{TENANT} > 0",
             "{{tenant}}: {{reason}}",
             "ops",
@@ -293,7 +305,7 @@ TENANT_ROWS: list[Row] = [
     [
         latency(
             "Request",
-            "From arrival at a router to the answer. Dots lead to traces.",
+            "Time from a request's arrival at a router to its response. The dots link to traces.",
             "holdfast_tenant_request_seconds",
             "tenant",
             TENANT,
@@ -305,7 +317,7 @@ TENANT_ROWS: list[Row] = [
     [
         chart(
             "Operations by key",
-            "`holdfast key list` shows the last use and its addresses.",
+            "`holdfast key list` shows when and from which addresses each key was last used.",
             rate(f"holdfast_key_operations_total{TENANT}", "key, kind") + " > 0",
             "{{key}}: {{kind}}",
             "ops",
@@ -318,25 +330,25 @@ GROUP_ROWS: list[Row] = [
     [
         stat(
             "Groups without a leader",
-            "They grant nothing.",
+            "A group without a leader cannot grant locks.",
             f"sum(1 - max by (group) (holdfast_group_led{GROUP}))",
             color=NONE_IS_GOOD,
         ),
         stat(
             "Failures to spare",
-            "Replicas that the weakest group may still lose.",
+            "How many more replicas the weakest group can lose and still have a majority.",
             f"min(group:holdfast_spare_replicas:max{GROUP})",
             color=colors("red", orange=0, green=1),
         ),
         stat(
             "Replicas behind",
-            "By more than a minute.",
+            "Replicas that are more than a minute behind their group.",
             f"sum(replica:holdfast_lag_entries:offset1m{GROUP} > bool 0)",
             color=NONE_IS_GOOD,
         ),
         stat(
             "Groups that disagree",
-            "Their replicas have different digests at the same index.",
+            "Groups whose replicas have different digests at the same index.",
             f"sum(max_over_time(group:holdfast_digests_differ:bool{GROUP}[5m]))",
             color=NONE_IS_GOOD,
         ),
@@ -348,7 +360,7 @@ GROUP_ROWS: list[Row] = [
         ),
         chart(
             "Leader changes",
-            "In the ten minutes before.",
+            "Leader changes in the preceding ten minutes.",
             f"round(max by (group) (increase(holdfast_group_leader_changes_total{GROUP}[10m])))",
             OF_GROUP,
         ),
@@ -356,24 +368,32 @@ GROUP_ROWS: list[Row] = [
     [
         chart(
             "Replica lag",
-            "Entries that were committed a minute before and are not applied.",
+            "Entries that were committed a minute earlier and have not been applied yet.",
             f"replica:holdfast_lag_entries:offset1m{GROUP}",
             OF_GROUP + " on {{instance}}",
         ),
         chart(
             "Members away",
-            "Members that each node is not connected with.",
+            "The number of group members to which each node has no connection.",
             f"max by (instance) (holdfast_group_members_away{GROUP})",
             "{{instance}}",
         ),
     ],
     "Log",
     [
-        latency("Commit", "Until a majority has an entry on disk.", "holdfast_group_commit_seconds", "group", GROUP),
-        latency("Apply", "Of one entry, or several in a row.", "holdfast_group_apply_seconds", "group", GROUP),
+        latency(
+            "Commit", "Time until a majority has a log entry on disk.", "holdfast_group_commit_seconds", "group", GROUP
+        ),
+        latency(
+            "Apply",
+            "Time to apply one log entry, or several consecutive entries.",
+            "holdfast_group_apply_seconds",
+            "group",
+            GROUP,
+        ),
         chart(
             "Entries",
-            "Committed per second. One carries many operations.",
+            "Log entries committed per second. One entry can contain many operations.",
             rate(f"holdfast_group_commit_seconds_count{GROUP}", "group"),
             OF_GROUP,
         ),
@@ -382,14 +402,14 @@ GROUP_ROWS: list[Row] = [
     [
         chart(
             "Queued at routers",
-            "Operations that wait to be sent. They pile up when a group is overloaded.",
+            "Operations waiting to be sent to a group. The number grows when a group is overloaded.",
             f"sum by (group) (holdfast_group_waiting{GROUP})",
             OF_GROUP,
         ),
-        chart("Locks held", "Of all tenants.", f"max by (group) (holdfast_group_held{GROUP})", OF_GROUP),
+        chart("Locks held", "Locks held by all tenants.", f"max by (group) (holdfast_group_held{GROUP})", OF_GROUP),
         chart(
             "Log in memory",
-            "Snapshots shorten it.",
+            "The size of each group's log in memory. Snapshots reduce it.",
             f"max by (group) (holdfast_group_log_bytes{GROUP})",
             OF_GROUP,
             "bytes",
@@ -399,16 +419,18 @@ GROUP_ROWS: list[Row] = [
 
 CONTENTION_ROWS: list[Row] = [
     [
-        chart("Waiters by tenant", "Acquires that wait.", f"topk(10, {used('waiters')})", "{{tenant}}"),
+        chart(
+            "Waiters by tenant", "Acquires that are waiting for a lock.", f"topk(10, {used('waiters')})", "{{tenant}}"
+        ),
         chart(
             "Waiters by group",
-            "Of all tenants. One high line suggests one hot name.",
+            "Waiting acquires of all tenants. A single high line suggests a single hot lock.",
             "max by (group) (holdfast_group_waiters)",
             OF_GROUP,
         ),
         chart(
             "Contended grants",
-            "The part of grants that went to a waiter.",
+            "The percentage of grants that went to a waiter.",
             f"{rate(f'holdfast_tenant_handover_seconds_count{TENANT}', 'tenant')} / "
             f"{rate(f'holdfast_tenant_grants_total{TENANT}', 'tenant')}",
             "{{tenant}}",
@@ -426,7 +448,7 @@ CONTENTION_ROWS: list[Row] = [
         ),
         chart(
             "Recalls from agents",
-            "Of all tenants: another machine wanted a lock that an agent kept.",
+            "How often another machine requested a lock that an agent was holding, across all tenants.",
             f"topk(10, {rate('holdfast_agent_recalls_total', 'instance')})",
             "{{instance}}",
             "ops",
@@ -435,9 +457,9 @@ CONTENTION_ROWS: list[Row] = [
     [
         text(
             "Which names?",
-            "Lock names are never labels. Open the console, or run:\n\n"
+            "Metrics never contain lock names. To find them, open the console, or run:\n\n"
             "- `holdfast top` for the contended names and their holders\n"
-            "- `holdfast locks history NAME` for the last holders of one",
+            "- `holdfast locks history NAME` for the recent holders of a lock",
         ),
     ],
 ]

@@ -11,5 +11,5 @@ configMapGenerator:
       - dashboards/holdfast-group.json
       - dashboards/holdfast-contention.json
     options:
-      disableNameSuffixHash: true # or each change would leave a second copy for Grafana to find
+      disableNameSuffixHash: true # otherwise Grafana would find a duplicate after each change
       labels: {grafana_dashboard: "1"}

@@ -1,19 +1,19 @@
-# Recording and alert rules, as the Prometheus operator takes them. A plain Prometheus takes what is under "spec":
+# Recording and alert rules in the Prometheus operator's format. For plain Prometheus, extract the part under "spec":
 #   sed '1,/^spec:/d' rules.yaml > holdfast.rules
-# Scrape every 30 s or more often. The label "namespace", where there is one, keeps several clusters apart.
+# Scrape at least every 30 s. The "namespace" label, if present, separates multiple clusters.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: holdfast
 spec:
-  # One group, so that alerts see what was recorded in the same round.
+  # All rules are in one group, so that alerts see the values recorded in the same evaluation.
   groups:
     - name: holdfast
       rules:
         - record: group:holdfast_committed_index:max
           expr: max by (namespace, group) (holdfast_group_committed_index)
         # Entries that were committed a minute ago and are not applied yet. Nodes are scraped at different moments,
-        # so their latest indexes differ even when all is well.
+        # so their latest indexes differ even in a healthy group.
         - record: replica:holdfast_lag_entries:offset1m
           expr: |
             clamp_min(
@@ -37,7 +37,7 @@ spec:
           expr: histogram_quantile(0.99, rate(holdfast_event_loop_late_seconds_bucket[2m]))
         - record: tenant_outcome:holdfast_admission_operations:rate2m
           expr: sum by (namespace, tenant, outcome) (rate(holdfast_admission_operations_total[2m]))
-        # Routers refuse by rate, operations in flight and load. Nodes refuse by totals.
+        # Routers reject operations for rate, operations in flight and overload. Nodes enforce the quotas on totals.
         - record: tenant_reason:holdfast_refusals:rate2m
           expr: |
             sum by (namespace, tenant, reason) (
@@ -57,7 +57,7 @@ spec:
           for: 30s
           labels: {severity: critical}
           annotations:
-            summary: Most replicas of group {{ $labels.group }} are down or cut off.
+            summary: Most replicas of group {{ $labels.group }} are down or unreachable.
             runbook: docs/operations/runbooks.md#holdfastnoquorum
 
         - alert: HoldfastNoLeader
@@ -67,14 +67,14 @@ spec:
           for: 30s
           labels: {severity: critical}
           annotations:
-            summary: Group {{ $labels.group }} has no leader that serves.
+            summary: Group {{ $labels.group }} has no leader that serves requests.
             runbook: docs/operations/runbooks.md#holdfastnoleader
 
         - alert: HoldfastLeaderLost
           expr: max by (namespace, group) (increase(holdfast_group_leader_changes_total[5m])) > 0
           labels: {severity: info}
           annotations:
-            summary: Group {{ $labels.group }} lost its leader and elected one.
+            summary: Group {{ $labels.group }} lost its leader and elected a new one.
             runbook: docs/operations/runbooks.md#holdfastleaderlost
 
         - alert: HoldfastFrequentElections
@@ -89,7 +89,7 @@ spec:
           for: 2m
           labels: {severity: warning}
           annotations:
-            summary: A replica of group {{ $labels.group }} is down or cut off.
+            summary: A replica of group {{ $labels.group }} is down or unreachable.
             runbook: docs/operations/runbooks.md#holdfastredundancylost
 
         - alert: HoldfastReplicaStuck
@@ -97,7 +97,7 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: Node {{ $labels.instance }} applies nothing in group {{ $labels.group }}.
+            summary: Node {{ $labels.instance }} has stopped applying log entries in group {{ $labels.group }}.
             runbook: docs/operations/runbooks.md#holdfastreplicastuck
 
         - alert: HoldfastReplicaLagging
@@ -135,7 +135,7 @@ spec:
           for: 30s
           labels: {severity: critical}
           annotations:
-            summary: Router {{ $labels.instance }} does not hear the meta group and admits no new locks.
+            summary: Router {{ $labels.instance }} has lost contact with the meta group and rejects new acquires.
             runbook: docs/operations/runbooks.md#holdfastrouternotadmitting
 
         - alert: HoldfastAgentDisconnected
@@ -143,7 +143,7 @@ spec:
           for: 2m
           labels: {severity: warning}
           annotations:
-            summary: Agent {{ $labels.instance }} reaches no router.
+            summary: Agent {{ $labels.instance }} cannot reach any router.
             runbook: docs/operations/runbooks.md#holdfastagentdisconnected
 
         - alert: HoldfastRedisUnreachable
@@ -151,7 +151,7 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: Router {{ $labels.instance }} does not share rates through Redis.
+            summary: Router {{ $labels.instance }} cannot use Redis and has fallen back to local rate limits.
             runbook: docs/operations/runbooks.md#holdfastredisunreachable
 
         - alert: HoldfastSlowDisk
@@ -159,7 +159,7 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: Syncs of {{ $labels.instance }} take over 100 ms (p99).
+            summary: Disk syncs on {{ $labels.instance }} take over 100 ms (p99).
             runbook: docs/operations/runbooks.md#holdfastslowdisk
 
         - alert: HoldfastSlowEventLoop
@@ -175,14 +175,14 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: The clock of {{ $labels.instance }} differs by over a second from most nodes.
+            summary: The clock of {{ $labels.instance }} differs from the clocks of most nodes by over a second.
             runbook: docs/operations/runbooks.md#holdfastclockwrong
 
         - alert: HoldfastCertificateExpiring
           expr: holdfast_certificate_expiry_timestamp_seconds - time() < 30 * 86400
           labels: {severity: warning}
           annotations:
-            summary: The certificate {{ $labels.file }} of {{ $labels.instance }} ends within 30 days.
+            summary: The certificate {{ $labels.file }} of {{ $labels.instance }} expires within 30 days.
             runbook: docs/operations/runbooks.md#holdfastcertificateexpiring
 
         - alert: HoldfastTenantThrottled
@@ -190,7 +190,7 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: Operations of tenant {{ $labels.tenant }} are refused ({{ $labels.reason }}).
+            summary: Operations of tenant {{ $labels.tenant }} are being rejected ({{ $labels.reason }}).
             runbook: docs/operations/runbooks.md#holdfasttenantthrottled
 
         - alert: HoldfastTenantNearQuota
@@ -198,5 +198,5 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: Tenant {{ $labels.tenant }} uses over 90 % of its quota {{ $labels.quota }}.
+            summary: Tenant {{ $labels.tenant }} uses over 90 % of its {{ $labels.quota }} quota.
             runbook: docs/operations/runbooks.md#holdfasttenantnearquota

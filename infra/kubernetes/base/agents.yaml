@@ -1,4 +1,4 @@
-# One lock client for all pods of a machine. They mount /run/holdfast of the host.
+# One agent per machine serves all pods on it. The pods mount the host's /run/holdfast.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -12,7 +12,7 @@ spec:
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
-      hostPID: true # to see processes of other pods end, also before Linux 6.5
+      hostPID: true # to detect when processes in other pods exit, even before Linux 6.5
       priorityClassName: system-node-critical
       containers:
         - name: agent
@@ -25,7 +25,7 @@ spec:
             requests: {cpu: 100m, memory: 128Mi}
             limits: {memory: 512Mi}
           securityContext:
-            runAsUser: 0 # whom the folder on the host belongs to
+            runAsUser: 0 # the owner of the directory on the host
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}

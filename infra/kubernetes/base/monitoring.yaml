@@ -1,4 +1,4 @@
-# Needs the Prometheus operator.
+# These resources require the Prometheus operator.
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

@@ -28,7 +28,7 @@ spec:
         - {port: 8421}
         - {port: 8422}
 ---
-# Prometheus, if it runs in the namespace "monitoring". This is all that may connect to an agent.
+# Allow Prometheus in the namespace "monitoring". No other network client may connect to an agent.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

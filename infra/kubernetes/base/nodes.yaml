@@ -4,7 +4,7 @@ metadata:
   name: holdfast-node
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # nodes look for each other before they are ready
+  publishNotReadyAddresses: true # nodes must find each other before they are ready
   selector: {app: holdfast-node}
   ports:
     - {name: nodes, port: 7001}
@@ -15,9 +15,9 @@ metadata:
   name: holdfast-node
 spec:
   serviceName: holdfast-node
-  replicas: 3 # as formed; more need a new cluster
+  replicas: 3 # fixed when the cluster is formed; more nodes need a new cluster
   podManagementPolicy: Parallel
-  minReadySeconds: 30 # to catch up, before an update stops the next one
+  minReadySeconds: 30 # lets a node catch up before an update stops the next node
   selector:
     matchLabels: {app: holdfast-node}
   template:
@@ -46,8 +46,8 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # form.sh brings the data, once. A node whose volume was lost waits here, too: a copy of the first data would
-        # have forgotten what it had promised. docs/operations/recovery.md says how to replace it.
+        # Wait for the initial data from form.sh. A node that lost its volume also waits here. Never give it the initial
+        # data again, which lacks its votes and acknowledged entries. Replace it as in docs/operations/recovery.md.
         - name: data
           image: holdfast
           imagePullPolicy: IfNotPresent

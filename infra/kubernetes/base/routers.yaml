@@ -15,7 +15,7 @@ kind: Deployment
 metadata:
   name: holdfast-router
 spec:
-  # No replicas: the autoscaler decides.
+  # "replicas" is not set, because the autoscaler controls it.
   selector:
     matchLabels: {app: holdfast-router}
   template:
@@ -54,7 +54,7 @@ spec:
             timeoutSeconds: 5
           lifecycle:
             preStop:
-              sleep: {seconds: 5} # until nobody is sent here any more
+              sleep: {seconds: 5} # until the Service stops sending clients to this pod
           resources:
             requests: {cpu: 500m, memory: 256Mi}
             limits: {memory: 1Gi}

@@ -1,4 +1,4 @@
-# A program whose processes share an agent of their own pod, where a DaemonSet is not allowed.
+# An application whose processes share an agent in their own pod. Use this where a DaemonSet is not allowed.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -10,11 +10,11 @@ spec:
     metadata:
       labels: {app: shop}
     spec:
-      shareProcessNamespace: true # so that the agent sees processes end
+      shareProcessNamespace: true # so that the agent detects when processes exit
       initContainers:
         - name: holdfast-agent
           image: holdfast
-          restartPolicy: Always # a sidecar: it starts before the program and ends after it
+          restartPolicy: Always # a sidecar: it starts before the program and stops after it
           args: ["agent"]
           env:
             - {name: HOLDFAST_AGENT_LISTEN, value: /run/holdfast/agent.sock}

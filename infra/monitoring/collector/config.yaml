@@ -1,5 +1,5 @@
 # An OpenTelemetry Collector for Holdfast's servers and the programs that use its SDK.
-# Traces go on to $TRACES_ENDPOINT (OTLP over HTTP). Prometheus reads the programs' metrics at port 8889.
+# Traces are forwarded to $TRACES_ENDPOINT (OTLP over HTTP). Prometheus scrapes the programs' metrics on port 8889.
 receivers:
   otlp:
     protocols:
@@ -8,7 +8,7 @@ receivers:
 
 processors:
   memory_limiter: {check_interval: 1s, limit_mib: 400}
-  # Prometheus scrapes the servers itself. Their metrics would count twice.
+  # Prometheus scrapes the servers directly, so their metrics are dropped here to avoid counting them twice.
   filter/servers:
     error_mode: ignore
     metrics:

@@ -1,4 +1,4 @@
-# The base with a collector. Set TRACES_ENDPOINT in collector.yaml to your store of traces.
+# The base plus an OpenTelemetry Collector. Set TRACES_ENDPOINT in collector.yaml to your tracing backend.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: holdfast
