@@ -1,4 +1,4 @@
-"""Routers in the test's own loop before a node that is a process: their interfaces can be asked directly."""
+"""A node process and in-process routers, so that tests can call a router's interfaces directly."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ READER, LOCKER, PREFIXED, OTHER = (key_text(name) for name in ("reader", "locker
 
 
 class Node:
-    """One node with two lock groups; keys of every role for tenant 1, and a tenant 2."""
+    """A node with two lock groups. Tenant 1 has an API key for every role, and tenant 2 has one key."""
 
     def __init__(self, root: Path) -> None:
         (address,) = free_addresses(1)
@@ -43,7 +43,7 @@ class Node:
         self.process = NodeProcess(root / "node-1")
 
     async def router(self) -> Router:
-        """Another router before it, ready to serve. To be closed by its maker."""
+        """Start another router for this node and wait until it is ready. The caller must close it."""
         router = Router(read_formation(self.root / "formation.json"))
         async with asyncio.timeout(20):
             while not router.is_whole:

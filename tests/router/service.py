@@ -35,7 +35,7 @@ OTHER_KEY = key_text("other")
 
 
 class Service:
-    """One node, one router, and besides the built-in tenant 1 a tenant 2, with other quotas than usual if given."""
+    """One node and one router, with a tenant 2 in addition to the built-in tenant 1. ``quotas`` applies to tenant 2."""
 
     def __init__(self, root: Path, quotas: Quotas | None = None) -> None:
         (address,) = free_addresses(1)
@@ -86,7 +86,7 @@ class Service:
 
 
 class SentAway(Exception):
-    """The router ends the connection, because another may serve the caller."""
+    """Raised when the router closes the connection so that the client tries another router."""
 
     def __init__(self, body: bytes) -> None:
         refusal = decode_refusal(body)
@@ -95,7 +95,7 @@ class SentAway(Exception):
 
 
 class Sdk(Caller):
-    """A caller that speaks as an SDK does, one request at a time; events are kept."""
+    """A minimal SDK client that sends one request at a time and records the events that it receives."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -122,7 +122,7 @@ class Sdk(Caller):
     async def request(
         self, group: int, columns: OperationBatch | bytes, *, kind: int = Msg.OPS, deadline_ms: int = 5000
     ) -> Answers | int:
-        """The answers, or the code of the refusal, which stands in ``refusal``."""
+        """Send a batch and return its results, or the error code. The full error is stored in ``refusal``."""
         self._asked += 1
         body = columns if isinstance(columns, bytes) else encode(columns)
         self.connection.send(kind, group, self._asked, encode(Request(deadline_ms, msgspec.Raw(body))))
@@ -142,7 +142,7 @@ class Sdk(Caller):
                 return self.refusal.code
 
     async def sent_away(self) -> None:
-        """Returns once it was."""
+        """Wait until the router closes the connection because it cannot reach any node."""
         with pytest.raises(SentAway, match="cannot reach any node"):
             await self.reply(0)
         await self.closed.wait()
@@ -153,7 +153,7 @@ class Sdk(Caller):
         return found
 
     async def event(self) -> Any:
-        """The first event there was, or will be."""
+        """Return the first event, waiting for it if necessary."""
         while not self.events:
             kind, _, _, body = await self.next()
             if kind == Msg.EVENTS:

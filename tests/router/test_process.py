@@ -1,4 +1,4 @@
-"""A real router before real nodes: good callers are served, bad ones refused with the reason, and nothing is lost."""
+"""Tests a router process with a real node: valid requests, invalid requests, node failures and startup errors."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def no_connection_is_left() -> AsyncIterator[None]:
     await Caller.close_all()
 
 
-async def test_a_lock_through_router_and_node_and_its_event(service: Service) -> None:
+async def test_waiter_receives_grant_event_through_router(service: Service) -> None:
     one, two = Sdk(), Sdk()
     await one.open(service)
     await two.open(service)
@@ -62,7 +62,7 @@ async def test_a_lock_through_router_and_node_and_its_event(service: Service) ->
     assert (event.kind, event.token > held.tokens[0]) == (EventKind.GRANTED, True)
 
 
-async def test_an_unknown_key_another_version_and_another_role_are_refused(service: Service) -> None:
+async def test_hello_with_unknown_key_wrong_version_or_wrong_role_is_rejected(service: Service) -> None:
     for fields, code in (({"key": "hf_no"}, 4), ({"version": 9}, 3), ({"role": "router"}, 4)):
         caller = Caller()
         await caller.dial(service.address)
@@ -71,7 +71,7 @@ async def test_an_unknown_key_another_version_and_another_role_are_refused(servi
         await caller.closed.wait()
 
 
-async def test_bad_requests_are_refused_and_the_connection_is_kept(service: Service) -> None:
+async def test_invalid_requests_are_rejected_without_closing_connection(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service)
     group = sdk.group_of("a")
@@ -102,7 +102,7 @@ async def test_bad_requests_are_refused_and_the_connection_is_kept(service: Serv
 
 
 @pytest.mark.parametrize("through", ["the same router", "another router"])
-async def test_whoever_claims_anothers_client_number_neither_gets_nor_diverts_its_events(
+async def test_using_another_clients_number_neither_receives_nor_diverts_its_events(
     service: Service, through: str
 ) -> None:
     one, two, thief, colleague = Sdk(), Sdk(), Sdk(), Sdk()
@@ -126,7 +126,7 @@ async def test_whoever_claims_anothers_client_number_neither_gets_nor_diverts_it
         assert thief.events == []
 
 
-async def test_a_section_that_a_node_could_not_read_spoils_no_others(service: Service) -> None:
+async def test_malformed_batch_does_not_affect_other_batches(service: Service) -> None:
     good, bad = Sdk(), Sdk()
     await good.open(service)
     await bad.open(service, key=OTHER_KEY)
@@ -143,7 +143,7 @@ async def test_a_section_that_a_node_could_not_read_spoils_no_others(service: Se
         assert await bad.reply(9) == Code.BAD_MESSAGE
 
 
-async def test_reads_with_wrong_numbers_stop_no_node(service: Service) -> None:
+async def test_reads_with_invalid_limit_or_cursor_do_not_crash_node(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service)
     group = sdk.group_of("a")
@@ -154,7 +154,7 @@ async def test_reads_with_wrong_numbers_stop_no_node(service: Service) -> None:
     assert service.node.process.poll() is None
 
 
-async def test_a_crowd_that_asks_for_status_is_answered_at_little_cost(service: Service) -> None:
+async def test_thousand_pipelined_status_requests_all_get_responses(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service)
     for request in range(1, 1001):
@@ -167,7 +167,7 @@ async def test_a_crowd_that_asks_for_status_is_answered_at_little_cost(service: 
 
 
 async def back(service: Service) -> Sdk:
-    """A caller that was sent away dials until the router reaches its node again; there is no other router."""
+    """Reconnect until the only router can reach its node again, and return the new client."""
     async with asyncio.timeout(10):
         while True:
             sdk = Sdk()
@@ -178,7 +178,7 @@ async def back(service: Service) -> Sdk:
                 await sdk.closed.wait()
 
 
-async def test_no_leader_is_an_error_within_the_deadline_and_everything_goes_on_afterwards(service: Service) -> None:
+async def test_request_without_leader_fails_within_deadline_and_succeeds_after_restart(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service)
     group = sdk.group_of("c")
@@ -193,12 +193,12 @@ async def test_no_leader_is_an_error_within_the_deadline_and_everything_goes_on_
     try:
         answer = await sdk.answers(group, asked)
     except SentAway:
-        # A node that is slow to start is away for longer than the router keeps callers that it cannot serve.
+        # If the node restarts slowly, the router disconnects its clients in the meantime.
         answer = await (await back(service)).answers(group, asked)
     assert answer.statuses == bytes([Status.OK])
 
 
-async def test_a_router_that_reaches_no_node_sends_its_callers_away_and_serves_them_again(service: Service) -> None:
+async def test_router_disconnects_clients_while_no_node_is_reachable_and_recovers(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service)
     group = sdk.group_of("away")
@@ -214,7 +214,7 @@ async def test_a_router_that_reaches_no_node_sends_its_callers_away_and_serves_t
     assert (before.statuses, after.tokens) == (bytes([Status.OK]), before.tokens)
 
 
-async def test_random_bytes_end_the_connection_and_nothing_else(service: Service) -> None:
+async def test_random_bytes_close_only_their_own_connection(service: Service) -> None:
     for garbage in (b"GET / HTTP/1.1\r\n\r\n", os.urandom(1000), bytes(64)):
         caller = Caller()
         await caller.dial(service.address)
@@ -225,7 +225,7 @@ async def test_random_bytes_end_the_connection_and_nothing_else(service: Service
     await sdk.open(service)
 
 
-def test_a_router_says_why_it_cannot_start(service: Service, tmp_path: Path) -> None:
+def test_startup_failure_prints_reason_and_sets_exit_code(service: Service, tmp_path: Path) -> None:
     def start(*arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "holdfast_router", *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
@@ -250,7 +250,9 @@ def test_a_router_says_why_it_cannot_start(service: Service, tmp_path: Path) -> 
         (["--tls-cert", "CERT", "--tls-key", "ENCRYPTED"], "is encrypted"),
     ],
 )
-def test_wrong_arguments_are_said_in_words(service: Service, tmp_path: Path, arguments: list[str], words: str) -> None:
+def test_invalid_arguments_print_message_without_traceback(
+    service: Service, tmp_path: Path, arguments: list[str], words: str
+) -> None:
     (tmp_path / "JUNK").write_text("junk")
     if "CERT" in arguments:
         issued = trustme.CA().issue_cert("127.0.0.1")
@@ -266,7 +268,7 @@ def test_wrong_arguments_are_said_in_words(service: Service, tmp_path: Path, arg
     assert (wrong.returncode, words in wrong.stderr, "Traceback" in wrong.stderr) == (2, True, False), wrong.stderr
 
 
-def test_a_router_refuses_a_formation_with_an_address_that_is_none(service: Service, tmp_path: Path) -> None:
+def test_formation_with_invalid_address_is_rejected(service: Service, tmp_path: Path) -> None:
     formation = {**service.formation, "nodes": [[1, "127.0.0.1:99999", "x"]]}
     (tmp_path / "formation.json").write_text(json.dumps(formation))
     command = [sys.executable, "-m", "holdfast_router", "--formation", str(tmp_path / "formation.json")]

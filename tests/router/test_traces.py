@@ -1,4 +1,4 @@
-"""Which requests a router traces, and what it keeps of them."""
+"""Tests which requests a router traces and which traces it stores."""
 
 import asyncio
 import contextlib
@@ -68,7 +68,7 @@ async def until(found):
 
 @contextlib.asynccontextmanager
 async def contended(router, node, waiters=1):
-    """The holder's lock, the tasks that wait, and their traces."""
+    """Hold a lock while other tasks wait for it. Yield the held lock, the waiting tasks and their traces."""
     url, telemetry = f"holdfast://{router.address}", Telemetry(tracer_provider=TracerProvider(shutdown_on_exit=False))
     async with holdfast.connect(url, node.key) as first, holdfast.connect(url, node.key, telemetry=telemetry) as second:
         held = first.lock(router.address)
@@ -81,7 +81,7 @@ async def contended(router, node, waiters=1):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_a_contended_acquire_is_shown_hop_by_hop_while_it_waits(router, node):
+async def test_trace_of_waiting_acquire_shows_every_hop(router, node):
     async with contended(router, node) as (held, (waiting,), (trace,)):
         assert [(span.service, span.name, bool(span.end_ns)) for span in trace.spans] == [
             ("sdk", "holdfast acquire", False), ("router", "router acquire", False), ("router", "router queue", True),
@@ -99,21 +99,21 @@ async def test_a_contended_acquire_is_shown_hop_by_hop_while_it_waits(router, no
     assert trace.trace_id.encode() not in stored
 
 
-async def test_a_wait_that_is_taken_back_ends(router, node):
+async def test_cancelled_acquire_ends_its_trace(router, node):
     async with contended(router, node) as (_, (waiting,), (trace,)):
         waiting.cancel()
         await until(lambda: trace.outcome == "cancelled")
 
 
 @pytest.mark.parametrize("limit", ["WAITING_PER_TENANT_MAX", "WAITING_MAX"])
-async def test_waits_are_followed_within_bounds(router, node, monkeypatch, limit):
+async def test_tracking_of_waiting_acquires_is_limited_in_number_and_time(router, node, monkeypatch, limit):
     for name, value in {limit: 2, "WAIT_S_MAX": 0.0, "SWEEP_S": 0.01}.items():
         monkeypatch.setattr(tracing, name, value)
     async with contended(router, node, 3) as (_, _, traces):
         await until(lambda: sorted(trace.outcome for trace in traces) == ["queued", "unknown", "unknown"])
 
 
-async def test_the_ratio_is_for_requests_without_a_context(router, node, http):
+async def test_sampling_ratio_applies_only_to_requests_without_trace_context(router, node, http):
     async def traces(**headers):
         answer = await http.get("/v1/locks/a", headers=headers)
         assert answer.status_code == 200
@@ -128,7 +128,7 @@ async def test_the_ratio_is_for_requests_without_a_context(router, node, http):
     assert names == ["router release", "router acquire"]
 
 
-async def test_groups_are_told_who_calls(router, node, http):
+async def test_group_records_key_and_address_of_caller(router, node, http):
     await http.post("/v1/locks/by-http/acquire", json={})
     await http.post("/v1/locks/stolen/acquire", json={})
     async with holdfast.connect(f"holdfast://{router.address}", node.key) as client, client.lock("by-sdk"):
@@ -155,7 +155,7 @@ def test_bad_contexts_are_ignored(contexts):
     assert begun(contexts) == []
 
 
-def test_what_a_caller_says_is_cut_to_the_limits(monkeypatch):
+def test_trace_data_from_caller_is_truncated_and_rate_limited(monkeypatch):
     assert len(begun([[0, SAMPLED]] * (TRACED_PER_BATCH_MAX + 1))) == TRACED_PER_BATCH_MAX
     state, hops = "x" * TRACESTATE_CHARS_MAX, (Hop("node", "n" * (HOP_CHARS_MAX + 1), 1, 2**63),) * (HOPS_MAX + 1)
     within, beyond = begun([Traced(0, SAMPLED, state), Traced(0, SAMPLED, state + "x", hops)])
@@ -168,13 +168,13 @@ def test_what_a_caller_says_is_cut_to_the_limits(monkeypatch):
     assert not begun([[0, SAMPLED]], tracing.Tracer(rate=0))
 
 
-def test_contexts_never_spoil_a_request_for_an_older_router():
+def test_traced_request_stays_compatible_with_older_router():
     assert bytes(decode_request(encode_traced_request(5, BATCH, [Traced(0, SAMPLED)])).batch) == BATCH
     full = encode(bytes(BATCH_BYTES_MAX - 5))
     assert encode_traced_request(5, full, [Traced(0, SAMPLED)]) == encode(Request(5, msgspec.Raw(full)))
 
 
-def test_a_busy_tenant_displaces_only_its_own_plain_traces():
+def test_busy_tenant_evicts_only_its_own_uncontended_traces():
     recent = RecentTraces()
 
     def add(tenant, count, **more):
@@ -193,7 +193,7 @@ def test_a_busy_tenant_displaces_only_its_own_plain_traces():
     assert recent.latest(1) == []
 
 
-def test_with_more_tenants_than_places_the_oldest_traces_go():
+def test_oldest_traces_are_evicted_when_tenants_exceed_capacity():
     recent = RecentTraces()
     for tenant in range(KEPT_MAX + 3):
         recent.add(Trace(tenant, "sdk", Span(1, 1, 0, "", -tenant, 0), []))
@@ -201,7 +201,7 @@ def test_with_more_tenants_than_places_the_oldest_traces_go():
     assert [trace.tenant for trace in recent.latest(None)] == list(range(3, KEPT_MAX + 3))
 
 
-def test_a_refusal_that_quotes_a_huge_name_is_not_kept_whole():
+def test_long_error_message_is_truncated_in_trace():
     tracer, batch = tracing.Tracer(), PendingBatch(None, 1, Msg.OPS, BATCH, 0.0, tenant=1)
     batch.trace = tracer.begin_batch(1, batch, encode([[0, SAMPLED]]), own=False)
     tracer.end_batch(batch, None, Refusal(Code.FORBIDDEN, "x" * BATCH_BYTES_MAX))

@@ -1,4 +1,4 @@
-"""How many batches wait at one router for their note in the audit log."""
+"""Tests the limit on batches that wait at one router for their audit record to be written."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.tenants import meta_of
 
 
 class Router:
-    """Its groups answer nothing."""
+    """An auditor whose groups never respond."""
 
     def __init__(self) -> None:
         directory = Directory(lambda: 0.0)
@@ -43,7 +43,7 @@ class Router:
         self._caller.principal = Principal(1, "key", KeyRole.ADMIN)
 
     def breaks(self, wait_s: float) -> PendingBatch:
-        """An admin takes a lock from its holder."""
+        """Submit a batch in which an administrator breaks a lock."""
         batch = PendingBatch(self._caller, 1, Msg.OPS, b"", 0.0, tenant=1)
         self.auditor.carry_noted(self._caller, 0, batch, section(1, 1, [Op(Kind.FORCE, name="a")]), wait_s)
         return batch
@@ -55,7 +55,7 @@ class Router:
         return outcome.batch, outcome.refusal.code
 
 
-async def test_so_many_batches_wait_for_their_note_and_room_again_when_one_has_ended(
+async def test_audited_batches_above_limit_are_rejected_until_one_completes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(audit, "TASKS_MAX", 2)

@@ -1,4 +1,4 @@
-"""What the audit log says of how something looked before an administrator took it."""
+"""Tests how the audit log describes a lock or session before an administrator breaks or ends it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SESSION = b"s" * 16
 
 
 class Groups:
-    """Answers reads with what is laid down for each group."""
+    """A fake internal client that returns a preset read result for each group."""
 
     def __init__(self, *details: object) -> None:
         self.details = details
@@ -51,7 +51,7 @@ def session(held: int, waiting: int, number: bytes = SESSION) -> SessionPage:
     return SessionPage([SessionView(number, 1, 1, 1000, 1000, held, waiting, b"worker")], "")
 
 
-async def test_the_holders_of_a_lock_and_how_many_wait() -> None:
+async def test_lock_state_lists_holders_and_counts_waiters() -> None:
     one = Groups(LockView("a", 0, 3, [holder(7, b"worker 1", Mode.EXCLUSIVE)], held=1))
     assert await one.state_before.lock(1, "a") == {"holders": "token 7 exclusive (worker 1)", "waiters": "3"}
     nobody = Groups(LockView("a", 0, 0, [], held=0))
@@ -61,7 +61,7 @@ async def test_the_holders_of_a_lock_and_how_many_wait() -> None:
     assert state["holders"].endswith(f"token {HOLDERS_MAX} shared, {300 - HOLDERS_MAX} more")
 
 
-async def test_a_session_in_all_groups_found_by_its_id_alone() -> None:
+async def test_session_state_is_looked_up_by_id_and_summed_over_groups() -> None:
     groups = Groups(session(2, 1), session(3, 0), session(9, 9, b"t" * 16))
     assert await groups.state_before.session(1, SESSION) == {"locks": "5", "waiting": "1", "metadata": "worker"}
     options = groups.asked[0]
@@ -70,13 +70,13 @@ async def test_a_session_in_all_groups_found_by_its_id_alone() -> None:
     assert await Groups(session(9, 9)).state_before.session(1, bytes(16)) == {"locks": "none", "waiting": "0"}
 
 
-async def test_why_it_could_not_be_seen_is_said_and_stops_nothing() -> None:
+async def test_unreadable_state_reports_reason_without_raising() -> None:
     assert await Groups(None).state_before.lock(1, "a") == {"not seen": "no leader"}
     assert await Groups(session(1, 1), None).state_before.session(1, SESSION) == {"not seen": "no leader"}
     assert "not seen" in await Groups(LockPage([], "")).state_before.lock(1, "a")
 
 
-def test_of_several_things_each_is_named() -> None:
+def test_merged_states_prefix_each_value_with_its_target() -> None:
     states = {"a": {"holders": "none", "waiters": "0"}, "b": {"not seen": "no leader"}}
     assert together(states) == {"holders": "a: none", "waiters": "a: 0", "not seen": "b: no leader"}
     assert together({"a": states["a"]}) == states["a"]

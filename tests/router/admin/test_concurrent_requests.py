@@ -1,4 +1,4 @@
-"""How many requests of administrators are in flight on a router, whichever interface they came by."""
+"""Tests the limit on concurrent administrative requests, which all interfaces of a router share."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TENANT, RULER = (Principal(tenant, "key", KeyRole.ADMIN) for tenant in (1, OPERA
 
 
 class Slow:
-    """In the place of the meta group, which answers when it is let."""
+    """A fake metadata client that responds only after the test sets its event."""
 
     def __init__(self) -> None:
         self.let = asyncio.Event()
@@ -34,7 +34,7 @@ class Slow:
         return AuditPage([], 0)
 
 
-async def test_so_many_requests_and_room_again_and_always_for_the_operator(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_above_limit_are_rejected_except_for_operator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "REQUESTS_MAX", 2)
     directory, slow = Directory(lambda: 0.0), Slow()
     directory.adopt(meta_of())

@@ -1,4 +1,4 @@
-"""Ending a session where some groups cannot be asked."""
+"""Tests ending a session while some groups are unreachable, and the validation of cursors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OK, GONE, SILENT = int(Status.OK), int(Status.LEASE_ENDED), -1
 
 
 class Groups:
-    """Groups 1, 2, ... that answer an END so; one that is silent answers nothing."""
+    """Fake groups, numbered from 1, that respond to END with the given statuses. A ``SILENT`` group is unreachable."""
 
     def __init__(self, *ends: int) -> None:
         self.ends = ends
@@ -67,7 +67,7 @@ class Groups:
         ((SILENT, OK), OutcomeUnknown),
     ],
 )
-async def test_a_session_is_ended_wherever_it_can_be_and_never_said_to_be_untouched_when_it_was_not(
+async def test_session_is_ended_in_reachable_groups_and_partial_end_has_unknown_outcome(
     ends: tuple[int, ...], error: type[HoldfastError] | None
 ) -> None:
     groups = Groups(*ends)
@@ -91,7 +91,7 @@ async def test_a_session_is_ended_wherever_it_can_be_and_never_said_to_be_untouc
         (Kind.KEEPALIVE, (OK, SILENT), Unavailable),
     ],
 )
-async def test_nor_is_it_by_another_interface(
+async def test_partial_session_end_over_http_or_grpc_has_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch, kind: Kind, ends: tuple[int, ...], error: type[HoldfastError]
 ) -> None:
     async def ask(core: object, kind: Kind, *, options: Options, group: int, ttl_ms: int) -> Answer:
@@ -107,11 +107,11 @@ async def test_nor_is_it_by_another_interface(
 
 
 LONG = "9" * 5000
-"""More digits than Python takes for a number."""
+"""A number with more digits than ``int()`` accepts."""
 
 
 @pytest.mark.parametrize("cursor", ["a", "a/", "3/", "-1/", f"{LONG}/"])
-async def test_a_cursor_that_no_list_gave_is_refused(cursor: str) -> None:
+async def test_invalid_list_cursor_is_rejected(cursor: str) -> None:
     groups = Groups(OK, OK)
     with pytest.raises(InvalidArgument, match="cursor"):
         await groups.lock_admin.locks(tenant_of(1), ListLocks(cursor=cursor), charged=True)
@@ -119,6 +119,6 @@ async def test_a_cursor_that_no_list_gave_is_refused(cursor: str) -> None:
 
 
 @pytest.mark.parametrize("seen", ["a", "1", "1:", ":1", "1:-1", "1:1,", f"1:{LONG}", f"{LONG}:1"])
-def test_what_no_keepalive_told_was_seen_by_nobody(seen: str) -> None:
+def test_malformed_seen_value_of_keepalive_is_rejected(seen: str) -> None:
     with pytest.raises(InvalidArgument, match="seen"):
         sessions._changes_of(seen)

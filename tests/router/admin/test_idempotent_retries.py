@@ -1,4 +1,4 @@
-"""What an administrator asks again under the same request id is done once, whatever became of the first time."""
+"""Tests that an administrative request that is retried with the same request id is executed exactly once."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ def _place(tenant: int, name: str) -> tuple[int, int]:
 
 
 class Service:
-    """A lock group and the meta group, as their machines, and routers before them; what is asked may be lost on its
-    way, or kept back."""
+    """The state machines of a lock group and the meta group, with routers whose requests can be lost or delayed."""
 
     def __init__(self) -> None:
         self.locks = Cluster()
@@ -47,14 +46,14 @@ class Service:
         self.meta = MetaMachine(type(record)(1, record.cluster, (), groups, record.table, record.tenants))
         self.meta.apply(1, 1, None)
         self.lost: set[int] = set()
-        """Kinds that do not arrive."""
+        """The operation kinds that are not delivered."""
         self.late: list[bytes] = []
-        """What did not arrive."""
+        """The requests that were not delivered, so that a test can deliver them late."""
         self._drawn = 0
         self.metadata: list[MetadataClient] = []
 
     def router(self) -> LockAdmin:
-        """Another one: it knows nothing of what was asked of others."""
+        """Return a new router that shares no state with the other routers."""
         loop = asyncio.get_running_loop()
         directory = Directory(loop.time)
         directory.adopt(self.meta.record)
@@ -91,7 +90,7 @@ class Service:
         return answers
 
     async def audit(self) -> list[AuditRecord]:
-        """All there is, once what is on its way has arrived."""
+        """Return all audit records, after waiting for the pending ones to be written."""
         while any(metadata._ending for metadata in self.metadata):
             await asyncio.sleep(0)
         return [kept.record for kept in self.meta.tenancy.audit.tail]
@@ -123,7 +122,7 @@ async def ended(router: LockAdmin, number: bytes) -> Done:
     return await router.end_session(ADMIN, "a:1", TENANTS[1], EndSession(SESSION.hex()), number)
 
 
-async def test_a_lock_is_broken_once_and_its_next_holder_keeps_it(service: Service, one: Client, two: Client) -> None:
+async def test_retried_break_does_not_affect_next_holder(service: Service, one: Client, two: Client) -> None:
     one.acquire("a")
     assert await broken(service.router(), FIRST) == Done("a")
     token = two.acquire("a").token
@@ -135,10 +134,10 @@ async def test_a_lock_is_broken_once_and_its_next_holder_keeps_it(service: Servi
         ("lock.break", {"now": "yes"}), ("lock.break", {"now": "yes", "outcome": "done"}),
     ]  # fmt: skip
     assert await broken(service.router(), SECOND) == Done("a")
-    assert not two.check("a", token), "that was asked anew"
+    assert not two.check("a", token), "a new request id breaks the lock again"
 
 
-async def test_one_that_was_not_held_is_not_broken_later(service: Service, one: Client) -> None:
+async def test_retried_break_of_free_lock_does_not_affect_later_holder(service: Service, one: Client) -> None:
     for _ in range(2):
         with pytest.raises(NotFound, match="not held"):
             await broken(service.router(), FIRST)
@@ -146,7 +145,7 @@ async def test_one_that_was_not_held_is_not_broken_later(service: Service, one: 
     assert service.locks.machine.counts()["held"] == 1
 
 
-async def test_what_was_noted_and_never_done_is_done_when_asked_again(
+async def test_break_that_was_audited_but_lost_is_executed_once_on_retry(
     service: Service, one: Client, two: Client
 ) -> None:
     one.acquire("a")
@@ -159,10 +158,12 @@ async def test_what_was_noted_and_never_done_is_done_when_asked_again(
     (late,) = service.late
     service.apply(1, late)
     assert await broken(service.router(), FIRST) == Done("a")
-    assert two.check("a", token), "neither the first, which came late, nor the third broke it"
+    assert two.check("a", token), "neither the late first attempt nor the third attempt may break the lock"
 
 
-async def test_a_session_is_ended_once_and_answered_as_at_first(service: Service, one: Client, two: Client) -> None:
+async def test_retried_session_end_returns_first_result_and_spares_reopened_session(
+    service: Service, one: Client, two: Client
+) -> None:
     one.open(SESSION, ttl=1000)
     assert await ended(service.router(), FIRST) == Done(SESSION.hex())
     assert (await service.audit())[0].before == {"locks": "0", "waiting": "0"}
@@ -170,11 +171,11 @@ async def test_a_session_is_ended_once_and_answered_as_at_first(service: Service
     two.open(SESSION)
     assert await ended(service.router(), FIRST) == Done(SESSION.hex())
     assert [row[0] for row in two.look(Kind.SESSIONS).detail[0]] == [SESSION]
-    assert two.keepalive(1).status == 0, "one that was opened anew under the same id goes on"
+    assert two.keepalive(1).status == 0, "a session that was reopened with the same id must survive"
     assert await ended(service.router(), SECOND) == Done(SESSION.hex())
 
 
-async def test_an_id_is_of_one_request(service: Service, one: Client) -> None:
+async def test_request_id_reused_for_different_request_is_rejected(service: Service, one: Client) -> None:
     one.acquire("a")
     router = service.router()
     note = await service.metadata[0].note(ADMIN, "a:1", Note(1, "lock.break", "b"))
@@ -185,9 +186,7 @@ async def test_an_id_is_of_one_request(service: Service, one: Client) -> None:
     assert service.locks.machine.counts()["held"] == 1
 
 
-async def test_what_is_asked_again_after_its_client_was_forgotten_has_an_unknown_outcome(
-    service: Service, one: Client
-) -> None:
+async def test_retry_after_client_registration_expired_has_unknown_outcome(service: Service, one: Client) -> None:
     one.acquire("a")
     await broken(service.router(), FIRST)
     service.locks.pass_time(CLIENT_IDLE_MS)

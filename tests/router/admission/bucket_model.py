@@ -8,7 +8,7 @@ from tests.router.admission.clock import Clock
 
 
 class Server:
-    """What ``bucket.lua`` does, told again in another way; that it does so is shown with a real Redis."""
+    """An independent implementation of ``bucket.lua``. ``test_redis_buckets`` compares it with a real Redis."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock

@@ -1,4 +1,4 @@
-"""A clock that tests move."""
+"""A fake clock that tests advance manually."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A tenant's administrators keep neither the operator nor the meta group busy."""
+"""Tests the rate limit that keeps one tenant's administrative requests from overloading the meta group."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MANY = 10_000
 
 
 def passed(one: AdminLimiter, tenant: int = 1) -> int:
-    """How many requests pass before one is refused."""
+    """Return how many requests are admitted before the first rejection."""
     for count in range(MANY):
         try:
             one.check(tenant)
@@ -27,22 +27,22 @@ def passed(one: AdminLimiter, tenant: int = 1) -> int:
 
 
 @pytest.mark.parametrize("rate", [1, 100, 2_000, 100_000])
-def test_a_tenants_administrators_have_a_part_of_its_rate_and_a_little_in_any_case(rate: int) -> None:
+def test_admin_limit_is_fraction_of_tenant_rate_with_minimum(rate: int) -> None:
     clock = Clock()
     one = AdminLimiter(defaultdict(lambda: quotas(rate, 2 * rate)), clock)
     assert passed(one) == max(2 * rate / ADMIN_PART, ADMIN_BURST_MIN)
-    assert passed(one, 2) > 0, "another tenant's is its own"
+    assert passed(one, 2) > 0, "each tenant has its own bucket"
     clock.now += 10.0
     assert passed(one) == pytest.approx(
         min(max(10 * rate / ADMIN_PART, 10), max(2 * rate / ADMIN_PART, ADMIN_BURST_MIN)), abs=1
     )
 
 
-def test_the_operator_is_never_refused() -> None:
+def test_operator_is_never_throttled() -> None:
     assert passed(AdminLimiter(defaultdict(lambda: quotas(0, 0)), Clock()), OPERATOR) == MANY
 
 
-def test_whoever_comes_back_when_told_is_heard() -> None:
+def test_retry_after_suggested_delay_is_admitted() -> None:
     clock = Clock()
     one = AdminLimiter(defaultdict(lambda: quotas(100, 100)), clock)
     passed(one)
@@ -53,7 +53,7 @@ def test_whoever_comes_back_when_told_is_heard() -> None:
     one.check(1)
 
 
-def test_of_tenants_that_rest_nothing_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buckets_of_idle_tenants_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limiter, "BUCKETS_KEPT", 3)
     clock = Clock()
     one = AdminLimiter(defaultdict(lambda: quotas(100, 100)), clock)

@@ -1,4 +1,4 @@
-"""The promises of a token bucket and of a router's share, for any sequence of batches and pauses."""
+"""Tests the invariants of the token bucket and of a router's share, for any sequence of batches and pauses."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
 
 Step = tuple[float, int, bool]
-"""(pause before it, operations, whether it is never refused)."""
+"""One step of a test: the preceding pause, the number of operations, and whether they have priority."""
 steps = st.lists(st.tuples(st.floats(0.0, 3.0), st.integers(1, 300), st.booleans()), max_size=60)
 
 
 @given(st.integers(1, 500), st.integers(1, 500), steps)
-def test_no_more_is_admitted_than_rate_and_burst_and_one_batch(rate: int, burst: int, steps: list[Step]) -> None:
+def test_admitted_operations_never_exceed_rate_plus_burst_plus_one_batch(
+    rate: int, burst: int, steps: list[Step]
+) -> None:
     now = 0.0
     bucket = TokenBucket(rate, burst, now)
     admitted: list[tuple[float, int]] = []
@@ -38,7 +40,7 @@ def test_no_more_is_admitted_than_rate_and_burst_and_one_batch(rate: int, burst:
 
 
 @given(st.integers(1, 500), st.integers(1, 500), steps)
-def test_what_is_never_refused_overdraws_by_one_burst_at_most_and_is_waited_for(
+def test_priority_charges_overdraw_by_at_most_one_burst_and_delay_other_batches(
     rate: int, burst: int, steps: list[Step]
 ) -> None:
     now = 0.0
@@ -56,7 +58,7 @@ def test_what_is_never_refused_overdraws_by_one_burst_at_most_and_is_waited_for(
 
 
 @given(st.integers(1, 500), st.integers(1, 500), st.lists(st.integers(1, 50), min_size=1, max_size=20))
-def test_whoever_comes_back_when_told_is_admitted(rate: int, burst: int, waiting: list[int]) -> None:
+def test_retry_after_suggested_delay_is_admitted(rate: int, burst: int, waiting: list[int]) -> None:
     bucket = TokenBucket(rate, burst, 0.0)
     assert bucket.take(burst, 0.0)
     told: list[tuple[float, int]] = []
@@ -68,7 +70,7 @@ def test_whoever_comes_back_when_told_is_admitted(rate: int, burst: int, waiting
             assert bucket.take(operations, at + 1e-6)
 
 
-def test_clients_that_never_come_back_make_nobody_wait_for_ever() -> None:
+def test_retry_after_stays_bounded_when_clients_never_retry() -> None:
     bucket = TokenBucket(10, 10, 0.0)
     assert bucket.take(10, 0.0)
     for _ in range(1000):
@@ -77,14 +79,14 @@ def test_clients_that_never_come_back_make_nobody_wait_for_ever() -> None:
     assert bucket.book_retry_after_s(1, BOOKED_S_MAX + 1) < BOOKED_S_MAX
 
 
-def test_the_largest_batch_is_admitted_by_the_smallest_bucket_and_paid_for() -> None:
+def test_smallest_bucket_admits_largest_batch_and_charges_it_in_full() -> None:
     bucket = TokenBucket(1, 1, 0.0)
     assert bucket.take(OPERATIONS_PER_BATCH_MAX, 0.0)
     assert not bucket.take(1, OPERATIONS_PER_BATCH_MAX - 1.0)
     assert bucket.take(1, float(OPERATIONS_PER_BATCH_MAX))
 
 
-def test_a_clock_that_stands_still_or_goes_back_fills_nothing() -> None:
+def test_stopped_or_rewound_clock_adds_no_tokens() -> None:
     bucket = TokenBucket(100, 10, 50.0)
     assert bucket.take(10, 50.0)
     assert not bucket.take(1, 50.0)
@@ -97,7 +99,7 @@ def ask(local: LocalLimiter, given: Quotas, operations: int) -> Denied | None:
 
 
 @given(st.integers(1, 5), st.integers(1, 1000), st.integers(0, 1000))
-def test_the_shares_of_all_routers_are_the_quota(routers: int, rate: int, seed: int) -> None:
+def test_shares_of_all_routers_add_up_to_quota(routers: int, rate: int, seed: int) -> None:
     rng = Random(seed)
     clock = Clock()
     given_ = quotas(rate * routers, rate * routers)
@@ -115,7 +117,7 @@ def test_the_shares_of_all_routers_are_the_quota(routers: int, rate: int, seed: 
     assert expected - routers * rate * 0.2 - 50 * routers <= total <= expected + 50 * routers
 
 
-def test_a_share_shrinks_and_grows_with_the_number_of_routers_and_with_the_quota() -> None:
+def test_share_follows_router_count_and_quota() -> None:
     clock = Clock()
     local = LocalLimiter(clock)
     assert local.rate_limit_status(1, quotas(100, 200)).remaining == 200
@@ -129,7 +131,7 @@ def test_a_share_shrinks_and_grows_with_the_number_of_routers_and_with_the_quota
     assert local.rate_limit_status(1, quotas(50, 200)).remaining == 200
 
 
-def test_policy_and_rest_are_both_told_of_the_share() -> None:
+def test_rate_limit_headers_both_describe_router_share() -> None:
     local = LocalLimiter(Clock(), 3)
     told = dict(rate_limit(local.rate_limit_status(1, quotas(100, 200))))
     assert told == {b"ratelimit-policy": b'"rate";q=66;w=2', b"ratelimit": b'"rate";r=66;t=0'}
@@ -138,7 +140,7 @@ def test_policy_and_rest_are_both_told_of_the_share() -> None:
     assert told == {b"ratelimit-policy": b'"rate";q=66;w=2', b"ratelimit": b'"rate";r=6;t=2'}
 
 
-def test_a_tenant_that_may_do_nothing_is_told_so_with_a_finite_time() -> None:
+def test_zero_rate_gives_finite_retry_after() -> None:
     local = LocalLimiter(Clock(), 3)
     assert ask(local, quotas(0, 1), 1) is None
     denied = ask(local, quotas(0, 1), 1)
@@ -146,7 +148,7 @@ def test_a_tenant_that_may_do_nothing_is_told_so_with_a_finite_time() -> None:
     assert 0 < denied.retry_after_ms < 10_000_000
 
 
-def test_full_buckets_are_dropped_and_nothing_changes_by_it() -> None:
+def test_full_buckets_are_dropped_without_affecting_decisions() -> None:
     clock = Clock()
     local = LocalLimiter(clock)
     assert ask(local, quotas(1, 1000), 1000) is None

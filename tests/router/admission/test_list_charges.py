@@ -1,4 +1,4 @@
-"""What lists look at is charged to the tenant that asks, by whichever way it does."""
+"""Tests that the rows scanned by a list are charged to the requesting tenant on every interface."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.shard.machine.driver import Op, section
 RATE, BURST = 1, 3_000
 GROUPS = 2
 WHOLE = GROUPS * SLOTS // SLOTS_PER_ROW // ROWS_PER_OPERATION
-"""Operations that a list of nothing costs besides itself."""
+"""The cost, in operations, of scanning all slots for a list that finds nothing."""
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
 
 
 async def remaining(service: Service) -> int:
-    """Of the tenant's burst, after it was asked for."""
+    """Return the tenant's remaining burst, as reported in the RateLimit header of one more request."""
     async with httpx.AsyncClient(base_url=f"http://{service.http}") as client:
         answer = await client.get("/v1/locks/a", headers={"Authorization": f"Bearer {OTHER_KEY}"})
     found = re.search(r"r=(\d+)", answer.headers["RateLimit"])
@@ -46,7 +46,7 @@ async def remaining(service: Service) -> int:
 
 
 async def cost(service: Service, ask: Callable[[], Awaitable[object]]) -> int:
-    """Less what came back meanwhile: an operation a second."""
+    """Return the tokens that ``ask`` uses, minus those that the bucket regains meanwhile at one per second."""
     before = await remaining(service)
     await ask()
     return before - await remaining(service) - 1
@@ -91,13 +91,13 @@ async def by_administration(service: Service) -> None:
 
 
 @pytest.mark.parametrize("way", [by_stream, by_sdk, by_http, by_grpc, by_administration])
-async def test_a_list_that_finds_nothing_costs_what_it_looks_at(
+async def test_empty_list_is_charged_for_scanned_slots(
     service: Service, way: Callable[[Service], Awaitable[None]]
 ) -> None:
     assert WHOLE / 2 <= await cost(service, lambda: way(service)) <= WHOLE + 10
 
 
-async def test_the_operator_looks_at_its_own_cost(service: Service) -> None:
+async def test_list_by_operator_is_not_charged_to_tenant(service: Service) -> None:
     async def ask() -> None:
         async with admin.connect(f"holdfast://{service.address}", service.operator_key) as client:
             assert [lock async for lock in client.locks("tenant2")] == []
@@ -105,7 +105,7 @@ async def test_the_operator_looks_at_its_own_cost(service: Service) -> None:
     assert await cost(service, ask) <= 0
 
 
-async def test_a_small_answer_costs_one_operation(service: Service) -> None:
+async def test_small_list_costs_one_operation(service: Service) -> None:
     async def ask() -> None:
         async with grpc.aio.insecure_channel(service.grpc) as channel:
             await Api(channel, OTHER_KEY).sessions("ListSessions", spb.ListSessionsRequest())

@@ -1,4 +1,4 @@
-"""The budget of priority operations, on a clock that the tests advance."""
+"""Tests the budget for priority operations, using a fake clock."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class Router:
         return PriorityRequest(tenant, sender, leases, size, self.now + 4.5, lambda _: None)
 
     def empty(self, sender: object, tenant: int = 1) -> None:
-        """Use up the bucket and the sender's trust."""
+        """Exhaust the bucket and the sender's overdraft."""
         request = self.describe(sender, [NO_LEASE] * BURST, tenant)
         assert not self.budgets.admit(request)
         self.budgets.answered(request, [FAILED] * BURST)
 
 
 class Sender:
-    """Sends the same request again ``every_s`` after the last one, as soon as that was answered."""
+    """A client that repeats one request every ``every_s`` seconds, but never before the previous one has completed."""
 
     def __init__(self, router: Router, leases: Sequence[int], result: int, every_s: float = 0, name: str = "") -> None:
         self.router, self.leases, self.result, self.every_s, self.name = router, leases, result, every_s, name or self
@@ -93,10 +93,10 @@ FLOODS = {
 
 
 @pytest.mark.parametrize("flood", FLOODS)
-def test_flood_is_delayed_to_the_rate_and_does_not_delay_a_holder(router: Router, flood: str) -> None:
+def test_flood_is_slowed_to_budget_rate_without_delaying_holder(router: Router, flood: str) -> None:
     flooder = FLOODS[flood](router)
     router.run(2, flooder)
-    # This router has not seen the holder before, as after a change of router.
+    # The holder is new to this router, as it would be after switching routers.
     holder = Sender(router, range(1, 701), 300, every_s=0.1)
     releaser = Sender(router, [NO_LEASE], ENDED, every_s=1 / FREE.rate)
     router.run(8, flooder, holder, releaser)
@@ -118,7 +118,7 @@ def test_new_senders_share_one_reserve(router: Router) -> None:
     assert 10_000 < sum(sender.applied for sender in senders) < 16_000
 
 
-def test_renewals_of_a_sender_that_floods_are_not_delayed(router: Router) -> None:
+def test_renewals_of_flooding_sender_are_not_delayed(router: Router) -> None:
     flooders = [Sender(router, [NO_LEASE] * 20, FAILED, name="agent") for _ in range(20)]
     router.run(2, *flooders)
     holder = Sender(router, range(1, 501), 600, every_s=0.2, name="agent")
@@ -142,7 +142,7 @@ def test_renewal_is_still_free_after_an_outage(router: Router) -> None:
         router.budgets.unanswered(request, was_sent=True)
 
 
-def test_sender_that_does_not_wait_for_responses_pays(router: Router) -> None:
+def test_sender_that_abandons_requests_is_charged(router: Router) -> None:
     for admitted in range(100):
         request = router.describe("impatient", range(1, 1001))
         if router.budgets.admit(request):
@@ -169,7 +169,7 @@ def test_full_queue_refuses_the_request_that_would_wait_longest(router: Router) 
     assert (small.refused, sum(sender.refused for sender in senders)) == (0, 1)
 
 
-def test_queues_are_bounded_in_bytes_by_tenant_and_in_all(router: Router) -> None:
+def test_queued_bytes_are_limited_per_tenant_and_in_total(router: Router) -> None:
     refused: list[int] = []
     tenants = priority.ALL_WAITING_BYTES_MAX // priority.WAITING_BYTES_MAX
 

@@ -1,4 +1,4 @@
-"""A tenant's quotas at a real router: what is refused says which, how much and when; what lets go never is."""
+"""Tests a tenant's quotas on a real router: the details of rejections, and that releases and renewals are exempt."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NAME = "a"
 KEEPING = (
     (Kind.RELEASE, Status.NOT_HELD), (Kind.RENEW, Status.NOT_HELD), (Kind.KEEPALIVE, Status.LEASE_ENDED),
 )  # fmt: skip
-"""What lets go or keeps, and what it is answered when nothing is held."""
+"""The priority operations, each with the status that it returns when nothing is held."""
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +45,7 @@ async def no_connection_is_left() -> AsyncIterator[None]:
 
 
 async def opened(service: Service, address: str = "") -> tuple[Sdk, int, int]:
-    """A connection of the tenant with the small quota, the group of its lock, and its number there."""
+    """Connect as the tenant with the small quota. Return the connection, the lock's group and the client number."""
     sdk = Sdk()
     await sdk.open(service, key=OTHER_KEY, address=address)
     group = sdk.group_of(NAME, TENANT)
@@ -56,10 +56,10 @@ async def opened(service: Service, address: str = "") -> tuple[Sdk, int, int]:
 
 
 async def status(service: Service, address: str = "") -> dict[str, Any]:
-    """What the operator sees."""
+    """Return the admission section of the router's status, as the operator sees it."""
     operator = Sdk()
     await operator.open(service, key=service.operator_key, address=address)
-    # A status is kept for a tenth of a second.
+    # The router caches its status for 0.1 s.
     await asyncio.sleep(0.12)
     operator.connection.send(Msg.STATUS, 0, 1, b"")
     while True:
@@ -71,25 +71,25 @@ async def status(service: Service, address: str = "") -> dict[str, Any]:
 
 
 async def drained(sdk: Sdk, group: int, client: int) -> None:
-    """Use up what there is."""
+    """Send reads until the tenant's rate quota is exhausted."""
     reads = section(client, 1, [Op(Kind.GET, n, NAME) for n in range(BURST)])
     while await sdk.request(group, reads, kind=Msg.READ) != Code.THROTTLED:
         pass
 
 
-async def test_a_used_up_rate_is_refused_with_which_how_much_and_when(service: Service) -> None:
+async def test_throttled_request_reports_quota_limit_and_retry_after(service: Service) -> None:
     sdk, group, client = await opened(service)
     before = await status(service)
     one = section(client, 1, [Op(Kind.GET, 1, NAME)])
     rounds = 0
     while not rounds or await sdk.request(group, one, kind=Msg.READ) != Code.THROTTLED:
-        # Again, should the machine have stood still for so long that one was there again.
+        # Repeat if the machine stalled for long enough that the bucket regained a token.
         await drained(sdk, group, client)
         rounds += 1
         refusal = sdk.refusal
     assert (refusal.quota, refusal.limit) == ("rate", RATE)
     assert 0 < refusal.retry_after_ms <= 1000 * rounds * (BURST + 1) / RATE, "each round waits behind the last"
-    assert sdk.refusal.retry_after_ms > refusal.retry_after_ms, "after those who were told before"
+    assert sdk.refusal.retry_after_ms > refusal.retry_after_ms, "a later rejection gets a later retry time"
     after = await status(service)
     assert after["throttled"]["rate"] == before["throttled"]["rate"] + rounds * BURST + 1
     assert (after["under_way"], after["throttled"]["in_flight"]) == (0, 0)
@@ -99,7 +99,7 @@ async def test_a_used_up_rate_is_refused_with_which_how_much_and_when(service: S
     await sdk.answers(group, section(client, 1, [Op(Kind.RELEASE, 2, NAME, token=answers.tokens[0])]))
 
 
-async def test_letting_go_and_keeping_are_never_refused_and_another_tenant_notices_nothing(service: Service) -> None:
+async def test_releases_and_renewals_are_never_throttled_and_other_tenant_is_unaffected(service: Service) -> None:
     sdk, group, client = await opened(service)
     other = Sdk()
     await other.open(service)
@@ -114,10 +114,10 @@ async def test_letting_go_and_keeping_are_never_refused_and_another_tenant_notic
         assert found.statuses == bytes(answer for _, answer in KEEPING)
         await other.answers(other.group_of(NAME), section(number, seq, asked))
     assert await sdk.request(group, section(client, 301, [Op(Kind.ACQUIRE, 301, NAME)])) == Code.THROTTLED
-    assert sdk.refusal.retry_after_ms > 500, "what was overdrawn is waited for"
+    assert sdk.refusal.retry_after_ms > 500, "the overdraft must be repaid first"
 
 
-async def test_ending_ones_own_session_is_letting_go_and_ending_anothers_is_not(service: Service) -> None:
+async def test_ending_own_session_has_priority_but_ending_another_does_not(service: Service) -> None:
     sdk, group, client = await opened(service)
     await drained(sdk, group, client)
     own = await sdk.answers(group, section(client, 1, [Op(Kind.END, 1, lease=7)]))
@@ -127,17 +127,17 @@ async def test_ending_ones_own_session_is_letting_go_and_ending_anothers_is_not(
     assert await sdk.request(group, section(client, 2, [Op(Kind.RELEASE, 3, NAME), anothers])) == Code.THROTTLED
 
 
-async def test_an_administrator_is_charged_and_heard_when_the_rate_is_used_up(service: Service) -> None:
+async def test_admin_requests_are_charged_but_served_when_rate_is_exhausted(service: Service) -> None:
     sdk, group, client = await opened(service)
     await drained(sdk, group, client)
     for request in range(BURST):
         sdk.connection.send(Msg.ADMIN, 0, 10_000 + request, b"")
         assert await sdk.reply(10_000 + request) == Code.BAD_MESSAGE
     assert await sdk.request(group, section(client, 1, [Op(Kind.ACQUIRE, 1, NAME)])) == Code.THROTTLED
-    assert sdk.refusal.retry_after_ms > 500, "what was overdrawn is waited for"
+    assert sdk.refusal.retry_after_ms > 500, "the overdraft must be repaid first"
 
 
-async def test_a_watch_costs_what_a_look_costs(service: Service) -> None:
+async def test_watch_costs_as_much_as_read(service: Service) -> None:
     sdk, group, client = await opened(service)
     await drained(sdk, group, client)
     on, off = (encode(WatchRequest(NAME, on=on)) for on in (True, False))
@@ -154,7 +154,7 @@ async def test_a_watch_costs_what_a_look_costs(service: Service) -> None:
     assert (await status(service))["under_way"] == 0
 
 
-async def test_a_section_that_cannot_be_read_is_charged(service: Service) -> None:
+async def test_undecodable_batch_is_charged(service: Service) -> None:
     sdk, group, _ = await opened(service)
     codes = [await sdk.request(group, b"\xc0") for _ in range(3 * BURST)]
     assert set(codes) == {Code.BAD_MESSAGE, Code.THROTTLED}
@@ -173,7 +173,7 @@ async def test_operations_in_flight_end_with_their_connection(service: Service) 
             pass
 
 
-async def test_the_sdk_waits_as_it_is_told_and_loses_nothing(service: Service) -> None:
+async def test_sdk_honors_retry_after_and_completes_all_operations(service: Service) -> None:
     async with holdfast.connect(f"holdfast://{service.address}", OTHER_KEY, timeout=30.0) as client:
 
         async def cycle(name: str) -> None:
@@ -183,10 +183,10 @@ async def test_the_sdk_waits_as_it_is_told_and_loses_nothing(service: Service) -
         began = asyncio.get_running_loop().time()
         await asyncio.gather(*(cycle(f"lock{n}") for n in range(2 * BURST)))
         elapsed = asyncio.get_running_loop().time() - began
-    assert elapsed > BURST / RATE - 0.5, "the rest of the acquires; releases overdraw"
+    assert elapsed > BURST / RATE - 0.5, "the acquires beyond the burst must wait for the rate"
 
 
-async def test_an_impatient_caller_is_told_which_quota_is_used_up(service: Service) -> None:
+async def test_sdk_with_short_timeout_raises_throttled_with_quota_name(service: Service) -> None:
     sdk, group, client = await opened(service)
     async with holdfast.connect(f"holdfast://{service.address}", OTHER_KEY, timeout=0.5) as impatient:
         with pytest.raises(holdfast.errors.Throttled) as refused:
@@ -198,7 +198,7 @@ async def test_an_impatient_caller_is_told_which_quota_is_used_up(service: Servi
 
 
 @needs_redis
-async def test_two_routers_with_one_redis_give_one_rate(service: Service, tmp_path: Path) -> None:
+async def test_two_routers_share_one_rate_through_redis(service: Service, tmp_path: Path) -> None:
     redis = RedisServer(tmp_path)
     first = service.address
     routers = []
@@ -216,7 +216,7 @@ async def test_two_routers_with_one_redis_give_one_rate(service: Service, tmp_pa
         admitted = 0
         while await two.request(group, section(client, 1, [Op(Kind.GET, 1, NAME)]), kind=Msg.READ) != Code.THROTTLED:
             admitted += 1
-        assert admitted < BURST / 2, "the other router's burst is its, too"
+        assert admitted < BURST / 2, "both routers must share one burst"
         redis.kill()
         async with asyncio.timeout(10):
             while (await status(service, addresses[1]))["shared"]:
@@ -231,14 +231,14 @@ async def test_two_routers_with_one_redis_give_one_rate(service: Service, tmp_pa
         redis.kill()
 
 
-def test_plans_admit_a_section_of_every_size() -> None:
+def test_plans_admit_batches_of_every_size() -> None:
     for plan in PLANS.values():
         assert plan.quotas.rate > 0
         assert plan.quotas.burst >= plan.quotas.rate
         assert plan.quotas.in_flight > 0
 
 
-async def test_a_tenants_administrators_are_heard_so_often_and_the_operator_always(service: Service) -> None:
+async def test_admin_requests_are_rate_limited_for_tenant_but_not_for_operator(service: Service) -> None:
     sdk, group, client = await opened(service)
     await drained(sdk, group, client)
 
@@ -249,10 +249,10 @@ async def test_a_tenants_administrators_are_heard_so_often_and_the_operator_alwa
         return Code(decode_refusal(found[3]).code) if found[0] == Msg.REFUSED else None
 
     answers = [await listed(sdk, 1000 + n) for n in range(40)]
-    assert answers[0] is None, "its rate is used up, which keeps nobody from revoking a key"
+    assert answers[0] is None, "an exhausted rate must not prevent revoking a key"
     assert answers[-1] == Code.THROTTLED
     ends = section(client, 1000, [Op(Kind.END, 1000, options=Options(session=bytes(16)))])
-    assert await sdk.request(group, ends) == Code.THROTTLED, "it would be noted twice"
+    assert await sdk.request(group, ends) == Code.THROTTLED, "the request would write two audit records"
     operator = Sdk()
     await operator.open(service, key=service.operator_key)
     assert {await listed(operator, 1000 + n) for n in range(40)} == {None}

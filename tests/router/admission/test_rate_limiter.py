@@ -1,4 +1,4 @@
-"""The rate limiter: which quota refuses, what passes whatever is used up, and that everything admitted ends."""
+"""Tests the rate limiter: which quota rejects a batch, which operations are exempt, and the in-flight accounting."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ class Tenants:
 
     def ask(self, kinds: bytes, tenant: int = 1) -> Denied | None:
         decision = self.limiter.ask(tenant, len(kinds), priority=all_priority(kinds, {}))
-        assert decision is not LATER, "without Redis"
+        assert decision is not LATER, "decisions are immediate without Redis"
         return decision
 
 
 @pytest.mark.parametrize("routers", [1, 3])
-def test_a_router_admits_its_share_of_what_is_in_flight(routers: int) -> None:
+def test_router_admits_its_share_of_in_flight_quota(routers: int) -> None:
     tenants = Tenants(in_flight=30)
     tenants.limiter.follow(routers)
     share = 30 // routers
@@ -49,7 +49,7 @@ def test_a_router_admits_its_share_of_what_is_in_flight(routers: int) -> None:
     assert tenants.ask(ACQUIRE) is not None
 
 
-def test_a_batch_larger_than_all_that_may_be_in_flight_is_admitted_alone() -> None:
+def test_batch_larger_than_in_flight_quota_is_admitted_alone() -> None:
     tenants = Tenants(in_flight=10)
     assert tenants.ask(50 * ACQUIRE) is None
     assert tenants.ask(ACQUIRE) is not None
@@ -57,7 +57,7 @@ def test_a_batch_larger_than_all_that_may_be_in_flight_is_admitted_alone() -> No
     assert tenants.ask(ACQUIRE) is None
 
 
-def test_who_has_too_much_in_flight_is_told_to_come_when_some_of_it_will_have_ended() -> None:
+def test_retry_after_for_in_flight_quota_follows_batch_latency() -> None:
     tenants = Tenants(in_flight=3)
     assert tenants.ask(2 * ACQUIRE) is None
     assert tenants.ask(10 * ACQUIRE) is None
@@ -68,7 +68,7 @@ def test_who_has_too_much_in_flight_is_told_to_come_when_some_of_it_will_have_en
     assert denied.retry_after_s == pytest.approx(0.01 + 0.07 / 8)
 
 
-def test_what_is_priority_is_charged() -> None:
+def test_priority_operations_are_charged() -> None:
     tenants = Tenants(in_flight=100_000)
     for _ in range(5):
         assert tenants.ask(200 * RELEASE) is None
@@ -80,7 +80,7 @@ def test_what_is_priority_is_charged() -> None:
     assert tenants.limiter.status() == {"admitted": 1000, "throttled": {RATE: 1, IN_FLIGHT: 0}, "under_way": 1000}
 
 
-def test_what_is_refused_for_load_is_counted_for_its_tenant_and_not_charged() -> None:
+def test_overload_rejections_are_counted_but_not_charged() -> None:
     tenants = Tenants()
     assert tenants.ask(ACQUIRE) is None
     before = tenants.limiter.rate_limit_status(1)
@@ -93,7 +93,7 @@ def test_what_is_refused_for_load_is_counted_for_its_tenant_and_not_charged() ->
     assert tenants.limiter.counts.keys() == {2}
 
 
-def test_what_watchers_are_told_is_charged_and_never_refused() -> None:
+def test_watch_notifications_are_charged_but_never_rejected() -> None:
     tenants = Tenants()
     for _ in range(201 * TELLINGS_PER_OPERATION // 3):
         tenants.limiter.told(1, 3)
@@ -107,7 +107,7 @@ def test_what_watchers_are_told_is_charged_and_never_refused() -> None:
     assert tenants.ask(ACQUIRE) is None
 
 
-def test_what_reads_looked_at_is_charged_afterwards_and_overdraws_by_one_burst() -> None:
+def test_scanned_rows_are_charged_afterwards_and_overdraw_by_at_most_one_burst() -> None:
     tenants = Tenants()
     for _ in range(2):
         tenants.limiter.looked(1, 10 * ROWS_PER_OPERATION - 1)
@@ -121,7 +121,7 @@ def test_what_reads_looked_at_is_charged_afterwards_and_overdraws_by_one_burst()
     assert tenants.ask(RELEASE) is None
 
 
-def test_how_a_tenant_stands() -> None:
+def test_rate_limit_status_reports_remaining_tokens_and_reset_time() -> None:
     tenants = Tenants(in_flight=1000)
     assert tenants.ask(150 * ACQUIRE) is None
     status = tenants.limiter.rate_limit_status(1)
@@ -132,7 +132,7 @@ def test_how_a_tenant_stands() -> None:
 
 
 class Slow:
-    """Rates that answer when they are told to."""
+    """A fake shared limiter whose decisions are delivered by the test."""
 
     def __init__(self) -> None:
         self.waiting: list[Decided] = []
@@ -148,7 +148,7 @@ class Slow:
 
 
 @pytest.mark.parametrize("answer_first", [True, False])
-async def test_who_is_cancelled_while_redis_is_asked_leaves_nothing_in_flight(
+async def test_task_cancelled_while_waiting_for_redis_leaves_nothing_in_flight(
     monkeypatch: pytest.MonkeyPatch, answer_first: bool
 ) -> None:
     tenants = Tenants(in_flight=10)
@@ -168,7 +168,7 @@ async def test_who_is_cancelled_while_redis_is_asked_leaves_nothing_in_flight(
     assert tenants.limiter.status()["under_way"] == 0
 
 
-async def test_a_task_is_told_what_a_caller_would_be() -> None:
+async def test_admit_returns_same_decisions_as_ask() -> None:
     tenants = Tenants(in_flight=1)
     assert await tenants.limiter.admit(1, 1) is None
     denied = await tenants.limiter.admit(1, 1)
@@ -176,7 +176,7 @@ async def test_a_task_is_told_what_a_caller_would_be() -> None:
     assert denied.error().quota == IN_FLIGHT
 
 
-def test_of_a_deleted_tenant_the_totals_alone_are_kept() -> None:
+def test_deleted_tenant_remains_only_in_totals() -> None:
     tenants = Tenants()
     assert tenants.ask(ACQUIRE) is None
     assert tenants.ask(ACQUIRE, tenant=2) is None

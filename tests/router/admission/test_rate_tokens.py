@@ -1,4 +1,4 @@
-"""Tokens of many routers against one bucket that behaves as Redis does: no token is used twice, nobody is forgotten."""
+"""Tests several routers' token caches against a model of Redis. No token is used twice, and every batch is decided."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def server() -> Server:
     return Server(Clock())
 
 
-def test_the_first_batch_waits_for_one_answer_and_the_next_find_credit(server: Server) -> None:
+def test_first_batch_waits_for_redis_and_later_batches_use_cached_tokens(server: Server) -> None:
     router = Router(server)
     for _ in range(20):
         router.ask(10)
@@ -72,7 +72,7 @@ def test_the_first_batch_waits_for_one_answer_and_the_next_find_credit(server: S
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_three_routers_admit_their_common_rate_and_no_more(server: Server, seed: int) -> None:
+def test_three_routers_together_admit_exactly_the_shared_rate(server: Server, seed: int) -> None:
     rng = Random(seed)
     routers = [Router(server) for _ in range(3)]
     began = server.clock.now
@@ -93,7 +93,7 @@ def test_three_routers_admit_their_common_rate_and_no_more(server: Server, seed:
             router.call(everything=True)
 
 
-def test_of_what_is_out_of_reach_of_others_there_is_little_and_it_goes_back(server: Server) -> None:
+def test_router_caches_few_tokens_and_returns_them_when_idle(server: Server) -> None:
     greedy, other = Router(server), Router(server)
     for _ in range(50):
         greedy.ask(5)
@@ -112,7 +112,7 @@ def test_of_what_is_out_of_reach_of_others_there_is_little_and_it_goes_back(serv
     assert greedy.tokens.idle
 
 
-def test_what_is_never_refused_is_told_and_overdraws_by_a_burst_at_most(server: Server) -> None:
+def test_priority_usage_is_reported_and_overdraws_by_at_most_one_burst(server: Server) -> None:
     router, other = Router(server), Router(server)
     other.ask(1)
     other.call()
@@ -127,7 +127,7 @@ def test_what_is_never_refused_is_told_and_overdraws_by_a_burst_at_most(server: 
     assert other.denied[0].retry_after_ms == pytest.approx(1000 * (LIMIT.burst + 1) / LIMIT.rate, abs=2)
 
 
-def test_those_refused_are_told_later_and_later_and_all_routers_know(server: Server) -> None:
+def test_retry_after_grows_with_each_rejection_across_routers(server: Server) -> None:
     one, two = Router(server), Router(server)
     one.ask(LIMIT.burst)
     one.call()
@@ -139,7 +139,7 @@ def test_those_refused_are_told_later_and_later_and_all_routers_know(server: Ser
     assert told == pytest.approx([1, 101, 201, 301, 401, 501], abs=3)
 
 
-def test_no_more_than_so_many_wait_and_a_closed_one_gives_them_back_in_order(server: Server) -> None:
+def test_waiting_batches_are_limited_and_returned_on_close(server: Server) -> None:
     router = Router(server)
     for _ in range(WAITING_MAX + 1):
         router.ask(1)
@@ -149,7 +149,7 @@ def test_no_more_than_so_many_wait_and_a_closed_one_gives_them_back_in_order(ser
     assert router.tokens.idle
 
 
-def test_an_empty_bucket_is_not_asked_for_every_batch(server: Server) -> None:
+def test_empty_bucket_is_not_queried_for_every_batch(server: Server) -> None:
     router = Router(server)
     router.ask(LIMIT.burst + 1000)
     router.call()
@@ -163,7 +163,7 @@ def test_an_empty_bucket_is_not_asked_for_every_batch(server: Server) -> None:
     assert calls <= 5
 
 
-def test_a_bucket_that_gathered_while_nobody_asked_it_is_cut_to_its_ceiling(server: Server) -> None:
+def test_bucket_that_refilled_during_outage_is_capped_at_ceiling(server: Server) -> None:
     router = Router(server)
     router.ask(LIMIT.burst)
     router.call()
@@ -178,7 +178,7 @@ def test_a_bucket_that_gathered_while_nobody_asked_it_is_cut_to_its_ceiling(serv
     assert row.ceiling < 0
 
 
-def test_a_changed_quota_counts_from_the_next_call(server: Server) -> None:
+def test_changed_quota_applies_from_next_redis_call(server: Server) -> None:
     router = Router(server)
     router.ask(LIMIT.burst + 10_000)
     router.call()
@@ -191,7 +191,7 @@ def test_a_changed_quota_counts_from_the_next_call(server: Server) -> None:
 
 
 @pytest.mark.parametrize(("first", "denied"), [(1, 0), (LIMIT.burst, 1)])
-def test_a_batch_that_comes_during_a_call_is_refused_only_by_an_empty_bucket(
+def test_batch_arriving_during_redis_call_is_rejected_only_if_bucket_is_empty(
     server: Server, first: int, denied: int
 ) -> None:
     router = Router(server)

@@ -1,4 +1,4 @@
-"""Against a real Redis: one rate for all routers; slow, dead, restarted or refusing, it holds nobody up."""
+"""Tests shared rate limits against a real Redis, including a Redis that is slow, down, restarted or rejects calls."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = needs_redis
 LIMIT = quotas(1000, 2000)
 ROUTERS = 3
 LATE_S = 0.15
-"""Beyond :data:`ANSWER_S_MAX`, for a machine that is busy with other things."""
+"""The tolerance beyond :data:`ANSWER_S_MAX` that allows for a busy test machine."""
 
 
 @pytest.fixture
@@ -81,14 +81,14 @@ async def ask(router: RedisBuckets, operations: int, tenant: int = 1, given: Quo
 
 
 async def refused(router: RedisBuckets, later_ms: int) -> Denied:
-    """The first refusal for longer than ``later_ms``."""
+    """Send requests until one is rejected with a Retry-After of at least ``later_ms``, and return that rejection."""
     async with asyncio.timeout(10):
         while (denied := await ask(router, 1)) is None or denied.retry_after_ms < later_ms:
             await asyncio.sleep(0.01)
     return denied
 
 
-async def test_routers_share_one_bucket_and_tenants_do_not(server: RedisServer) -> None:
+async def test_routers_share_one_bucket_per_tenant(server: RedisServer) -> None:
     async with routers_of(server, 2) as (one, two):
         assert await ask(one, LIMIT.burst + 500) is None
         denied = await refused(two, later_ms=300)
@@ -99,7 +99,7 @@ async def test_routers_share_one_bucket_and_tenants_do_not(server: RedisServer) 
         assert await ask(two, 1) is None
 
 
-async def test_how_a_tenant_stands_is_told_of_the_whole_and_while_alone_of_the_share(server: RedisServer) -> None:
+async def test_status_reports_whole_quota_with_redis_and_share_without(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
         whole = router.rate_limit_status(1, LIMIT)
         assert (whole.limit, whole.burst) == (LIMIT.rate, LIMIT.burst)
@@ -109,7 +109,7 @@ async def test_how_a_tenant_stands_is_told_of_the_whole_and_while_alone_of_the_s
     assert share.remaining == share.burst
 
 
-async def test_what_is_never_refused_is_told_within_a_moment(server: RedisServer) -> None:
+async def test_priority_usage_reaches_other_routers_promptly(server: RedisServer) -> None:
     async with routers_of(server, 2) as (one, two):
         assert await ask(two, 1) is None
         one.charge(1, LIMIT, 10 * LIMIT.burst)
@@ -117,7 +117,7 @@ async def test_what_is_never_refused_is_told_within_a_moment(server: RedisServer
         assert denied.retry_after_ms <= 1000 * LIMIT.burst / LIMIT.rate + 50
 
 
-async def test_many_tenants_are_served_by_few_calls(server: RedisServer) -> None:
+async def test_many_tenants_need_few_redis_calls(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
         before = router.calls
         found = await asyncio.gather(*(ask(router, 1, tenant=tenant) for tenant in range(1, 1201)))
@@ -125,8 +125,8 @@ async def test_many_tenants_are_served_by_few_calls(server: RedisServer) -> None
         assert router.calls - before <= 5
 
 
-async def test_the_script_counts_as_the_model_does(server: RedisServer) -> None:
-    """Row by row; as exact as it is known when Redis looked at its clock, in this call and in the one before."""
+async def test_lua_script_matches_python_model(server: RedisServer) -> None:
+    """The tolerance for each row is the uncertainty about when Redis read its clock in this call and the last one."""
     rng = Random(5)
     buckets = buckets_of(server)
     clock = Clock(time.time())
@@ -157,7 +157,7 @@ async def test_the_script_counts_as_the_model_does(server: RedisServer) -> None:
     await buckets.close()
 
 
-async def test_buckets_leave_nothing_behind_and_clusters_do_not_meet(server: RedisServer) -> None:
+async def test_bucket_keys_expire_and_are_separate_per_cluster(server: RedisServer) -> None:
     other = RedisBuckets(server.url, "other", LocalLimiter(time.monotonic), time.monotonic)
     other.start()
     async with routers_of(server) as (router,):
@@ -172,7 +172,7 @@ async def test_buckets_leave_nothing_behind_and_clusters_do_not_meet(server: Red
     await other.close()
 
 
-async def test_frozen_redis_delays_a_batch_once_and_by_little(
+async def test_frozen_redis_delays_only_one_batch_briefly(
     server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "holdfast.router")
@@ -186,16 +186,16 @@ async def test_frozen_redis_delays_a_batch_once_and_by_little(
         for _ in range(1000):
             decision = router.ask(1, LIMIT, 1)
             assert decision is not LATER, "decided at once, without Redis"
-        assert decision is not None, "a third of the rate, and of what the bucket held"
+        assert decision is not None, "the router admits only a third of the rate and of the remaining tokens"
         await asyncio.sleep(0.5)
         lines = [record.levelname for record in caplog.records]
-        assert lines == ["INFO", "WARNING"], "one line when it starts, one for all of the outage"
+        assert lines == ["INFO", "WARNING"], "one line at the start and one for the whole outage"
         assert router.status()["redis_fallbacks"] == 1
         server.thaw()
         await until_shared(router)
 
 
-async def test_killed_and_started_anew_nothing_is_lost_and_nobody_gets_a_second_burst(server: RedisServer) -> None:
+async def test_redis_restart_keeps_rate_enforced_and_grants_no_second_burst(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
         assert await ask(router, LIMIT.burst + 100) is None
         assert await ask(router, 1) is not None
@@ -211,7 +211,7 @@ async def test_killed_and_started_anew_nothing_is_lost_and_nobody_gets_a_second_
             admitted += 20 if await ask(router, 20) is None else 0
             await asyncio.sleep(0.001)
         assert elapsed * share - 20 <= admitted <= elapsed * share + 130, (
-            "its share, and what it had been granted before"
+            "the router admits its share plus the tokens granted earlier"
         )
         server.start()
         while not router.status()["shared"]:
@@ -224,19 +224,19 @@ async def test_killed_and_started_anew_nothing_is_lost_and_nobody_gets_a_second_
         assert burst < 200 + LIMIT.rate * (time.monotonic() - began)
 
 
-async def test_a_restart_that_nobody_noticed_costs_nothing(server: RedisServer) -> None:
+async def test_unnoticed_redis_restart_does_not_reset_bucket(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
         assert await ask(router, 5 * LIMIT.burst) is None
         with Redis.from_url(server.url) as client:
             client.script_flush()
             client.flushall()
         denied = await ask(router, 1)
-        assert denied is not None, "the bucket is made anew with what the router knows of it"
+        assert denied is not None, "the bucket is recreated from the router's estimate"
         assert router.shared
 
 
 class Mute:
-    """Accepts connections, with TLS or without, and says nothing: neither an answer nor goodbye."""
+    """A server that accepts connections, with or without TLS, and then neither responds nor closes them."""
 
     def __init__(self, tls: bool) -> None:
         self.context: ssl.SSLContext | None = None
@@ -273,7 +273,7 @@ class Mute:
 
 
 @pytest.mark.parametrize("tls", [False, True])
-async def test_who_accepts_and_says_nothing_is_called_again_and_holds_nobody_up(
+async def test_unresponsive_redis_is_retried_without_delaying_requests(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch, tls: bool
 ) -> None:
     monkeypatch.setattr(redis_buckets, "CONNECT_S_MAX", 0.2)
@@ -292,10 +292,10 @@ async def test_who_accepts_and_says_nothing_is_called_again_and_holds_nobody_up(
         mute.close()
 
 
-async def test_a_connection_that_does_not_close_keeps_nobody_from_the_way_back(
+async def test_hanging_disconnect_does_not_block_reconnection(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As with TLS, when the peer has fallen silent."""
+    """A TLS connection hangs in this way when its peer stops responding."""
     async with routers_of(server) as (router,):
         pool = router._redis.connection_pool
         closing = 0
@@ -317,7 +317,7 @@ async def test_a_connection_that_does_not_close_keeps_nobody_from_the_way_back(
         assert closing > 1
 
 
-async def test_who_mends_what_was_wrong_hears_what_is_wrong_now(
+async def test_new_failure_cause_is_logged_after_first_is_fixed(
     server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     router = buckets_of(server)
@@ -337,7 +337,7 @@ async def test_who_mends_what_was_wrong_hears_what_is_wrong_now(
     await router.close()
 
 
-async def test_refused_authentication_and_an_unknown_host_leave_the_share(
+async def test_failed_authentication_and_unknown_host_fall_back_to_local_share(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     locked = RedisServer(tmp_path, password="s3cret")
@@ -366,7 +366,7 @@ async def test_refused_authentication_and_an_unknown_host_leave_the_share(
 
 
 @pytest.mark.parametrize("script", ["return {1}", "return 1", "return {'a', 'b', 'c'}"])
-async def test_an_answer_that_is_none_counts_as_no_answer(
+async def test_malformed_redis_response_falls_back_to_local_share(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
     async with routers_of(server) as (router,):
@@ -382,7 +382,7 @@ async def test_an_answer_that_is_none_counts_as_no_answer(
         await until_shared(router)
 
 
-async def test_whoever_waits_when_the_router_ends_is_decided(server: RedisServer) -> None:
+async def test_waiting_batch_is_decided_when_router_closes(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
         server.freeze()
         waiting = asyncio.create_task(ask(router, 1))
@@ -392,7 +392,7 @@ async def test_whoever_waits_when_the_router_ends_is_decided(server: RedisServer
         server.thaw()
 
 
-def test_a_url_that_is_none_is_refused_without_showing_it() -> None:
+def test_invalid_url_is_rejected_without_revealing_password() -> None:
     for url in ("nonsense", "http://:s3cret@host", "redis://:s3cret@host:port"):
         with pytest.raises(RedisUrlUnusable) as refused:
             RedisBuckets(url, "c", LocalLimiter(time.monotonic), time.monotonic)

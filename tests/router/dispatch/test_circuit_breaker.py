@@ -1,4 +1,4 @@
-"""The breaker of a group, with a clock turned by hand."""
+"""Tests a group's circuit breaker, using explicit times instead of a clock."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def opened() -> Breaker:
     return breaker
 
 
-def test_it_stays_closed_while_answers_come_however_late() -> None:
+def test_breaker_stays_closed_while_slow_responses_arrive() -> None:
     breaker = Breaker()
     breaker.start_waiting(0.0)
     for turn in range(1, 100):
@@ -22,7 +22,7 @@ def test_it_stays_closed_while_answers_come_however_late() -> None:
     assert breaker.admits_in_s(1000.0) == 0
 
 
-def test_silence_counts_only_while_something_is_owed() -> None:
+def test_silence_counts_only_while_response_is_outstanding() -> None:
     breaker = Breaker()
     for hour in range(100):
         breaker.start_waiting(3600.0 * hour)
@@ -30,7 +30,7 @@ def test_silence_counts_only_while_something_is_owed() -> None:
     assert not breaker.open
 
 
-def test_many_short_silences_without_an_answer_open_it() -> None:
+def test_short_silences_without_response_add_up_and_open_breaker() -> None:
     breaker = Breaker()
     for second in range(4):
         breaker.start_waiting(2.0 * second)
@@ -38,7 +38,7 @@ def test_many_short_silences_without_an_answer_open_it() -> None:
     assert breaker.open
 
 
-def test_open_it_lets_one_through_at_a_time_and_less_and_less_often() -> None:
+def test_open_breaker_admits_single_probes_with_backoff() -> None:
     breaker = opened()
     now = SILENT_S
     assert breaker.admits_in_s(now) == PROBE_S_MIN
@@ -50,7 +50,7 @@ def test_open_it_lets_one_through_at_a_time_and_less_and_less_often() -> None:
     assert pauses == [PROBE_S_MIN, PROBE_S_MIN * 2, PROBE_S_MAX, PROBE_S_MAX, PROBE_S_MAX]
 
 
-def test_an_answer_closes_it_and_it_starts_anew() -> None:
+def test_response_closes_breaker_and_resets_silence() -> None:
     breaker = opened()
     breaker.answered(SILENT_S + 1)
     assert breaker.admits_in_s(SILENT_S + 1) == 0
@@ -60,7 +60,7 @@ def test_an_answer_closes_it_and_it_starts_anew() -> None:
     assert breaker.open
 
 
-def test_a_leader_is_probed_at_once() -> None:
+def test_new_leader_is_probed_immediately() -> None:
     breaker = opened()
     breaker.leader_found()
     assert breaker.admits_in_s(SILENT_S) == 0

@@ -1,4 +1,4 @@
-"""The limit of what is in flight follows how long group requests take, with a clock turned by hand."""
+"""Tests that the concurrency limit adapts to the latency of group requests, using a simulated clock."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from holdfast_router.dispatch.records import Sample
 
 
 class Group:
-    """A group that takes ``base_s`` for a group request and works off ``rate`` operations a second, one after the
-    other."""
+    """A simulated group with a base latency of ``base_s`` that processes ``rate`` operations per second in order."""
 
     def __init__(self, rate: float, base_s: float = 0.001) -> None:
         self.rate = rate
@@ -30,7 +29,7 @@ class Group:
         self._in_flight: list[tuple[float, Sample]] = []
 
     def run(self, seconds: float) -> float:
-        """Always more waiting than may leave. Returns operations done a second."""
+        """Run with a constant backlog, and return the operations completed per second."""
         in_flight = self._in_flight
         ends, done = self.now + seconds, self.done
         while self.now < ends:
@@ -44,7 +43,7 @@ class Group:
 
 
 @pytest.mark.parametrize("rate", [50_000, 500_000])
-def test_a_busy_group_is_kept_busy_and_its_group_requests_near_the_target(rate: int) -> None:
+def test_saturated_group_keeps_full_throughput_with_latency_near_target(rate: int) -> None:
     group = Group(rate)
     group.run(10)
     assert group.run(10) > 0.95 * rate
@@ -52,7 +51,7 @@ def test_a_busy_group_is_kept_busy_and_its_group_requests_near_the_target(rate: 
     assert group.limit.rate == pytest.approx(rate, rel=0.2)
 
 
-def test_a_group_that_becomes_slower_gets_less_at_once_and_more_when_it_recovers() -> None:
+def test_limit_drops_when_group_slows_and_rises_when_it_recovers() -> None:
     group = Group(200_000)
     group.run(10)
     fast = group.limit.limit
@@ -64,7 +63,7 @@ def test_a_group_that_becomes_slower_gets_less_at_once_and_more_when_it_recovers
     assert group.limit.limit > 0.8 * fast
 
 
-def test_the_limit_stays_within_its_bounds() -> None:
+def test_limit_stays_within_bounds() -> None:
     group = Group(1_000)
     group.run(60)
     assert group.limit.limit == LIMIT_MIN
@@ -73,22 +72,22 @@ def test_the_limit_stays_within_its_bounds() -> None:
     assert group.limit.limit == LIMIT_MAX
 
 
-def test_a_far_group_is_given_the_time_that_its_way_takes() -> None:
+def test_target_latency_scales_with_distance_to_group() -> None:
     group = Group(100_000, base_s=0.08)
     group.run(30)
     assert group.run(10) > 0.9 * group.rate
     assert group.limit.target_s == pytest.approx(TARGET_BASES * group.base_s, rel=0.3)
 
 
-def test_group_requests_do_not_grow_with_the_load_that_they_measure() -> None:
-    """Saturated for minutes: what a group request takes under load is never taken for what it takes without."""
+def test_latency_does_not_drift_up_under_sustained_load() -> None:
+    """Even after minutes of saturation, the latency under load is never mistaken for the unloaded latency."""
     group = Group(50_000)
     for _ in range(30):
         group.run(BASE_WINDOW_S)
         assert group.limit.round_trip_s < 2 * TARGET_S_MIN
 
 
-def test_a_stall_lowers_the_limit_once_for_all_group_requests_that_met_it() -> None:
+def test_stall_lowers_limit_once_for_all_affected_requests() -> None:
     limit = ConcurrencyLimit()
     samples = [limit.sent(500, 0.0) for _ in range(4)]
     for sample in samples:
@@ -96,8 +95,8 @@ def test_a_stall_lowers_the_limit_once_for_all_group_requests_that_met_it() -> N
     assert limit.limit >= LIMIT_START / 2
 
 
-def test_what_is_asked_for_is_not_what_is_possible() -> None:
-    """Few operations at a time say nothing about how many a busy group could bear."""
+def test_light_load_changes_neither_limit_nor_throughput_estimate() -> None:
+    """A light load does not show how many operations the group could handle."""
     limit = ConcurrencyLimit()
     for at in range(1000):
         limit.answered(limit.sent(1, at), at + 0.001, backlog=False)
@@ -105,7 +104,7 @@ def test_what_is_asked_for_is_not_what_is_possible() -> None:
     assert limit.rate == float("inf")
 
 
-def test_no_silly_group_requests() -> None:
+def test_nearly_full_window_does_not_allow_tiny_requests() -> None:
     limit = ConcurrencyLimit()
     sample = limit.sent(LIMIT_START - 10, 0.0)
     assert limit.room(1000) == 0
@@ -114,7 +113,7 @@ def test_no_silly_group_requests() -> None:
     assert limit.room(LIMIT_START) == LIMIT_START // 2
 
 
-def test_a_batch_larger_than_the_limit_leaves_when_nothing_else_is_in_flight() -> None:
+def test_batch_larger_than_limit_is_sent_when_nothing_else_is_in_flight() -> None:
     limit = ConcurrencyLimit()
     limit.limit = LIMIT_MIN
     assert limit.room(2048) > 0
@@ -122,7 +121,7 @@ def test_a_batch_larger_than_the_limit_leaves_when_nothing_else_is_in_flight() -
     assert limit.room(2048) == 0
 
 
-def test_a_group_that_says_it_has_too_much_gets_half() -> None:
+def test_overload_response_halves_limit() -> None:
     limit = ConcurrencyLimit()
     limit.overloaded(0.0)
     assert limit.limit == LIMIT_START / 2

@@ -1,4 +1,4 @@
-"""Tenants share by weight, each in its own order, and nobody takes all the room."""
+"""Tests that the fair queue serves tenants by weight, keeps each tenant's order, and lets no tenant fill it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def batch(tenant: int, operations: int = 1, *, weight: int = 1, request: int = 0
 
 
 def served(queue: FairQueue, operations: int) -> dict[int, int]:
-    """Operations of each tenant among the next ``operations``."""
+    """Pop at least ``operations`` operations, and return how many of them each tenant had."""
     found: dict[int, int] = {}
     while sum(found.values()) < operations:
         taken = queue.pop()
@@ -22,14 +22,14 @@ def served(queue: FairQueue, operations: int) -> dict[int, int]:
     return found
 
 
-def test_one_tenant_is_first_come_first_served() -> None:
+def test_batches_of_one_tenant_are_served_in_order() -> None:
     queue = FairQueue()
     for request in range(10):
         queue.push(batch(1, request + 1, request=request))
     assert [queue.pop().request for _ in range(10)] == list(range(10))
 
 
-def test_whoever_has_much_waiting_does_not_keep_another_waiting() -> None:
+def test_large_backlog_does_not_delay_another_tenant() -> None:
     queue = FairQueue()
     for _ in range(1000):
         queue.push(batch(1))
@@ -38,7 +38,7 @@ def test_whoever_has_much_waiting_does_not_keep_another_waiting() -> None:
     assert queue.pop().tenant == 2 or queue.pop().tenant == 2
 
 
-def test_a_rest_earns_nothing() -> None:
+def test_idle_tenant_accumulates_no_credit() -> None:
     queue = FairQueue()
     for _ in range(1000):
         queue.push(batch(1))
@@ -49,8 +49,8 @@ def test_a_rest_earns_nothing() -> None:
     assert abs(found[1] - found[2]) <= 2
 
 
-def test_what_was_taken_is_remembered_while_others_are_served() -> None:
-    """Who empties its queue again and again gets no more than who keeps it full."""
+def test_emptying_own_queue_gives_tenant_no_advantage() -> None:
+    """A tenant that repeatedly empties its queue gets no more service than a tenant that keeps its queue full."""
     queue = FairQueue()
     for _ in range(1000):
         queue.push(batch(1, 10))
@@ -66,10 +66,8 @@ def test_what_was_taken_is_remembered_while_others_are_served() -> None:
     weights=st.tuples(st.integers(1, 1000), st.integers(1, 1000)),
     costs=st.lists(st.tuples(st.integers(1, 2048), st.integers(1, 2048)), min_size=5, max_size=60),
 )
-def test_two_that_always_have_something_waiting_share_by_weight(
-    weights: tuple[int, int], costs: list[tuple[int, int]]
-) -> None:
-    """The theorem of the paper: work / weight never differs by more than one batch's of each."""
+def test_backlogged_tenants_share_by_weight(weights: tuple[int, int], costs: list[tuple[int, int]]) -> None:
+    """Check the paper's fairness bound: weighted service differs by at most one largest batch of each tenant."""
     queue = FairQueue()
     for pair in costs:
         for tenant, (cost, weight) in enumerate(zip(pair, weights, strict=True)):
@@ -84,7 +82,7 @@ def test_two_that_always_have_something_waiting_share_by_weight(
         assert abs(work[0] - work[1]) <= bound * (1 + 1e-9)
 
 
-def test_what_comes_back_goes_first_in_its_order_and_is_not_charged_again() -> None:
+def test_returned_batches_go_first_in_order_and_are_not_charged_again() -> None:
     queue = FairQueue()
     for request in range(6):
         queue.push(batch(1 + request % 2, 100, request=request))
@@ -94,7 +92,7 @@ def test_what_comes_back_goes_first_in_its_order_and_is_not_charged_again() -> N
     assert [queue.pop().request for _ in range(6)] == list(range(6))
 
 
-def test_after_a_rest_of_the_group_all_are_equal_again() -> None:
+def test_rest_resets_service_history_of_all_tenants() -> None:
     queue = FairQueue()
     queue.push(batch(1, 2048))
     queue.pop()
@@ -104,7 +102,7 @@ def test_after_a_rest_of_the_group_all_are_equal_again() -> None:
     assert [queue.pop().tenant, queue.pop().tenant] == [1, 2]
 
 
-def test_however_many_flood_a_newcomer_finds_room() -> None:
+def test_new_tenant_finds_room_while_others_flood() -> None:
     for size, bound in ((QUEUE_BYTES_MAX // 4096, QUEUE_BYTES_MAX), (1, QUEUE_BATCHES_MAX)):
         queue = FairQueue()
         for tenant in range(3):
@@ -118,7 +116,7 @@ STEPS = st.lists(st.tuples(st.integers(0, 3), st.sampled_from(["push", "pop", "b
 
 
 @given(STEPS)
-def test_its_counts_are_those_of_what_waits(steps: list[tuple[int, str, int]]) -> None:
+def test_counters_match_waiting_batches(steps: list[tuple[int, str, int]]) -> None:
     queue = FairQueue()
     waiting: list[PendingBatch] = []
     for tenant, step, cost in steps:
@@ -147,8 +145,8 @@ def test_its_counts_are_those_of_what_waits(steps: list[tuple[int, str, int]]) -
 
 
 @given(st.permutations(range(12)), st.integers(1, 11))
-def test_what_is_taken_out_costs_its_tenant_nothing(order: list[int], taken: int) -> None:
-    """Whatever leaves the queue so, and whenever: those that stay share as if the others had never come."""
+def test_removed_batches_do_not_count_against_tenant_share(order: list[int], taken: int) -> None:
+    """The remaining batches share the queue as if the removed batches had never arrived."""
     queue = FairQueue()
     batches = [batch(tenant=1 + request % 2, operations=10, request=request) for request in range(12)]
     for each in batches:
@@ -169,7 +167,7 @@ def test_what_is_taken_out_costs_its_tenant_nothing(order: list[int], taken: int
     assert not any(mine.values())
 
 
-def test_the_work_ahead_is_the_tenants_own_by_its_share() -> None:
+def test_work_ahead_is_own_backlog_scaled_by_weight() -> None:
     queue = FairQueue()
     for _ in range(100):
         queue.push(batch(1, 10, weight=1))

@@ -1,4 +1,4 @@
-"""One group's queue, window and leader, with a clock turned by hand."""
+"""Tests the queue, the send window and the leader tracking of one group, using explicit times instead of a clock."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def outcomes(dispatch: GroupDispatch) -> list[tuple[int, int | None]]:
     return [(out.batch.request, out.refusal.code if out.refusal else None) for out in taken]
 
 
-def test_one_batch_leaves_at_once_and_its_answer_comes_back_as_it_was() -> None:
+def test_single_batch_is_sent_immediately_and_response_is_passed_through() -> None:
     dispatch = led()
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
@@ -77,7 +77,7 @@ def test_one_batch_leaves_at_once_and_its_answer_comes_back_as_it_was() -> None:
     assert dispatch.outcomes[0].answers == ANSWER
 
 
-def test_what_comes_while_the_window_is_full_leaves_together() -> None:
+def test_batches_arriving_while_window_is_full_are_sent_together() -> None:
     dispatch = led()
     group_requests = []
     for request in range(REQUESTS_IN_FLIGHT_MAX + 20):
@@ -89,7 +89,7 @@ def test_what_comes_while_the_window_is_full_leaves_together() -> None:
     assert count_of(gathered) == 20
 
 
-def test_a_group_request_stays_within_its_bounds() -> None:
+def test_group_request_respects_batch_and_byte_limits() -> None:
     dispatch = led()
     for request in range(BATCHES_PER_GROUP_REQUEST_MAX + 1):
         dispatch.submit(batch(request))
@@ -103,7 +103,7 @@ def test_a_group_request_stays_within_its_bounds() -> None:
     )
 
 
-def test_reads_and_writes_have_windows_of_their_own() -> None:
+def test_reads_and_writes_have_separate_windows() -> None:
     dispatch = led()
     for request in range(20):
         dispatch.submit(batch(request))
@@ -112,7 +112,7 @@ def test_reads_and_writes_have_windows_of_their_own() -> None:
     assert [group_request.kind for group_request in sent(dispatch)] == [Msg.READ]
 
 
-def test_past_its_deadline_a_batch_that_never_left_is_rejected_and_one_that_left_is_unknown() -> None:
+def test_expired_batch_is_rejected_if_unsent_and_has_unknown_outcome_if_sent() -> None:
     dispatch = GroupDispatch(7)
     dispatch.submit(batch(1, deadline=1.0))
     sent(dispatch)
@@ -127,7 +127,7 @@ def test_past_its_deadline_a_batch_that_never_left_is_rejected_and_one_that_left
     assert outcomes(dispatch) == [(2, Code.OUTCOME_UNKNOWN)]
 
 
-def test_a_group_request_says_how_long_each_batch_is_waited_for() -> None:
+def test_group_request_carries_time_left_of_each_batch() -> None:
     dispatch = led()
     dispatch.submit(batch(1, deadline=0.5))
     dispatch.submit(batch(2, deadline=10.0))
@@ -137,7 +137,7 @@ def test_a_group_request_says_how_long_each_batch_is_waited_for() -> None:
     assert requests_of(group_request, dispatch) == [3, 1, 2]
 
 
-def test_what_a_leader_left_out_is_rejected_unless_an_earlier_copy_may_live() -> None:
+def test_batch_dropped_by_leader_is_rejected_unless_earlier_copy_may_have_effect() -> None:
     dispatch = led()
     dispatch.submit(batch(1))
     sent(dispatch)
@@ -150,7 +150,7 @@ def test_what_a_leader_left_out_is_rejected_unless_an_earlier_copy_may_live() ->
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN), (2, Code.OVERLOADED), (3, None)]
 
 
-def test_once_sent_and_called_back_is_still_unknown_at_the_deadline() -> None:
+def test_batch_requeued_after_disconnect_has_unknown_outcome_at_deadline() -> None:
     dispatch = led()
     dispatch.submit(batch(1, deadline=1.0))
     sent(dispatch)
@@ -159,7 +159,7 @@ def test_once_sent_and_called_back_is_still_unknown_at_the_deadline() -> None:
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
-def test_a_lost_leaders_group_requests_go_to_the_next_in_their_order() -> None:
+def test_requests_to_lost_leader_are_resent_to_next_leader_in_order() -> None:
     dispatch = led(1, term=1)
     for request in range(3):
         dispatch.submit(batch(request))
@@ -173,7 +173,7 @@ def test_a_lost_leaders_group_requests_go_to_the_next_in_their_order() -> None:
     assert outcomes(dispatch) == [(0, None), (1, None), (2, None)]
 
 
-def test_a_new_leader_gets_what_an_old_silent_one_keeps_and_late_answers_of_that_are_dropped() -> None:
+def test_new_leader_gets_pending_batches_and_late_response_of_old_leader_is_ignored() -> None:
     dispatch = led(1, term=1)
     dispatch.submit(batch())
     (old,) = sent(dispatch)
@@ -185,19 +185,19 @@ def test_a_new_leader_gets_what_an_old_silent_one_keeps_and_late_answers_of_that
     assert outcomes(dispatch) == [(1, None)]
 
 
-def test_a_leader_of_an_older_term_is_not_believed() -> None:
+def test_leader_with_older_term_is_ignored() -> None:
     dispatch = led(2, term=5)
     dispatch.role(1, GroupRole(7, 4, 1, True))
     assert dispatch.leader == 2
 
 
-def test_another_nodes_word_that_somebody_leads_is_not_taken_for_the_leaders() -> None:
+def test_leader_report_from_another_node_is_ignored() -> None:
     dispatch = GroupDispatch(7)
     dispatch.role(3, GroupRole(7, 1, 2, True))
     assert dispatch.leader == 0
 
 
-def test_not_leader_with_a_hint_is_followed_and_without_one_asked_again_later() -> None:
+def test_not_leader_follows_hint_or_retries_after_delay() -> None:
     dispatch = led(1)
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
@@ -213,7 +213,7 @@ def test_not_leader_with_a_hint_is_followed_and_without_one_asked_again_later() 
     assert outcomes(dispatch) == []
 
 
-def test_an_overloaded_node_is_given_the_time_it_asks_for() -> None:
+def test_retry_after_of_overloaded_node_is_honored() -> None:
     dispatch = led()
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
@@ -222,7 +222,7 @@ def test_an_overloaded_node_is_given_the_time_it_asks_for() -> None:
     assert len(sent(dispatch, 1.11)) == 1
 
 
-def test_a_refusal_that_no_retry_can_mend_reaches_the_caller() -> None:
+def test_permanent_error_is_passed_to_caller() -> None:
     dispatch = led()
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
@@ -231,7 +231,7 @@ def test_a_refusal_that_no_retry_can_mend_reaches_the_caller() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", encode([]), encode([1, 2, 3])])
-def test_answers_that_do_not_fit_are_a_refusal_and_no_crash(body: bytes) -> None:
+def test_malformed_response_fails_batch_with_bad_message(body: bytes) -> None:
     dispatch = led()
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
@@ -239,7 +239,7 @@ def test_answers_that_do_not_fit_are_a_refusal_and_no_crash(body: bytes) -> None
     assert outcomes(dispatch) == [(1, Code.BAD_MESSAGE)]
 
 
-def test_a_tenant_fills_half_of_the_queue_and_is_refused_with_a_time_and_others_find_room() -> None:
+def test_tenant_is_rejected_at_half_of_queue_while_others_find_room() -> None:
     dispatch = GroupDispatch(7)
     for request in range(QUEUE_BYTES_MAX >> 21):
         dispatch.submit(batch(request, size=1 << 20))
@@ -252,7 +252,7 @@ def test_a_tenant_fills_half_of_the_queue_and_is_refused_with_a_time_and_others_
     assert outcomes(dispatch) == []
 
 
-def test_a_caller_that_is_gone_is_neither_answered_nor_sent() -> None:
+def test_batches_of_disconnected_caller_are_not_sent_or_answered() -> None:
     dispatch = led()
     dispatch.submit(batch(1))
     (group_request,) = sent(dispatch)
@@ -269,7 +269,7 @@ def waiting_in(dispatch: GroupDispatch) -> int:
 
 
 class Untouched(PendingBatch):
-    """Whatever reads or writes it is noted."""
+    """A batch that counts every access to its attributes."""
 
     touched = 0
 
@@ -278,7 +278,7 @@ class Untouched(PendingBatch):
         return super().__getattribute__(name)
 
 
-def test_a_caller_that_goes_costs_what_it_had_and_not_what_all_have() -> None:
+def test_dropping_caller_does_not_touch_batches_of_other_callers() -> None:
     dispatch = led()
     for request in range(1000):
         each = batch(request, tenant=request % 10)
@@ -294,7 +294,7 @@ def test_a_caller_that_goes_costs_what_it_had_and_not_what_all_have() -> None:
     assert list(dispatch.unanswered) == ["another"]
 
 
-def test_a_refusal_after_a_copy_that_may_live_is_unknown() -> None:
+def test_rejection_after_earlier_unconfirmed_copy_has_unknown_outcome() -> None:
     dispatch = led(1)
     dispatch.submit(batch())
     sent(dispatch)
@@ -305,7 +305,7 @@ def test_a_refusal_after_a_copy_that_may_live_is_unknown() -> None:
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
-def test_an_unknown_outcome_of_a_copy_is_unknown_at_the_deadline() -> None:
+def test_copy_with_unknown_outcome_makes_batch_unknown_at_deadline() -> None:
     dispatch = led(1)
     dispatch.submit(batch(deadline=1.0))
     (group_request,) = sent(dispatch)
@@ -314,7 +314,7 @@ def test_an_unknown_outcome_of_a_copy_is_unknown_at_the_deadline() -> None:
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
-def test_batches_of_one_group_request_keep_their_order_when_they_are_sent_again() -> None:
+def test_resent_batches_keep_their_order() -> None:
     dispatch = GroupDispatch(7)
     for request in range(5):
         dispatch.submit(batch(request))
@@ -326,7 +326,7 @@ def test_batches_of_one_group_request_keep_their_order_when_they_are_sent_again(
     assert outcomes(dispatch) == [(request, None) for request in range(5)]
 
 
-def test_a_leader_whose_connection_broke_is_sent_again_what_it_may_not_have_got() -> None:
+def test_batches_are_resent_to_same_leader_after_reconnect() -> None:
     dispatch = led(1, term=1)
     dispatch.submit(batch())
     sent(dispatch)
@@ -337,7 +337,7 @@ def test_a_leader_whose_connection_broke_is_sent_again_what_it_may_not_have_got(
     assert outcomes(dispatch) == [(1, None)]
 
 
-def test_answers_that_do_not_fit_after_a_copy_that_may_live_are_unknown() -> None:
+def test_malformed_response_after_earlier_unconfirmed_copy_has_unknown_outcome() -> None:
     dispatch = led(1)
     dispatch.submit(batch())
     sent(dispatch)
@@ -348,7 +348,7 @@ def test_answers_that_do_not_fit_after_a_copy_that_may_live_are_unknown() -> Non
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
-def test_copies_that_were_certainly_refused_or_never_left_are_rejected_at_the_deadline() -> None:
+def test_batch_whose_copies_were_all_rejected_or_unsent_is_rejected_at_deadline() -> None:
     dispatch = led(1)
     dispatch.submit(batch(deadline=1.0))
     (group_request,) = sent(dispatch)
@@ -361,7 +361,7 @@ def test_copies_that_were_certainly_refused_or_never_left_are_rejected_at_the_de
     assert not dispatch.busy
 
 
-def test_a_group_request_has_a_bounded_number_of_operations() -> None:
+def test_group_request_respects_operation_limit() -> None:
     dispatch = led()
     dispatch.send_queues[Msg.OPS].limit.limit = LIMIT_MAX
     for request in range(20):
@@ -372,7 +372,7 @@ def test_a_group_request_has_a_bounded_number_of_operations() -> None:
     assert [count_of(group_request) for group_request in group_requests] == [8, 8, 4]
 
 
-def test_what_is_past_its_deadline_leaves_its_room_also_behind_others() -> None:
+def test_expired_batches_free_queue_space_even_behind_other_batches() -> None:
     dispatch = GroupDispatch(7)
     dispatch.submit(batch(1, deadline=60.0))
     for request in range(2, 34):
@@ -388,12 +388,12 @@ def test_what_is_past_its_deadline_leaves_its_room_also_behind_others() -> None:
 
 
 def requests_of(group_request: GroupRequest, dispatch: GroupDispatch) -> list[int]:
-    """Whose batches a group request has, in their order."""
+    """Return the request ids of the batches in a group request, in order."""
     return [each.request for each in dispatch._in_flight[group_request.request].batches]
 
 
 def filled(dispatch: GroupDispatch) -> list[GroupRequest]:
-    """The window, with batches of tenant 9."""
+    """Fill the send window with batches of tenant 9, and return the group requests."""
     group_requests: list[GroupRequest] = []
     for request in range(900, 900 + REQUESTS_IN_FLIGHT_MAX):
         dispatch.submit(batch(request, tenant=9))
@@ -401,7 +401,7 @@ def filled(dispatch: GroupDispatch) -> list[GroupRequest]:
     return group_requests
 
 
-def test_tenants_leave_in_turn_whoever_has_more_waiting() -> None:
+def test_tenants_take_turns_regardless_of_backlog() -> None:
     dispatch = led()
     group_requests = filled(dispatch)
     for request in range(100):
@@ -412,7 +412,7 @@ def test_tenants_leave_in_turn_whoever_has_more_waiting() -> None:
     assert requests_of(group_request, dispatch).index(100) <= 1
 
 
-def test_what_holders_need_goes_first_and_not_alone() -> None:
+def test_priority_batches_go_first_without_starving_others() -> None:
     dispatch = led()
     dispatch.send_queues[Msg.OPS].limit.limit = LIMIT_MIN
     group_requests = filled(dispatch)
@@ -426,7 +426,7 @@ def test_what_holders_need_goes_first_and_not_alone() -> None:
     assert 0.7 < priority / len(found) < 0.8
 
 
-def test_the_batches_of_a_client_and_class_keep_their_order() -> None:
+def test_batches_keep_order_within_tenant_and_priority_class() -> None:
     dispatch = led()
     group_requests = filled(dispatch)
     for request in range(50):
@@ -444,14 +444,14 @@ def test_the_batches_of_a_client_and_class_keep_their_order() -> None:
 
 
 def busy(rate: int = 1000) -> GroupDispatch:
-    """A group that does ``rate`` operations a second, as it was seen to do; its window is full."""
+    """Return a dispatch with a full send window and a measured throughput of ``rate`` operations per second."""
     dispatch = led()
     filled(dispatch)
     dispatch.send_queues[Msg.OPS].limit.rate = rate
     return dispatch
 
 
-def test_what_cannot_be_answered_in_time_is_refused_at_once_with_the_time_that_it_lacks() -> None:
+def test_batch_that_would_miss_deadline_is_rejected_immediately_with_retry_after() -> None:
     dispatch = busy()
     for request in range(4):
         dispatch.submit(batch(request, operations=20))
@@ -464,7 +464,7 @@ def test_what_cannot_be_answered_in_time_is_refused_at_once_with_the_time_that_i
     assert lacks_ms <= out.refusal.retry_after_ms < lacks_ms + 10
 
 
-def test_no_queue_grows_longer_than_its_longest_wait() -> None:
+def test_queue_length_is_limited_by_maximum_wait() -> None:
     rate, size = 1000, 10
     dispatch = busy(rate)
     longest = int(WAIT_S_MAX * rate)
@@ -476,7 +476,7 @@ def test_no_queue_grows_longer_than_its_longest_wait() -> None:
     assert all(500 * WAIT_S_MAX <= each <= 600 * WAIT_S_MAX for each in retry_ms)
 
 
-def test_what_waited_in_vain_before_a_living_leader_is_told_that_it_is_busy() -> None:
+def test_batch_that_expires_in_queue_of_live_leader_is_rejected_as_overloaded() -> None:
     dispatch = led()
     filled(dispatch)
     dispatch.submit(batch(1, deadline=1.0))
@@ -484,7 +484,7 @@ def test_what_waited_in_vain_before_a_living_leader_is_told_that_it_is_busy() ->
     assert (1, Code.OVERLOADED) in outcomes(dispatch)
 
 
-def test_another_tenants_queue_does_not_make_a_batch_late() -> None:
+def test_backlog_of_other_tenant_does_not_cause_rejection() -> None:
     dispatch = busy()
     for request in range(5):
         dispatch.submit(batch(request, operations=20))
@@ -492,14 +492,14 @@ def test_another_tenants_queue_does_not_make_a_batch_late() -> None:
     assert outcomes(dispatch) == []
 
 
-def test_what_holders_need_is_never_refused_for_load() -> None:
+def test_priority_batches_are_never_rejected_for_load() -> None:
     dispatch = busy()
     for request in range(100):
         dispatch.submit(batch(request, operations=50, priority=True, deadline=0.1))
     assert outcomes(dispatch) == []
 
 
-def test_an_estimate_refuses_nobody_while_nothing_waits() -> None:
+def test_batch_is_never_rejected_when_queue_is_empty() -> None:
     dispatch = led()
     limit = dispatch.send_queues[Msg.OPS].limit
     limit.rate, limit.round_trip_s = 1.0, 10.0
@@ -510,7 +510,7 @@ def test_an_estimate_refuses_nobody_while_nothing_waits() -> None:
 # Breaker and budget.
 
 
-def test_a_group_that_answers_nothing_is_given_up_until_it_is_probed() -> None:
+def test_unresponsive_group_rejects_batches_until_probe_succeeds() -> None:
     dispatch = GroupDispatch(7)
     dispatch.submit(batch(1, deadline=60.0))
     dispatch.expire(SILENT_S)
@@ -530,7 +530,7 @@ def test_a_group_that_answers_nothing_is_given_up_until_it_is_probed() -> None:
     assert outcomes(dispatch) == []
 
 
-def test_a_leader_that_denies_it_is_asked_with_one_batch() -> None:
+def test_node_that_denies_leadership_is_probed_with_one_batch() -> None:
     dispatch = led()
     for request in range(5):
         dispatch.submit(batch(request))
@@ -544,7 +544,7 @@ def test_a_leader_that_denies_it_is_asked_with_one_batch() -> None:
     assert requests_of(group_request, dispatch) == [1, 2, 3, 4]
 
 
-def test_beyond_the_budget_what_comes_back_is_answered_and_not_sent_again() -> None:
+def test_batches_beyond_resend_budget_fail_instead_of_being_resent() -> None:
     dispatch = led(1)
     dispatch.submit(batch(1, deadline=1e9))
     node = 1
@@ -565,11 +565,11 @@ def test_beyond_the_budget_what_comes_back_is_answered_and_not_sent_again() -> N
     assert not dispatch.busy
 
 
-# All promises at once.
+# All invariants together.
 
 
 @given(st.data())
-def test_whatever_nodes_do_every_batch_ends_once_and_rejected_means_that_no_copy_lives(data: st.DataObject) -> None:
+def test_every_batch_completes_once_and_rejection_implies_no_live_copy(data: st.DataObject) -> None:
     dispatch = GroupDispatch(7)
     living: dict[int, int] = {}
     ended: dict[int, int | None] = {}
@@ -623,19 +623,19 @@ def test_whatever_nodes_do_every_batch_ends_once_and_rejected_means_that_no_copy
 
 
 def burst(dispatch: GroupDispatch, now: float, count: int = 100) -> list[int | None]:
-    """So many batches of one tenant in one turn: refusals at once."""
+    """Submit ``count`` batches of one tenant at once, and return the codes of the immediate rejections."""
     dispatch.outcomes.clear()
     for request in range(count):
         dispatch.submit(batch(1000 + request, arrived=now, deadline=now + 10.0))
     return [code for _, code in outcomes(dispatch)]
 
 
-def test_a_stall_that_met_few_batches_refuses_no_burst_afterwards() -> None:
+def test_stall_with_few_batches_does_not_cause_later_burst_to_be_rejected() -> None:
     dispatch, group_requests = led(), []
     for request in range(REQUESTS_IN_FLIGHT_MAX + 1):
         dispatch.submit(batch(request))
         group_requests += sent(dispatch)
-    assert len(group_requests) == REQUESTS_IN_FLIGHT_MAX, "one waits"
+    assert len(group_requests) == REQUESTS_IN_FLIGHT_MAX, "one batch is still queued"
     for group_request in group_requests:
         answer(dispatch, group_request, now=1.0)
     (last,) = sent(dispatch, now=1.0)
@@ -644,20 +644,20 @@ def test_a_stall_that_met_few_batches_refuses_no_burst_afterwards() -> None:
     answer(dispatch, last, now=1.002)
 
 
-def test_how_slow_a_group_was_is_forgotten_when_nothing_waits_any_more() -> None:
+def test_throughput_estimate_is_reset_when_queue_drains() -> None:
     dispatch = led()
     for request in range(LIMIT_MAX):
         dispatch.submit(batch(request, deadline=6.0))
     group_requests = sent(dispatch)
     for group_request in group_requests:
         answer(dispatch, group_request, now=5.0)
-    assert burst(dispatch, 5.0, 1) == [Code.OVERLOADED], "much waits for a group that was slow"
+    assert burst(dispatch, 5.0, 1) == [Code.OVERLOADED], "the group was slow and has a large backlog"
     dispatch.expire(6.0)
     assert not dispatch.busy
     assert burst(dispatch, 6.0, 2_000) == []
 
 
-def test_what_reads_looked_at_is_counted_for_their_tenant_also_when_nobody_waits_for_them() -> None:
+def test_scanned_rows_are_charged_even_after_caller_disconnects() -> None:
     looks = bytes([Kind.LIST, Kind.CHECK, Kind.HOLDS])
     listing = encode(Answers(bytes([Status.OK, Status.OK, Status.AGAIN]), [4096, 77, 0], [0] * 3, {}))
     dispatch = led()

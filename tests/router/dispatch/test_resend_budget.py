@@ -1,4 +1,4 @@
-"""What may be sent again is a part of what is sent, and a floor."""
+"""Tests that the resend budget is a fixed minimum plus a fraction of the recently sent batches."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ def taken(budget: ResendBudget, now: float) -> int:
     return count
 
 
-def test_who_sends_little_may_send_a_floor_again() -> None:
+def test_budget_without_traffic_equals_floor() -> None:
     budget = ResendBudget()
     assert taken(budget, 0.0) == FLOOR
 
 
-def test_who_sends_much_may_send_a_tenth_again() -> None:
+def test_budget_grows_by_tenth_of_sent_batches() -> None:
     budget = ResendBudget()
     budget.sent(100_000, 0.0)
     assert taken(budget, 0.0) == FLOOR + RATIO * 100_000
 
 
-def test_it_is_a_rate_and_not_a_store() -> None:
+def test_budget_decays_instead_of_accumulating() -> None:
     budget = ResendBudget()
     budget.sent(100_000, 0.0)
     assert taken(budget, 20 * MEMORY_S) == FLOOR

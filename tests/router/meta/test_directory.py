@@ -1,4 +1,4 @@
-"""What a router knows by watch: whose key it is, what has ended, and whether it may still trust any of it."""
+"""Tests the router's copy of the meta group's state: authentication, revocation of keys, and freshness."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def directory(clock: Clock) -> Directory:
     return directory
 
 
-def test_a_key_is_its_tenants_with_its_role_and_prefix(directory: Directory) -> None:
+def test_key_authenticates_with_its_tenant_role_and_prefix(directory: Directory) -> None:
     assert directory.authenticate(TENANT_KEY) == Principal(1, "tenantaaaaaa", KeyRole.ADMIN, "")
     assert directory.authenticate(OPERATOR_KEY).tenant == 0
     narrow = key_of(key_text("narrow"), KeyRole.READ, "orders/")
@@ -44,8 +44,8 @@ def test_a_key_is_its_tenants_with_its_role_and_prefix(directory: Directory) -> 
     assert directory.authenticate(key_text("narrow")) == Principal(5, "narrowaaaaaa", KeyRole.READ, "orders/")
 
 
-def test_who_knows_no_keys_yet_calls_none_unknown(clock: Clock) -> None:
-    """A caller that is told so gives up; another router, or this one a moment later, serves it."""
+def test_directory_without_keys_raises_unavailable_instead_of_unauthenticated(clock: Clock) -> None:
+    """A client would give up after Unauthenticated, although another router, or this one later, could serve it."""
     with pytest.raises(Unavailable, match="another"):
         Directory(clock).authenticate(TENANT_KEY, "10.0.0.1")
 
@@ -57,7 +57,7 @@ def test_who_knows_no_keys_yet_calls_none_unknown(clock: Clock) -> None:
         *(key_text("tenant", "x"), key_text("stranger"), key_text("tenant", "ü"), key_text("tenant", "\ud800")),
     ],
 )
-def test_what_is_no_key_is_refused_at_the_cost_of_one(
+def test_invalid_key_is_rejected_after_exactly_one_secret_comparison(
     directory: Directory, monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
     compared = []
@@ -72,13 +72,15 @@ def test_what_is_no_key_is_refused_at_the_cost_of_one(
     assert len(compared) == 1
 
 
-def test_an_empty_secret_hash_lets_nobody_in(directory: Directory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_key_is_rejected_even_if_dummy_secret_matches(
+    directory: Directory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(directory_module, "is_secret_of", lambda key, secret: True)
     with pytest.raises(Unauthenticated):
         directory.authenticate(key_text("stranger"))
 
 
-def test_a_suspended_tenants_key_is_known_and_refused(directory: Directory) -> None:
+def test_key_of_suspended_tenant_is_forbidden(directory: Directory) -> None:
     directory.adopt(meta_of(tenant_of(1, key_of(TENANT_KEY), state="suspended"), version=2))
     with pytest.raises(Forbidden, match="suspended"):
         directory.authenticate(TENANT_KEY)
@@ -86,7 +88,7 @@ def test_a_suspended_tenants_key_is_known_and_refused(directory: Directory) -> N
         directory.authenticate(key_text("tenant", "x"))
 
 
-def test_it_is_fresh_while_it_hears_the_leader_and_no_longer(directory: Directory, clock: Clock) -> None:
+def test_directory_is_fresh_only_while_leader_heartbeats_arrive(directory: Directory, clock: Clock) -> None:
     assert directory.routers == 3
     clock.now = META_SILENCE_S - 0.001
     directory.check_fresh()
@@ -94,14 +96,14 @@ def test_it_is_fresh_while_it_hears_the_leader_and_no_longer(directory: Director
     with pytest.raises(Unavailable):
         directory.check_fresh()
     directory.adopt(meta_of(version=2))
-    assert not directory.is_fresh, "a follower may be the one that is cut off"
+    assert not directory.is_fresh, "a record may come from a follower that is cut off"
     directory.beat(Beat(3, 1))
-    assert not directory.is_fresh, "there is a change that it has not seen"
+    assert not directory.is_fresh, "the directory has missed a change"
     directory.beat(Beat(2, 1))
     directory.check_fresh()
 
 
-def test_who_never_heard_the_leader_is_not_fresh(clock: Clock) -> None:
+def test_directory_is_stale_until_first_matching_heartbeat(clock: Clock) -> None:
     directory = Directory(clock)
     directory.beat(Beat(0, 1))
     assert not directory.is_fresh
@@ -110,7 +112,7 @@ def test_who_never_heard_the_leader_is_not_fresh(clock: Clock) -> None:
 
 
 def known(directory: Directory) -> MetaRecord:
-    """All of it, as it was told."""
+    """Return the directory's complete state as a record, after checking that its indexes are consistent."""
     assert directory.record is not None
     tenants = sorted(directory.tenants.values(), key=lambda tenant: tenant.number)
     assert {tenant.id: tenant for tenant in tenants} == directory._by_id
@@ -118,7 +120,7 @@ def known(directory: Directory) -> MetaRecord:
     return msgspec.structs.replace(directory.record, tenants=tuple(tenants))
 
 
-def test_deltas_of_several_nodes_lead_to_what_the_group_holds(clock: Clock) -> None:
+def test_overlapping_deltas_converge_to_meta_group_state(clock: Clock) -> None:
     a, b, c = (key_of(key_text(letter)) for letter in "abc")
     records = [
         meta_of(tenant_of(1, a), tenant_of(2, b)),
@@ -137,17 +139,17 @@ def test_deltas_of_several_nodes_lead_to_what_the_group_holds(clock: Clock) -> N
                 assert known(directory) == (records[to] if moved else before)
 
 
-def test_a_delta_has_only_what_differs() -> None:
+def test_delta_contains_only_changed_tenants() -> None:
     old, new = meta_of(), meta_of(*meta_of().tenants, tenant_of(2, version=2), version=2)
     assert delta_between(old, new) == MetaDelta(1, 2, (tenant_of(2, version=2),))
 
 
-def test_a_change_costs_what_it_changes(directory: Directory) -> None:
-    """Other tenants are not looked at, however many there are."""
+def test_applying_delta_does_not_scan_other_tenants(directory: Directory) -> None:
+    """The cost of a change must not depend on the number of tenants."""
 
     class Untouched(dict[int, Tenant]):
         def __iter__(self) -> Iterator[int]:
-            raise AssertionError("all tenants are looked at")
+            raise AssertionError("all tenants were scanned")
 
         values = items = keys = __iter__  # type: ignore[assignment]
 
@@ -165,7 +167,7 @@ def test_a_change_costs_what_it_changes(directory: Directory) -> None:
     assert directory.authenticate(key_text("many6")).tenant == 6
 
 
-def test_keys_that_end_are_told_once_and_those_that_stay_are_not(directory: Directory) -> None:
+def test_listener_is_notified_once_of_each_invalidated_key(directory: Directory) -> None:
     told: list[dict[str, HoldfastError]] = []
 
     def listener(gone: Gone) -> None:

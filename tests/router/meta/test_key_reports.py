@@ -1,4 +1,4 @@
-"""What a router reports of its keys, and what its metrics show of them."""
+"""Tests the API key usage that a router reports to the meta group and exposes as metrics."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Router:
         self.directory.meters.use(Principal(1, key, KeyRole.READ), host).reads += count
 
     async def report(self) -> list[tuple[int, int]]:
-        """Seq and reads of all reports so far."""
+        """Send a report, and return the sequence number and the read count of every report so far."""
         await self.reporter.report([1], 10)
         return [(each.seq, sum(key.counts[0] for key in each.tenants[0].keys)) for each in self.sent]
 
@@ -67,7 +67,7 @@ async def test_nothing_is_sent_below_level_4_or_when_idle(router: Router) -> Non
     assert await router.report() == await router.report() == [(1, 2)]
 
 
-async def test_an_unanswered_report_is_repeated_unchanged(router: Router) -> None:
+async def test_unacknowledged_report_is_resent_unchanged(router: Router) -> None:
     router.answers = False
     router.read(5)
     with pytest.raises(OutcomeUnknown):
@@ -77,7 +77,9 @@ async def test_an_unanswered_report_is_repeated_unchanged(router: Router) -> Non
     assert await router.report() == [(1, 5), (1, 5), (2, 2)]
 
 
-async def test_reports_go_out_unasked_and_revoked_keys_are_dropped_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reports_are_sent_periodically_and_revoked_keys_are_dropped_afterwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(reporter, "REPORT_EVERY_MS", 1)
     router = Router()
     router.read(500)
@@ -89,7 +91,7 @@ async def test_reports_go_out_unasked_and_revoked_keys_are_dropped_afterwards(mo
     assert not router.directory.meters.tenants
 
 
-async def test_reports_are_bounded(router: Router) -> None:
+async def test_report_limits_number_of_keys_and_addresses(router: Router) -> None:
     for key in range(KEYS_PER_REPORT_MAX + 1):
         router.read(1, str(key))
     for host in range(100):

@@ -1,4 +1,4 @@
-"""A router's way to the meta group: a change is made once and waited for, and what cannot be noted is not done."""
+"""Tests that a change in the meta group is applied once and awaited, and that actions require an audit record."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RULER = Principal(0, "operatoraaaa", KeyRole.ADMIN)
 
 
 class Meta:
-    """The meta group: answers what it gets as it is told to, one after the other."""
+    """A fake meta group that returns the given replies in order."""
 
     def __init__(self, *replies: Changed | Refusal, level: int | None = NEWEST) -> None:
         self.roles = [] if level is None else [GroupRole(0, 1, 1, True, level)]
@@ -69,7 +69,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "TRY_S", 0.1)
 
 
-async def test_a_change_whose_outcome_is_unknown_is_sent_again_as_the_same() -> None:
+async def test_change_with_unknown_outcome_is_resent_with_same_id() -> None:
     meta = Meta(UNKNOWN, NO_LEADER, Changed(1, 1))
     assert await meta.make() == Changed(1, 1)
     assert len({(change.id, change.when_ms, change.key, change.address) for change in meta.got}) == 1
@@ -77,7 +77,7 @@ async def test_a_change_whose_outcome_is_unknown_is_sent_again_as_the_same() -> 
 
 
 @pytest.mark.parametrize("level", [0, COORDINATING])
-async def test_label_on_which_pythons_disagree_is_not_sent_below_level_5(level: int) -> None:
+async def test_label_that_depends_on_python_version_is_rejected_below_level_5(level: int) -> None:
     meta = Meta(Changed(1, 1), level=level)
     with pytest.raises(InvalidArgument, match=r"U\+1FA77.*holdfast upgrade"):
         await meta.metadata.make(RULER, "", SetTenant("tenant1", "Shop \U0001fa77"))
@@ -85,7 +85,7 @@ async def test_label_on_which_pythons_disagree_is_not_sent_below_level_5(level: 
     await meta.metadata.make(RULER, "", SetTenant("tenant1", "Läden \U0001f600"))
 
 
-async def test_label_on_which_pythons_disagree_waits_until_the_level_is_known() -> None:
+async def test_label_that_depends_on_python_version_waits_until_level_is_known() -> None:
     meta = Meta(Changed(1, 1), level=None)
     making = asyncio.create_task(meta.metadata.make(RULER, "", SetTenant("tenant1", "Shop \U0001fa77")))
     await asyncio.sleep(0)
@@ -94,7 +94,7 @@ async def test_label_on_which_pythons_disagree_waits_until_the_level_is_known() 
     assert await making == Changed(1, 1)
 
 
-async def test_what_the_group_refuses_is_raised_as_it_is_and_not_tried_again() -> None:
+async def test_error_from_meta_group_is_raised_without_retry() -> None:
     meta = Meta(Changed(0, 0, int(Code.CONFLICT), "no"))
     with pytest.raises(Conflict, match="no"):
         await meta.make()
@@ -102,7 +102,7 @@ async def test_what_the_group_refuses_is_raised_as_it_is_and_not_tried_again() -
 
 
 @pytest.mark.parametrize(("replies", "kind"), [([NO_LEADER] * 50, Unavailable), ([UNKNOWN] * 50, OutcomeUnknown)])
-async def test_in_the_end_it_is_said_whether_anything_may_have_happened(
+async def test_timeout_error_shows_whether_change_may_have_been_applied(
     monkeypatch: pytest.MonkeyPatch, replies: list[Refusal], kind: type[HoldfastError]
 ) -> None:
     monkeypatch.setattr(client, "CHANGE_WAIT_S", 0.02)
@@ -113,7 +113,7 @@ async def test_in_the_end_it_is_said_whether_anything_may_have_happened(
         await mixed.make()
 
 
-async def test_it_returns_when_the_change_is_known_here() -> None:
+async def test_make_returns_only_after_router_has_received_change() -> None:
     meta = Meta(Changed(2, 1), Changed(9, 1))
     made = asyncio.create_task(meta.make())
     await asyncio.sleep(0.01)
@@ -124,7 +124,7 @@ async def test_it_returns_when_the_change_is_known_here() -> None:
         await meta.make()
 
 
-async def test_the_callers_id_is_used_and_each_other_change_has_its_own() -> None:
+async def test_change_uses_callers_id_or_unique_random_id() -> None:
     meta = Meta(*[Changed(1, 1)] * 3)
     await meta.make(b"i" * 16)
     await meta.make()
@@ -134,7 +134,7 @@ async def test_the_callers_id_is_used_and_each_other_change_has_its_own() -> Non
     assert len(set(ids)) == 3
 
 
-async def test_a_note_is_written_before_and_its_end_after() -> None:
+async def test_audit_record_is_written_before_action_and_outcome_after() -> None:
     meta = Meta(Changed(1, 1), NO_LEADER, Changed(1, 1))
     ended = await meta.metadata.note(
         RULER, "a:1", Note(1, "lock.break", "name", {"reason": "r" * 500, "token": ""}, before={"holders": "h" * 500})
@@ -149,14 +149,14 @@ async def test_a_note_is_written_before_and_its_end_after() -> None:
     assert meta.got[1].id == meta.got[2].id != meta.got[0].id
 
 
-async def test_what_cannot_be_noted_raises() -> None:
+async def test_rejected_audit_record_raises() -> None:
     meta = Meta(Changed(0, 0, int(Code.FORBIDDEN), "this key was revoked"))
     with pytest.raises(HoldfastError, match="revoked"):
         await meta.metadata.note(RULER, "a:1", Note(1, "lock.break", "name"))
 
 
 @pytest.mark.parametrize(("number", "kind"), [(b"", Unavailable), (b"i" * 16, OutcomeUnknown)])
-async def test_nothing_was_done_without_a_note_unless_another_copy_did_it(
+async def test_audit_timeout_has_unknown_outcome_only_for_request_with_id(
     monkeypatch: pytest.MonkeyPatch, number: bytes, kind: type[HoldfastError]
 ) -> None:
     monkeypatch.setattr(client, "CHANGE_WAIT_S", 0.01)
@@ -166,7 +166,7 @@ async def test_nothing_was_done_without_a_note_unless_another_copy_did_it(
     assert type(caught.value) is kind
 
 
-def test_what_takes_others_locks_is_found_in_a_batch_and_nothing_else_is() -> None:
+def test_acts_of_finds_exactly_the_operations_that_need_auditing() -> None:
     kinds = bytes([Kind.ACQUIRE, Kind.FORCE, Kind.END, Kind.END, Kind.ACQUIRE, Kind.OPEN])
     n = len(kinds)
     another, now = Options(session=bytes(16)), Options(now=True)

@@ -1,4 +1,4 @@
-"""What the router says of an upgrade that does not get to its end."""
+"""Tests cluster upgrades, mainly the errors that a router reports when an upgrade does not finish."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from holdfast_router.meta.upgrade import Upgrade
 
 
 class Nodes:
-    """Two, of which the first leads the only group. ``refuses``: what each answers to which question."""
+    """Two fake nodes. Node 1 leads the only group.
+
+    ``refuses`` maps a node and a message kind to the node's error, or to None if the node does not respond.
+    """
 
     def __init__(self, refuses: dict[tuple[int, Msg], Refusal | None]) -> None:
         self.addresses = {1: "", 2: ""}
@@ -54,7 +57,7 @@ _OLDER = Refusal(Code.CONFLICT, "router 10.0.0.1 does not know level 3")
         ({(1, Msg.RISE): None}, OutcomeUnknown, "did not finish: group 1 has no leader that responds"),
     ],
 )
-async def test_only_an_upgrade_that_changed_nothing_says_so(
+async def test_failed_upgrade_has_unknown_outcome_unless_nothing_changed(
     refuses: dict[tuple[int, Msg], Refusal | None], kind: type[HoldfastError], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upgrade, "RISE_S", 0.01)
@@ -64,7 +67,7 @@ async def test_only_an_upgrade_that_changed_nothing_says_so(
     assert type(raised.value) is kind
 
 
-async def test_clients_hear_of_a_groups_new_level() -> None:
+async def test_new_group_level_is_announced_to_clients() -> None:
     groups = Groups(lambda *_: None)
     groups.heard(1, [GroupRole(1, 3, 1, True, NEWEST - 1)])
     assert groups.heard(1, [GroupRole(1, 3, 1, True, NEWEST)]) == [1]

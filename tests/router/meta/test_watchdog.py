@@ -1,4 +1,4 @@
-"""The log of a router says once that the meta group is silent, and once that it is heard again."""
+"""Tests that a router logs once when the meta group goes silent, and once when its messages resume."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SILENCE_S = 0.05
 
 
 class Heard:
-    """``now`` stands still unless it is moved."""
+    """A watchdog and its directory, on a clock that only the test advances."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -44,13 +44,13 @@ async def said(caplog: pytest.LogCaptureFixture, lines: int) -> list[str]:
     return caplog.messages
 
 
-async def test_silence_and_its_end_are_each_told_once(meta: Heard, caplog: pytest.LogCaptureFixture) -> None:
+async def test_silence_and_recovery_are_each_logged_once(meta: Heard, caplog: pytest.LogCaptureFixture) -> None:
     meta.beat()
     meta.now += SILENCE_S
     (silent,) = await said(caplog, 1)
     assert "silent" in silent
     await asyncio.sleep(3 * SILENCE_S)
-    assert caplog.messages == [silent], "not again and again"
+    assert caplog.messages == [silent], "the warning must not be repeated"
     for _ in range(3):
         meta.beat()
     assert "heard again" in (await said(caplog, 2))[1]
@@ -58,13 +58,15 @@ async def test_silence_and_its_end_are_each_told_once(meta: Heard, caplog: pytes
     assert (await said(caplog, 3))[2] == silent
 
 
-async def test_who_is_heard_in_time_is_not_called_silent(meta: Heard, caplog: pytest.LogCaptureFixture) -> None:
+async def test_nothing_is_logged_while_directory_is_fresh(meta: Heard, caplog: pytest.LogCaptureFixture) -> None:
     meta.beat()
     await asyncio.sleep(3 * SILENCE_S)
-    assert caplog.messages == [], "it looks whenever silence could have become too long"
+    assert caplog.messages == [], "the timer fired, but the directory was still fresh"
 
 
-async def test_a_beat_of_what_is_not_known_yet_ends_no_silence(meta: Heard, caplog: pytest.LogCaptureFixture) -> None:
+async def test_heartbeat_for_unknown_version_does_not_end_silence(
+    meta: Heard, caplog: pytest.LogCaptureFixture
+) -> None:
     meta.beat()
     meta.now += SILENCE_S
     await said(caplog, 1)
@@ -72,7 +74,7 @@ async def test_a_beat_of_what_is_not_known_yet_ends_no_silence(meta: Heard, capl
     assert len(caplog.messages) == 1
 
 
-async def test_who_never_hears_it_says_so(meta: Heard, caplog: pytest.LogCaptureFixture) -> None:
+async def test_silence_is_logged_if_meta_group_is_never_reached(meta: Heard, caplog: pytest.LogCaptureFixture) -> None:
     (silent,) = await said(caplog, 1)
     meta.beat()
     assert "heard again" in (await said(caplog, 2))[1]

@@ -22,7 +22,7 @@ META = meta_of()
 
 
 class Router:
-    """A router's interface without what is behind it; and what it hears of its cluster."""
+    """A real listener and directory, with stubs in place of the rest of the router."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -48,7 +48,7 @@ class Router:
         self.changing.append(caller)
 
     def hears(self, record: MetaRecord = META) -> None:
-        """The meta group's leader speaks."""
+        """Deliver a record and a heartbeat from the meta group's leader."""
         self.directory.adopt(record)
         self.directory.beat(Beat(record.version, 1))
 
@@ -64,7 +64,7 @@ class Router:
         return self.connections[-1]
 
     async def caller(self, *messages: tuple[int, bytes]) -> Caller:
-        """One that sends these, in one write."""
+        """Connect a new caller and send the given messages in a single write."""
         caller = Caller()
         await caller.dial(self.address)
         assert caller.connection.transport is not None
@@ -73,11 +73,12 @@ class Router:
 
 
 def hello(size: int = 0, **fields: str) -> bytes:
-    """The body of a good HELLO, of ``size`` bytes."""
+    """Return the body of a valid HELLO, padded to ``size`` bytes if a size is given."""
     body = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, fields.get("key", KEY)))
     if not size:
         return body
-    # The agent is the last field; a text of 256 to 65,535 bytes has a header of three, the empty one has one.
+    # The agent field is the padding. A string of 256 to 65,535 bytes has a 3-byte header, and an empty one a 1-byte
+    # header.
     return encode(Hello(PROTOCOL_VERSION, Role.CLIENT, fields.get("key", KEY), agent="a" * (size - len(body) - 2)))
 
 

@@ -1,4 +1,4 @@
-"""What becomes of a batch before it reaches its group's queue."""
+"""Tests how a batch is admitted or rejected before it reaches its group's queue."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ GROUP = 1
 
 
 class _Group:
-    """Something waits for it, and it refuses all but what has priority."""
+    """A fake group with a backlog that rejects all batches except priority batches."""
 
     def __init__(self, refusal: Refusal | None = BUSY) -> None:
         self.unanswered = True
@@ -44,7 +44,7 @@ def request_of(operations: list[Op], time_left_s: float = 1.0) -> bytes:
 
 
 @pytest.mark.parametrize(("has_room", "known"), [(True, True), (False, True), (True, False)])
-async def test_who_finds_no_room_is_not_charged(*, has_room: bool, known: bool) -> None:
+async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: bool) -> None:
     charged: list[int] = []
     overloaded: list[tuple[int, int]] = []
     told: list[Refusal] = []
@@ -83,7 +83,7 @@ async def test_who_finds_no_room_is_not_charged(*, has_room: bool, known: bool) 
 
 
 class _Wire:
-    """A connection that keeps what it is to send."""
+    """A fake connection that records the messages sent to it."""
 
     transport = None
     closed = paused = False
@@ -96,7 +96,7 @@ class _Wire:
 
 
 class _Caller:
-    """Asks, as its connection does, before groups that have no room."""
+    """A client connection that sends batches to two overloaded groups."""
 
     def __init__(self, *, is_router: bool = False) -> None:
         self.groups, self.wire = {GROUP: _Group(), GROUP + 1: _Group()}, _Wire()
@@ -127,7 +127,7 @@ class _Caller:
     def ask(
         self, kind: Kind, *, group: int = GROUP, message: Msg = Msg.OPS, time_left_s: float = 1.0, count: int = 3
     ) -> int:
-        """Returns how often the group was looked at for it."""
+        """Send a batch, and return how often the group's queue was checked for it."""
         before = self.groups[group].looks
         self.asked += 1
         body = request_of([Op(kind, 1, "a")] * count, time_left_s)
@@ -135,7 +135,7 @@ class _Caller:
         return self.groups[group].looks - before
 
 
-async def test_what_a_penalized_client_sent_at_once_is_refused_with_one_look() -> None:
+async def test_penalized_client_is_rejected_without_rechecking_queue() -> None:
     caller = _Caller()
     looks = [caller.ask(Kind.ACQUIRE) for _ in range(2 + EARLY_MAX + 5)]
     assert looks == [1] * (2 + EARLY_MAX) + [0] * 5
@@ -144,26 +144,26 @@ async def test_what_a_penalized_client_sent_at_once_is_refused_with_one_look() -
     ]
     assert caller.groups[GROUP].refusals == {Code.OVERLOADED: 3 * caller.asked}
     assert caller.overloaded == {2: 3 * caller.asked}
-    assert caller.caller.outstanding == 0, "each was answered"
+    assert caller.caller.outstanding == 0, "every request got a response"
     async with asyncio.timeout(10):
-        while caller.ask(Kind.ACQUIRE) == 0:  # until its rest is over
+        while caller.ask(Kind.ACQUIRE) == 0:  # Wait until the penalty has ended.
             await asyncio.sleep(0.001)
 
 
-async def test_a_penalty_costs_nothing_that_could_have_had_room() -> None:
+async def test_penalty_does_not_reject_batches_that_might_fit() -> None:
     caller = _Caller()
     for _ in range(2 + EARLY_MAX):
         caller.ask(Kind.ACQUIRE)
     assert caller.ask(Kind.ACQUIRE) == 0
     assert caller.ask(Kind.ACQUIRE, group=GROUP + 1) == 1, "another group"
-    assert caller.ask(Kind.HOLDS, message=Msg.READ) == 1, "what holders need"
+    assert caller.ask(Kind.HOLDS, message=Msg.READ) == 1, "a priority operation"
     assert caller.ask(Kind.RELEASE) == 1
     assert caller.admitted == [3, 3]
     assert caller.ask(Kind.GET, message=Msg.READ) == 1, "another queue"
-    assert caller.ask(Kind.ACQUIRE, count=1) == 1, "less of it may fit"
-    assert caller.ask(Kind.ACQUIRE, time_left_s=2.0) == 1, "who would wait longer"
+    assert caller.ask(Kind.ACQUIRE, count=1) == 1, "a smaller batch may fit"
+    assert caller.ask(Kind.ACQUIRE, time_left_s=2.0) == 1, "a batch with more time left may fit"
 
 
-async def test_what_comes_by_other_interfaces_is_never_penalized() -> None:
+async def test_http_and_grpc_requests_are_never_penalized() -> None:
     caller = _Caller(is_router=True)
     assert [caller.ask(Kind.ACQUIRE) for _ in range(3 * EARLY_MAX)] == [1] * 3 * EARLY_MAX

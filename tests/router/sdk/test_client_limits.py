@@ -1,4 +1,4 @@
-"""What one caller can do to a router: as much as is written in ``protocol/limits.py`` and no more."""
+"""Tests that a single client cannot exceed the limits in ``protocol/limits.py`` on a router."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def refusal(caller: Caller) -> Refusal:
     return decode_refusal(body)
 
 
-async def test_wrong_keys_are_limited_by_address_and_cost_nobody_else_there_his_right_one(router: Router) -> None:
+async def test_invalid_keys_are_throttled_per_address_without_blocking_valid_keys(router: Router) -> None:
     for _ in range(FAILED_LOGINS_BURST):
         assert await turned_away(await router.caller((Msg.HELLO, hello(key="hf_wrong")))) == Code.UNAUTHENTICATED
     for _ in range(2):
@@ -59,7 +59,7 @@ async def test_wrong_keys_are_limited_by_address_and_cost_nobody_else_there_his_
     assert await turned_away(await router.caller((Msg.HELLO, hello(key="hf_wrong")))) == Code.UNAUTHENTICATED
 
 
-async def test_so_many_connections_of_one_address_and_room_again_when_one_leaves(
+async def test_connections_above_address_limit_are_rejected_until_one_closes(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(router.listener._new, "_address_limit", AddressLimit(100, 2))
@@ -74,9 +74,7 @@ async def test_so_many_connections_of_one_address_and_room_again_when_one_leaves
     await welcomed(router)
 
 
-async def test_a_hello_that_trickles_in_has_no_longer_than_one_that_does_not_come(
-    router: Router, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slowly_sent_hello_times_out(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "HELLO_TIMEOUT_S", 0.2)
     caller = await router.caller()
     assert caller.connection.transport is not None
@@ -89,33 +87,32 @@ async def test_a_hello_that_trickles_in_has_no_longer_than_one_that_does_not_com
     assert await turned_away(caller) == Code.BAD_MESSAGE
 
 
-async def test_a_request_that_is_begun_has_to_end(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_request_times_out(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "UNFINISHED_S", 0.2)
     caller = await welcomed(router)
     assert caller.connection.transport is not None
-    # Messages that end do not count for the one that does not.
+    # A complete message does not reset the timeout of the incomplete one.
     caller.connection.transport.write(pack(Msg.PING, 0, 0, b"") + pack(Msg.OPS, 1, 1, bytes(1000))[:-1])
     assert (await caller.next())[0] == Msg.PONG
     async with asyncio.timeout(10):
         await caller.closed.wait()
 
 
-async def test_many_messages_in_pieces_are_no_unfinished_message(
-    router: Router, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_stream_of_fragmented_messages_does_not_time_out(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "UNFINISHED_S", 0.1)
     caller = await welcomed(router)
     assert caller.connection.transport is not None
     ping = pack(Msg.PING, 0, 0, bytes(20))
     for _ in range(30):
-        # Each write ends one message and begins the next.
+        # Each write completes one message and starts the next.
         caller.connection.transport.write(ping[15:] + ping[:15] if caller.messages.qsize() else ping + ping[:15])
         await asyncio.sleep(0.01)
     assert not caller.closed.is_set()
 
 
 def flood(router: Router, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Has STATUS answered with a megabyte each; what was waiting to be sent is written down each time."""
+    """Make the router answer each STATUS with 1 MiB. Return a list that records the unsent bytes after each
+    response."""
     unsent: list[int] = []
 
     def answer(caller: ClientConnection, request: int) -> None:
@@ -128,7 +125,7 @@ def flood(router: Router, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return unsent
 
 
-async def test_who_does_not_read_is_not_read_from_and_costs_little_memory(
+async def test_router_pauses_reading_from_client_that_stops_reading(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unsent = flood(router, monkeypatch)
@@ -149,14 +146,14 @@ async def test_who_does_not_read_is_not_read_from_and_costs_little_memory(
     await asyncio.sleep(0.05)
     assert len(unsent) == asked
     assert max(unsent) <= 2 * ANSWER_BYTES
-    # Who reads again gets everything.
+    # A client that resumes reading receives all responses.
     transport.resume_reading()
     for _ in range(asked + 10):
         assert len((await caller.next())[3]) == ANSWER_BYTES
     assert not caller.closed.is_set()
 
 
-async def test_who_takes_nothing_for_long_is_disconnected(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_stops_reading_is_disconnected(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "STALLED_S", 0.2)
     flood(router, monkeypatch)
     caller = await welcomed(router)
@@ -171,8 +168,8 @@ async def test_who_takes_nothing_for_long_is_disconnected(router: Router, monkey
             await asyncio.sleep(0.001)
 
 
-async def test_more_than_is_allowed_to_wait_ends_the_connection(router: Router) -> None:
-    """Broadcasts and answers to what was asked before come although nothing more is read."""
+async def test_connection_is_closed_when_unsent_bytes_exceed_limit(router: Router) -> None:
+    """Pausing reads is not enough, because broadcasts and responses to earlier requests still accumulate."""
     caller = await welcomed(router)
     assert caller.connection.transport is not None
     caller.connection.transport.pause_reading()
@@ -183,7 +180,9 @@ async def test_more_than_is_allowed_to_wait_ends_the_connection(router: Router) 
     assert connection.closed
 
 
-async def test_who_asks_more_than_is_answered_is_not_read_from(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_router_pauses_reading_from_client_with_too_many_requests_in_flight(
+    router: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked: list[ClientConnection] = []
 
     def ask(caller: ClientConnection, request: int) -> None:
@@ -205,11 +204,11 @@ async def test_who_asks_more_than_is_answered_is_not_read_from(router: Router, m
             await asyncio.sleep(0.001)
 
 
-async def test_who_ignores_when_to_come_again_is_read_together_and_answered_in_full(
+async def test_client_that_ignores_retry_after_is_read_in_bulk_but_gets_every_response(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused: list[bool] = []
-    """Of each request, whether its connection rested already: what came in the same read."""
+    """Whether reading was already paused at each request, which means that it arrived in the same read as another."""
     hasty: list[ClientConnection] = []
 
     def refuse(caller: ClientConnection, request: int) -> None:
@@ -225,8 +224,8 @@ async def test_who_ignores_when_to_come_again_is_read_together_and_answered_in_f
         transport.write(pack(Msg.STATUS, 0, request, b""))
         assert (await caller.next())[0] == Msg.REFUSED
     assert not any(refused)
-    assert hasty[0].paused, "read no more, for a moment"
-    # In one write: what is sent in several may fall before and after the end of a rest.
+    assert hasty[0].paused, "reading is paused briefly"
+    # Use a single write, because several writes could straddle the end of the penalty.
     transport.write(b"".join(pack(Msg.STATUS, 0, 100 + request, b"") for request in range(10)))
     assert [(await caller.next())[2] for _ in range(10)] == list(range(100, 110))
     assert refused[-10:] == [False] + [True] * 9

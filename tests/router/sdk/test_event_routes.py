@@ -1,4 +1,4 @@
-"""Events go where their client is now."""
+"""Tests that events are sent to the connection that their client currently uses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ EVENT = encode([Event(TENANT, CLIENT, EventKind.GRANTED, 1, 1, "a", 2, 0, 1, 0)]
 
 
 class Wire:
-    """In the place of a connection."""
+    """A fake connection that records the kinds of the messages sent to it."""
 
     def __init__(self) -> None:
         self.closed = self.paused = False
@@ -35,7 +35,7 @@ def caller(wire: Wire) -> ClientConnection:
     return made
 
 
-async def test_a_late_answer_over_a_connection_that_was_left_moves_nothing() -> None:
+async def test_late_response_on_replaced_connection_does_not_reroute_events() -> None:
     loop = asyncio.get_running_loop()
     routes = Routes(lambda caller, groups: None, loop.call_later)
     wires = [Wire(), Wire()]
@@ -48,4 +48,4 @@ async def test_a_late_answer_over_a_connection_that_was_left_moves_nothing() -> 
     routes.gone(present)
     routes.learn(GROUP, batch, left, ANSWERS)
     routes.tell(GROUP, EVENT)
-    assert wires[0].sent == [Msg.EVENTS], "nobody else has it"
+    assert wires[0].sent == [Msg.EVENTS], "the old connection is used once the new one has closed"

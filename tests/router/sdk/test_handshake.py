@@ -1,4 +1,4 @@
-"""Before HELLO is accepted a caller gets little room and little time, and is told why it is turned away."""
+"""Tests the size and time limits of the SDK handshake, and the errors with which connections are closed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def router() -> AsyncIterator[Router]:
     router.listener.close()
 
 
-async def test_a_hello_has_at_most_its_limit_and_once_accepted_requests_have_theirs(router: Router) -> None:
+async def test_hello_and_later_requests_have_separate_size_limits(router: Router) -> None:
     router.hears()
     assert len(hello(HELLO_BYTES_MAX)) == HELLO_BYTES_MAX
     caller = await router.caller((Msg.HELLO, hello(HELLO_BYTES_MAX)))
@@ -48,7 +48,7 @@ async def test_a_hello_has_at_most_its_limit_and_once_accepted_requests_have_the
     assert await turned_away(await router.caller((Msg.OPS, bytes(HELLO_BYTES_MAX + 1)))) == Code.TOO_LARGE
 
 
-async def test_a_connection_says_hello_once_also_while_it_waits(router: Router) -> None:
+async def test_second_hello_is_rejected_even_while_first_is_waiting(router: Router) -> None:
     twice = [(int(Msg.HELLO), hello())] * 2
     assert await turned_away(await router.caller(*twice)) == Code.BAD_MESSAGE
     router.hears()
@@ -57,9 +57,7 @@ async def test_a_connection_says_hello_once_also_while_it_waits(router: Router) 
     assert await turned_away(caller) == Code.BAD_MESSAGE
 
 
-async def test_who_comes_before_the_cluster_is_known_waits_and_is_welcomed_or_refused(
-    router: Router, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hello_waits_until_meta_group_is_reached(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     good = await router.caller((Msg.HELLO, hello()))
     bad = await router.caller((Msg.HELLO, hello(key="hf_wrong")))
     eager = await router.caller((Msg.HELLO, hello()), (Msg.STATUS, b""))
@@ -75,7 +73,7 @@ async def test_who_comes_before_the_cluster_is_known_waits_and_is_welcomed_or_re
     assert await turned_away(await router.caller((Msg.HELLO, hello()))) == Code.UNAVAILABLE
 
 
-async def test_only_so_many_callers_wait_and_those_who_leave_make_room(
+async def test_waiting_handshakes_are_limited_and_disconnect_frees_slot(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener, "HELLOS_WAITING_MAX", 2)
@@ -106,7 +104,7 @@ async def test_only_so_many_callers_wait_and_those_who_leave_make_room(
         (pack(Msg.PING, 0, 0, b"") * 1000, Code.BAD_MESSAGE),
     ],
 )
-async def test_what_is_no_hello_is_refused_once_with_a_code(router: Router, message: bytes, code: Code) -> None:
+async def test_invalid_hello_is_rejected_once_with_error_code(router: Router, message: bytes, code: Code) -> None:
     router.hears()
     caller = await router.caller()
     assert caller.connection.transport is not None
@@ -114,12 +112,12 @@ async def test_what_is_no_hello_is_refused_once_with_a_code(router: Router, mess
     assert await turned_away(caller) == code
 
 
-async def test_who_says_nothing_is_told_what_is_missing(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_sends_no_hello_times_out_with_error(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "HELLO_TIMEOUT_S", 0.05)
     assert await turned_away(await router.caller()) == Code.BAD_MESSAGE
 
 
-async def test_the_kernel_looks_after_an_accepted_connection(router: Router) -> None:
+async def test_accepted_connection_has_tcp_keepalive_and_user_timeout(router: Router) -> None:
     router.hears()
     caller = await router.caller((Msg.HELLO, hello()))
     await caller.next()
@@ -134,7 +132,7 @@ async def test_the_kernel_looks_after_an_accepted_connection(router: Router) -> 
         assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == UNACKNOWLEDGED_MS_MAX
 
 
-async def test_a_router_that_reaches_no_node_sends_its_callers_away(router: Router) -> None:
+async def test_router_without_nodes_disconnects_and_rejects_clients(router: Router) -> None:
     router.hears()
     caller = await router.caller((Msg.HELLO, hello()))
     assert [(await caller.next())[0] for _ in range(3)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES]
@@ -152,7 +150,7 @@ async def test_a_router_that_reaches_no_node_sends_its_callers_away(router: Rout
     assert (await again.next())[0] == Msg.WELCOME
 
 
-async def test_a_router_that_hears_nothing_from_the_meta_group_lets_nobody_new_in(
+async def test_router_rejects_new_clients_while_meta_group_is_silent(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     router.directory.adopt(META)
@@ -167,7 +165,7 @@ async def test_a_router_that_hears_nothing_from_the_meta_group_lets_nobody_new_i
     assert await turned_away(await router.caller((Msg.HELLO, hello()))) == Code.UNAVAILABLE
 
 
-async def test_who_has_a_key_that_ends_is_told_so_and_closed_at_once_and_nobody_else(router: Router) -> None:
+async def test_revocation_and_suspension_close_only_affected_connections(router: Router) -> None:
     keys = [key_of(key_text(letter)) for letter in "abc"]
     other = tenant_of(2, key_of(key_text("d")))
     router.hears(meta_of(tenant_of(1, *keys), other))
@@ -187,7 +185,7 @@ async def test_who_has_a_key_that_ends_is_told_so_and_closed_at_once_and_nobody_
     assert not callers[3].connection.closed
 
 
-async def test_whose_key_ends_while_a_change_is_in_flight_hears_of_that_and_asks_nothing_more(router: Router) -> None:
+async def test_key_revoked_during_admin_change_blocks_requests_and_closes_after_response(router: Router) -> None:
     router.hears(meta_of(tenant_of(1, key_of(KEY), key_of(key_text("b")))))
     caller = await router.caller((Msg.HELLO, hello()), (Msg.OPS, b"before"), (Msg.ADMIN, b""))
     assert [(await caller.next())[0] for _ in range(3)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES]

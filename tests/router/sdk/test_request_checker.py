@@ -1,4 +1,4 @@
-"""What a router checks and adds: tenant, slots, limits."""
+"""Tests how a router validates a batch and adds its tenant and slots."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def checker(owner: int = 1) -> RequestChecker:
     return RequestChecker(SlotTable(1, struct.pack("<H", owner) * SLOTS))
 
 
-def test_a_batch_is_stamped_with_tenant_and_slots_and_otherwise_as_it_was() -> None:
+def test_batch_gets_tenant_and_slots_and_is_otherwise_unchanged() -> None:
     names = ["a", "", "{tag}x", "{tag}y", "ü/ß", "{}z"]
     section = columns(names)
     body, shape = checker().check_batch(msgspec.structs.replace(CALLER, tenant=3), 1, Msg.OPS, section)
@@ -47,7 +47,7 @@ def test_a_batch_is_stamped_with_tenant_and_slots_and_otherwise_as_it_was() -> N
     assert slots[2] == slots[3]
 
 
-def test_a_name_of_another_group_is_moved() -> None:
+def test_name_of_another_group_is_rejected_as_moved() -> None:
     groups = [1] * SLOTS
     groups[slot_of(1, "theirs")] = 2
     table = RequestChecker(SlotTable(1, struct.pack(f"<{SLOTS}H", *groups)))
@@ -56,7 +56,7 @@ def test_a_name_of_another_group_is_moved() -> None:
         table.check_batch(CALLER, 1, Msg.OPS, columns(["mine", "theirs"]))
 
 
-def test_operations_per_batch_at_the_limit_and_one_beyond() -> None:
+def test_empty_and_oversized_batches_are_rejected() -> None:
     checker().check_batch(CALLER, 1, Msg.OPS, columns(["a"] * OPERATIONS_PER_BATCH_MAX))
     with pytest.raises(TooLarge):
         checker().check_batch(CALLER, 1, Msg.OPS, columns(["a"] * (OPERATIONS_PER_BATCH_MAX + 1)))
@@ -65,12 +65,12 @@ def test_operations_per_batch_at_the_limit_and_one_beyond() -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.ALLOT, Kind.ANNOUNCE, Kind.GET, 0, 200])
-def test_a_client_cannot_write_what_is_not_a_clients(kind: int) -> None:
+def test_internal_and_unknown_operation_kinds_are_rejected(kind: int) -> None:
     with pytest.raises(BadMessage, match="kind"):
         checker().check_batch(CALLER, 1, Msg.OPS, columns(["a"], kind))
 
 
-def test_a_write_cannot_hide_among_reads() -> None:
+def test_write_in_read_batch_is_rejected() -> None:
     with pytest.raises(BadMessage, match="kind"):
         checker().check_batch(CALLER, 1, Msg.READ, columns(["a"], Kind.RELEASE))
     checker().check_batch(CALLER, 1, Msg.READ, columns(["a"], Kind.GET))
@@ -84,7 +84,7 @@ def test_columns_of_different_length_are_refused() -> None:
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_refused_with_a_typed_error(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_typed_errors(data: bytes) -> None:
     try:
         checker().check_batch(CALLER, 1, Msg.OPS, data)
     except (BadMessage, TooLarge, Moved):
@@ -96,7 +96,7 @@ READS = {Kind.GET, Kind.CHECK, Kind.LIST, Kind.HOLDS, Kind.TICKETS, Kind.SESSION
 
 
 def refused(principal: Principal, kind: Kind, name: str = "orders/1", options: Options | None = None) -> bool:
-    """Whether the second of two operations makes the batch refused, also when it is known what the key may do."""
+    """Return whether a batch is forbidden because of its second operation, with and without precomputed permissions."""
     section = OperationBatch(
         5, 1, bytes([kind, kind]), [1, 2], ["orders/0", name], [0] * 2, [0] * 2, [0] * 2, [0] * 2,
         {} if options is None else {1: options},
@@ -113,7 +113,7 @@ def refused(principal: Principal, kind: Kind, name: str = "orders/1", options: O
     return forbidden[0]
 
 
-def test_each_role_does_what_it_may_and_nothing_else() -> None:
+def test_each_role_is_allowed_exactly_its_operations() -> None:
     may = {
         KeyRole.READ: {Kind.GET, Kind.CHECK, Kind.LIST, Kind.SESSIONS},
         KeyRole.LOCKS: (WRITES | READS) - {Kind.FORCE},
@@ -123,7 +123,7 @@ def test_each_role_does_what_it_may_and_nothing_else() -> None:
         assert {kind for kind in WRITES | READS if not refused(Principal(1, "key", role), kind)} == kinds
 
 
-def test_only_an_admin_ends_anothers_session_or_does_not_wait_for_the_holder() -> None:
+def test_only_admin_may_end_other_session_or_steal_without_waiting() -> None:
     another, now = Options(session=bytes(16)), Options(now=True)
     for role in (KeyRole.LOCKS, KeyRole.ADMIN):
         principal = Principal(1, "key", role)
@@ -135,7 +135,7 @@ def test_only_an_admin_ends_anothers_session_or_does_not_wait_for_the_holder() -
         assert not refused(principal, Kind.END, "")
 
 
-def test_a_prefix_is_asked_of_every_name_and_of_what_lists() -> None:
+def test_key_prefix_is_enforced_on_names_and_lists() -> None:
     narrow = Principal(1, "key", KeyRole.ADMIN, "orders/")
     for kind in (Kind.ACQUIRE, Kind.RELEASE, Kind.FORCE, Kind.GET, Kind.CHECK, Kind.LIST, Kind.KEEPALIVE):
         assert refused(narrow, kind, "order/1")
@@ -150,12 +150,12 @@ def test_a_prefix_is_asked_of_every_name_and_of_what_lists() -> None:
     assert not refused(narrow, Kind.HOLDS, "")
 
 
-def test_the_operator_takes_no_locks() -> None:
+def test_operator_may_not_use_lock_operations() -> None:
     for kind in WRITES | READS:
         assert refused(Principal(0, "key", KeyRole.ADMIN), kind)
 
 
-def test_a_watch_is_for_names_of_the_group_that_the_key_may_see() -> None:
+def test_watch_is_checked_for_valid_name_group_and_permission() -> None:
     groups = [1] * SLOTS
     groups[slot_of(1, "theirs")] = 2
     table = RequestChecker(SlotTable(1, struct.pack(f"<{SLOTS}H", *groups)))

@@ -1,4 +1,4 @@
-"""Watches at a router: shared, of bounded number, asked of every new leader, and nobody misses anything unawares."""
+"""Tests that a router shares and limits watches, moves them to new leaders, and reports missed changes."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def router() -> Router:
 NAME = WatchRequest("a")
 
 
-def test_those_who_watch_the_same_share_one_watch_at_the_leader(router: Router) -> None:
+def test_watchers_of_same_name_share_one_watch_at_leader(router: Router) -> None:
     one, two, late = Sdk(), Sdk(), Sdk()
     router.watches.begin(one, 1, 10, 1, NAME)
     router.watches.begin(two, 1, 20, 1, NAME)
@@ -87,7 +87,7 @@ def test_those_who_watch_the_same_share_one_watch_at_the_leader(router: Router) 
     router.say(7, request, "a")
     assert one.take() == [(10, True, []), (10, False, ["a"])]
     assert two.take() == [(20, True, []), (20, False, ["a"])]
-    assert router.told == [(1, 2)], "a new leader is nobody's change"
+    assert router.told == [(1, 2)], "a fresh notification is not charged"
     router.watches.begin(late, 1, 30, 1, NAME)
     assert late.take() == [(30, True, [])]
     router.take()
@@ -100,7 +100,7 @@ def test_those_who_watch_the_same_share_one_watch_at_the_leader(router: Router) 
     assert (one.take(), two.take(), late.take()) == ([], [], [])
 
 
-def test_tenants_share_nothing(router: Router) -> None:
+def test_watches_are_not_shared_between_tenants(router: Router) -> None:
     one, two = Sdk(), Sdk()
     router.watches.begin(one, 1, 10, 1, NAME)
     router.watches.begin(two, 1, 10, 2, NAME)
@@ -109,7 +109,7 @@ def test_tenants_share_nothing(router: Router) -> None:
     assert (one.take(), two.take()) == ([], [(10, True, ["a"])])
 
 
-def test_a_new_leader_is_asked_and_the_old_one_heard_no_more(router: Router) -> None:
+def test_watch_moves_to_new_leader_and_old_leader_is_ignored(router: Router) -> None:
     sdk = Sdk()
     router.watches.begin(sdk, 1, 10, 1, NAME)
     request = router.sent[0][1]
@@ -121,12 +121,12 @@ def test_a_new_leader_is_asked_and_the_old_one_heard_no_more(router: Router) -> 
     assert (8, True) in router.take()
     router.say(7, request, "a", fresh=True)
     router.say(8, request, "a")
-    assert sdk.take() == []  # it does not stand yet
+    assert sdk.take() == []  # The new leader has not confirmed the watch yet.
     router.say(8, request, fresh=True)
     assert sdk.take() == [(10, True, [])]
 
 
-def test_without_a_leader_a_watch_waits_for_one(router: Router) -> None:
+def test_watch_waits_until_group_has_leader(router: Router) -> None:
     sdk = Sdk()
     router.watches.led(1, 0)
     router.watches.begin(sdk, 1, 10, 1, NAME)
@@ -144,7 +144,7 @@ def test_without_a_leader_a_watch_waits_for_one(router: Router) -> None:
     assert router.take() == [(8, True)]
 
 
-def test_what_a_leader_refuses_for_good_is_told_and_over(router: Router) -> None:
+def test_permanent_rejection_by_leader_ends_watch_and_notifies_watcher(router: Router) -> None:
     sdk = Sdk()
     router.watches.begin(sdk, 1, 10, 1, NAME)
     router.say(7, router.sent[0][1], refusal=Refusal(Code.OVERLOADED, "full"))
@@ -154,7 +154,7 @@ def test_what_a_leader_refuses_for_good_is_told_and_over(router: Router) -> None
     assert router.take() == []
 
 
-def test_one_that_did_not_read_is_told_to_read_again_and_holds_nobody_up(router: Router) -> None:
+def test_slow_watcher_gets_fresh_notification_without_delaying_others(router: Router) -> None:
     slow, quick = Sdk(), Sdk()
     for sdk in (slow, quick):
         router.watches.begin(sdk, 1, 10, 1, NAME)
@@ -171,7 +171,7 @@ def test_one_that_did_not_read_is_told_to_read_again_and_holds_nobody_up(router:
     assert router.timers == []
 
 
-def test_a_tenant_has_a_bounded_number_of_watches(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watches_per_tenant_are_limited(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WATCHES_PER_TENANT_MAX", 2)
     one, two = Sdk(), Sdk()
     router.watches.begin(one, 1, 10, 1, NAME)
@@ -179,6 +179,6 @@ def test_a_tenant_has_a_bounded_number_of_watches(router: Router, monkeypatch: p
     with pytest.raises(Overloaded):
         router.watches.begin(two, 1, 11, 1, WatchRequest("b"))
     router.watches.begin(two, 1, 11, 2, WatchRequest("b"))
-    router.watches.begin(two, 1, 10, 1, WatchRequest("b"))  # in the place of the one before
+    router.watches.begin(two, 1, 10, 1, WatchRequest("b"))  # This replaces the earlier watch with that id.
     router.watches.end(one, 10)
     router.watches.begin(two, 1, 12, 1, WatchRequest("c"))
