@@ -1,4 +1,4 @@
-"""``holdfast node``, or ``python -m holdfast_shard``: form a cluster, run a node, replace a lost disk."""
+"""The ``holdfast node`` command (``python -m holdfast_shard``): form a cluster, run a node or replace a lost disk."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ log = logging.getLogger("holdfast.node")
 
 EXIT_USAGE, EXIT_DATA, EXIT_DISK, EXIT_PORT = 2, 3, 4, 5
 STATE_THE_PYTHON = (
-    "An earlier release wrote it to the log, and this node cannot know whether it was accepted. Nothing is lost: start "
-    "every node with --replay-as-python VERSION, or set HOLDFAST_REPLAY_AS_PYTHON, where VERSION is that of the Python "
-    f"under which the earlier release last ran: one of {', '.join(PYTHONS)} (docs/operations/upgrading.md)"
+    "An earlier release wrote it to the log, and this node cannot tell whether it was accepted. No data is lost: start"
+    " every node with --replay-as-python VERSION, or set HOLDFAST_REPLAY_AS_PYTHON, where VERSION is the Python"
+    f" version under which the earlier release last ran: one of {', '.join(PYTHONS)} (docs/operations/upgrading.md)"
 )
 
 
@@ -56,35 +56,64 @@ def _arguments() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     form = commands.add_parser(
         "form",
-        help="write the data directories of a new cluster",
-        description="Form a cluster, once: write its id, its members and their identities into one directory per node. "
-        "Prints the id, the API key of the tenant 'default' and the operator's key, which are stored nowhere else.",
+        help="Create the data directories for a new cluster.",
+        description="Form a new cluster: create a data directory for each node with the cluster ID and the members. "
+        "Prints the cluster ID and the API keys of the 'default' tenant and the operator. The keys are not stored.",
     )
     form.add_argument(
-        "--nodes", type=_nodes, required=True, metavar="HOST:PORT,...", help="where each node will listen (required)"
+        "--nodes",
+        type=_nodes,
+        required=True,
+        metavar="HOST:PORT,...",
+        help="Comma-separated listen addresses, one for each node (required).",
     )
     form.add_argument(
-        "--out", type=Path, required=True, metavar="DIR", help="gets node-1, node-2, ... and formation.json (required)"
+        "--out",
+        type=Path,
+        required=True,
+        metavar="DIR",
+        help="Directory in which to create node-1, node-2, ... and formation.json (required).",
     )
-    form.add_argument("--groups", type=int, default=2, metavar="N", help="lock groups (default: %(default)s)")
     form.add_argument(
-        "--replicas", type=int, default=3, metavar="N", help="of each group: 1, 3 or 5 (default: %(default)s)"
+        "--groups",
+        type=int,
+        default=2,
+        metavar="N",
+        help="Number of Raft groups that store locks (default: %(default)s).",
+    )
+    form.add_argument(
+        "--replicas",
+        type=int,
+        default=3,
+        metavar="N",
+        help="Number of replicas in each group: 1, 3 or 5 (default: %(default)s).",
     )
     node = commands.add_parser(
-        "node", prog="holdfast node run", help="run a node", description="Run a node until TERM or INT."
+        "node",
+        prog="holdfast node run",
+        help="Run a node.",
+        description="Run a node until it receives SIGTERM or SIGINT.",
     )
     add_options(node, "node")
     replace = commands.add_parser(
         "replace",
-        help="give a lost node a new, empty disk",
-        description="Give a node whose disk is lost a new data directory. All nodes must be stopped.",
+        help="Replace the lost disk of a node with an empty one.",
+        description="Create a new data directory for a node whose disk was lost. Stop all nodes first.",
     )
-    replace.add_argument("survivors", type=Path, nargs="*", metavar="DIR", help="data of every surviving node")
-    replace.add_argument("--node", type=int, required=True, metavar="N", help="whose disk is lost (required)")
     replace.add_argument(
-        "--out", type=Path, required=True, metavar="DIR", help="the new, empty data directory (required)"
+        "survivors", type=Path, nargs="*", metavar="DIR", help="Data directories of all surviving nodes."
     )
-    replace.add_argument("--data", type=Path, nargs="+", default=[], help=argparse.SUPPRESS)  # as DIR, in old scripts
+    replace.add_argument(
+        "--node", type=int, required=True, metavar="N", help="Number of the node whose disk was lost (required)."
+    )
+    replace.add_argument(
+        "--out",
+        type=Path,
+        required=True,
+        metavar="DIR",
+        help="Path of the new data directory, which must be empty (required).",
+    )
+    replace.add_argument("--data", type=Path, nargs="+", default=[], help=argparse.SUPPRESS)  # old form of DIR
     return parser
 
 
@@ -123,7 +152,7 @@ async def _run(options: argparse.Namespace) -> None:
 async def _measure(
     node: Node, options: argparse.Namespace, tls: Certificates | None, closing: contextlib.AsyncExitStack
 ) -> dict[str, str]:
-    """Serve and export metrics, as far as the settings say. Returns what that adds to the listening line."""
+    """Start serving and exporting metrics as configured. Return the fields to add to the "listening" line."""
     otlp = exporting("node", options.otlp_endpoint, str(node.record.node))
     if otlp is None and not options.metrics:
         return {}
@@ -158,7 +187,7 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
         raise
     except (socket.gaierror, UnicodeError) as error:
         await node.close()
-        raise _Usage(f"cannot listen on {where}: {error}; give an address of this machine") from None
+        raise _Usage(f"cannot listen on {where}: {error}; use an address of this machine") from None
     except OSError as error:
         await node.close()
         raise _PortTaken(f"cannot listen on {where}: {error.strerror or error}") from None
@@ -193,7 +222,7 @@ def _check_plaintext(address: str, *, allowed: bool) -> None:
 
 
 class _Usage(Exception):
-    """The arguments do not go together with what is here."""
+    """The arguments are not valid for this machine or its files."""
 
 
 class _PortTaken(Exception):
@@ -201,18 +230,20 @@ class _PortTaken(Exception):
 
 
 def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Ends the process if the settings of a node do not fit each other."""
+    """Exit with a usage error if the node's settings are inconsistent."""
     if options.listen and not options.advertise and is_wildcard(split_address(options.listen, port_min=0)[0]):
-        parser.error(f"--listen {options.listen} is not an address that others can reach: add --advertise HOST:PORT")
+        parser.error(
+            f"--listen {options.listen} is not an address that other servers can reach: add --advertise HOST:PORT"
+        )
     if not _all_or_none(options.tls_cert, options.tls_key, options.tls_ca):
-        parser.error("--tls-cert, --tls-key and --tls-ca go together")
+        parser.error("--tls-cert, --tls-key and --tls-ca must be used together")
 
 
 def main() -> int:
     parser = _arguments()
     options, rest = parser.parse_known_args()
     if options.command == "replace":
-        # Directories may stand between options, too, where argparse does not look for them.
+        # Directories may also appear between options, where argparse does not accept positional arguments.
         options.survivors += [*options.data, *(Path(word) for word in rest if not word.startswith("-"))]
         rest = [word for word in rest if word.startswith("-")]
     if options.command == "node":
@@ -226,7 +257,7 @@ def main() -> int:
     if rest:
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     if options.command == "replace" and not options.survivors:
-        parser.error("name the data directories of the surviving nodes")
+        parser.error("specify the data directories of the surviving nodes")
     try:
         if options.command == "form":
             _form(options)

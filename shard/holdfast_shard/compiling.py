@@ -1,4 +1,4 @@
-"""``python -m holdfast_shard.compiling``: for scripts that still call it. Installing Holdfast compiles (ADR 7)."""
+"""A stub for old scripts that run ``python -m holdfast_shard.compiling``. Installation now compiles (ADR 7)."""
 
 from holdfast._util.extensions import INSTALLING_COMPILES
 

@@ -1,7 +1,7 @@
-"""The lock service inside another program, for the test kit (``holdfast.testing``). Sans-io.
+"""An in-process lock service for the test kit (``holdfast.testing``). It does no I/O.
 
-The state machines and watches are those of a node. There is no log, no consensus and no admission: each batch is
-applied as it comes, for one tenant whose key may do everything.
+It uses the same state machines and watches as a real node, but has no log, consensus or admission control. Each batch
+is applied immediately, for a single tenant with full permissions.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ CLUSTER: Final = "embedded"
 TENANT: Final = 1
 TERM: Final = 1
 GROUPS: Final = (1, 2, 3)
-"""Several, so that tests meet what a cluster does: names in different groups share no lease and no token counter."""
+"""The lock groups. There are several so that, as in a real cluster, groups share no leases or token counters."""
 NO_SLOT: Final = 0xFFFF
 
 Send = Callable[[object, int, int, int, bytes], None]
-"""Takes a caller and a message for it: kind, group, request, body."""
+"""A callback that sends a message. Its arguments are the caller, message kind, group, request ID and body."""
 
 
 class Holder(NamedTuple):
@@ -48,7 +48,7 @@ class Holder(NamedTuple):
 
 class _Machine(LockMachine):
     def expire(self, client: int, lease: int) -> None:
-        """Mark a lease as its deadline would. No operation can do that, so it is only for a state without replicas."""
+        """Expire a lease as if its deadline had passed. This bypasses the log, so it is safe only without replicas."""
         owner = self._lock_table.client(TENANT, client)
         found = owner.leases.get(lease) if owner is not None else None
         if found is not None and not found.dead:
@@ -64,7 +64,7 @@ class _Group:
         self.machine = _Machine(Genesis(CLUSTER, number, slots, (share,)))
         self.watches = Watches(number, self.machine)
         self.callers: dict[int, object] = {}
-        """By the number of their client."""
+        """The caller of each client, by client number."""
         self.due_ms = inf
         self._clock_ms = clock_ms
         self._send = send
@@ -75,14 +75,14 @@ class _Group:
         self.callers[batch.client] = caller
         slots = b"".join((slot_of(TENANT, name) if name else NO_SLOT).to_bytes(2, "little") for name in batch.names)
         group_request = encode([StampedRaw(TENANT, slots, encoded)])
-        # A read gets an entry too, which moves the group clock.
+        # A read also applies an empty entry, which advances the group clock.
         result = self._apply([group_request] if kind == Msg.OPS else [])
         answers = result.answers[0] if kind == Msg.OPS else self.machine.read(group_request)
         self._send(caller, Msg.ANSWERS, self.number, request, bytes(decode_raw_list(answers)[0]))
         self._announce(result)
 
     def tick(self, control: Control | None = None) -> None:
-        """Apply an entry in which only time passes."""
+        """Apply an entry without operations, to advance the group clock."""
         self._announce(self._apply([], control))
 
     def _apply(self, group_requests: list[bytes], control: Control | None = None) -> EntryResult:
@@ -99,7 +99,7 @@ class _Group:
 
 
 class EmbeddedService:
-    """Answers the messages of SDKs as a router would. ``unix_s`` decides where fencing tokens begin."""
+    """Responds to SDK messages as a router would. ``unix_s`` determines the first fencing tokens."""
 
     welcome: Final = Welcome(
         PROTOCOL_VERSION, CLUSTER, TENANT, signing_key=signing_key(CLUSTER, TENANT), role=KeyRole.ADMIN
@@ -141,7 +141,7 @@ class EmbeddedService:
 
     @property
     def due_ms(self) -> float:
-        """When to call :meth:`advance`."""
+        """The time, on ``clock_ms``, at which :meth:`advance` must be called next."""
         return min([group.due_ms for group in self._groups.values()])
 
     def advance(self) -> None:
@@ -150,7 +150,7 @@ class EmbeddedService:
                 group.tick()
 
     def holders(self, name: str) -> list[Holder]:
-        """As many as an inspector is shown."""
+        """Return the holders of a lock, up to the number that inspecting the lock would show."""
         slot = slot_of(TENANT, name)
         group = self._owner(slot)
         shown = group.machine.view(TENANT, slot, name, ReadBudget()).holders

@@ -1,7 +1,8 @@
-"""How a cluster comes to be: written once, into every data directory, and never merged or edited afterwards.
+"""Cluster formation: the initial description of a cluster, which is written once into every data directory.
 
-The formation is the genesis of every group and the only source of a node's identity. A directory of another cluster, or
-one whose identity is not the one that the formation names, is refused.
+The formation defines the initial state (genesis) of every group, which is never merged or edited afterwards. It is also
+the only source of a node's identity. A directory is rejected if it belongs to another cluster or its identity is not in
+the formation.
 """
 
 from __future__ import annotations
@@ -34,19 +35,19 @@ from .raft.disk import Disk, DiskError, DiskFull, RealDisk
 
 FORMATION_VERSION = 4
 VERSION_OF_LEVEL_1 = 3
-"""Without levels: the first release reads no other."""
+"""The formation version from before levels were introduced. The first release reads only this version."""
 BUILT_IN_TENANT = 1
 FORMATION_FILE = "formation.json"
 IDENTITY_FILE = "identity"
 BEGUN_FILE = "begun"
-"""Present once a node has written its journal here: from then on an empty journal is a lost one."""
+"""A marker file that is created once the journal exists. If it is present, a missing journal means data loss."""
 FRESH_FILE = "fresh"
-"""Present in a directory that replaces a lost one, until its replicas have caught up."""
+"""A marker file in a replacement directory. It is removed when the node's replicas have caught up."""
 META_REPLICAS_MAX = 5
 GROUPS_MAX = 4096
 BUILT_IN_PLAN = "unlimited"
 VIRTUAL_NODES = 160
-"""Points of each group on the ring that places slots."""
+"""The number of points per group on the hash ring that assigns slots to groups."""
 
 
 class _Versioned(msgspec.Struct):
@@ -58,17 +59,18 @@ class Formation(FormationFile, frozen=True):
     version: int
     slots: bytes
     tenants: tuple[Tenant, ...]
-    """The operator and the built-in tenant, each with its first key."""
+    """The operator and the built-in tenant, each with its first API key."""
     replaced: dict[int, str] = msgspec.field(default_factory=dict)
-    """Node -> the identity that :func:`replace_node` gave it last; its disk is not as formed and may not vote at first.
+    """The latest identity that :func:`replace_node` assigned to each replaced node. Such a node cannot vote at first.
 
-    ``nodes`` stays as it was: it is the genesis of the meta group, where every replica has to begin alike, whether it
-    was there before the replacement or comes after it."""
+    ``nodes`` is left unchanged because it is the genesis of the meta group. Every replica must start from the same
+    genesis, whether it was created before or after the replacement.
+    """
 
     first_level: int = OLDEST
-    """With which the log of every group begins: a part of its genesis."""
+    """The level at which the log of every group starts. It is part of the genesis."""
     requires: int = OLDEST
-    """The level that whoever takes part has to know; raised before any group rises to it."""
+    """The level that every node and router must support. It is raised before any group moves to that level."""
 
     def check(self) -> None:
         super().check()
@@ -77,29 +79,31 @@ class Formation(FormationFile, frozen=True):
         groups = {record.group for record in self.groups}
         check_unlike("group", [record.group for record in self.groups])
         if not all(META_GROUP <= group <= GROUPS_MAX for group in groups) or META_GROUP not in groups:
-            raise ValueError(f"groups are 0, the meta group, to {GROUPS_MAX}")
+            raise ValueError(f"group numbers must be between 0 and {GROUPS_MAX} and include 0, the meta group")
         for group in self.groups:
             check_unlike(f"member of group {group.group}", group.members)
             if not group.members or not nodes.issuperset(group.members):
-                raise ValueError(f"the members {list(group.members)} of group {group.group} are not all nodes")
+                raise ValueError(
+                    f"the members of group {group.group} must be existing nodes, got {list(group.members)}"
+                )
         if len(self.slots) != 2 * SLOTS:
-            raise ValueError(f"the slot table has {len(self.slots)} bytes, not {2 * SLOTS}")
+            raise ValueError(f"the slot table must have {2 * SLOTS} bytes, got {len(self.slots)}")
         strangers = set(unpack_slots(self.slots)) - (groups - {META_GROUP})
         if strangers:
-            raise ValueError(f"slots belong to {sorted(strangers)}, which are not lock groups")
+            raise ValueError(f"slots must belong to lock groups, got groups {sorted(strangers)}")
         _check_tenants(self.tenants)
         if not nodes.issuperset(self.replaced) or not all(self.replaced.values()):
             raise ValueError("a replaced node is unknown or has no identity")
 
     def node(self, number: int) -> NodeRecord:
-        """With its present identity."""
+        """Return the record of a node, with its current identity."""
         for record in self.nodes:
             if record.node == number:
                 return NodeRecord(record.node, record.address, self.replaced.get(number, record.identity))
         raise FormationError(f"cluster {self.cluster} has no node {number}")
 
     def members_of(self, node: int) -> dict[int, tuple[int, ...]]:
-        """Groups with a replica on ``node`` -> their members."""
+        """Return the members of each group that has a replica on ``node``."""
         return {record.group: record.members for record in self.groups if node in record.members}
 
     def meta(self) -> MetaRecord:
@@ -119,7 +123,7 @@ class Formation(FormationFile, frozen=True):
 class NewCluster(NamedTuple):
     formation: Formation
     api_key: str
-    """Of the built-in tenant, role admin."""
+    """The API key of the built-in tenant. It has the admin role."""
     operator_key: str
 
     def __repr__(self) -> str:
@@ -127,17 +131,19 @@ class NewCluster(NamedTuple):
 
 
 def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: int) -> NewCluster:
-    """A new cluster and its first keys; ``now_ms`` is Unix time. Raises :class:`FormationError` for impossible
-    numbers."""
+    """Create the formation and the first API keys of a new cluster. ``now_ms`` is Unix time in milliseconds.
+
+    Raises :class:`FormationError` if the number of groups or replicas is invalid or an address is repeated.
+    """
     nodes = len(addresses)
     if replicas not in (1, 3, 5):
-        raise FormationError(f"replicas is 1, 3 or 5, not {replicas}: an even number adds cost and no safety")
+        raise FormationError(f"replicas must be 1, 3 or 5, got {replicas}; an even number adds cost but no safety")
     if replicas > nodes:
-        raise FormationError(f"{replicas} replicas need as many nodes; there are {nodes}")
+        raise FormationError(f"{replicas} replicas need at least {replicas} nodes, got {nodes}")
     if not 1 <= groups <= GROUPS_MAX:
-        raise FormationError(f"groups is 1 to {GROUPS_MAX}, not {groups}")
+        raise FormationError(f"groups must be between 1 and {GROUPS_MAX}, got {groups}")
     if len(set(addresses)) != nodes:
-        raise FormationError("every node needs an address of its own")
+        raise FormationError("every node must have a different address")
     records = tuple(
         NodeRecord(number, address, secrets.token_hex(16)) for number, address in enumerate(addresses, start=1)
     )
@@ -168,8 +174,10 @@ def _tenant(number: int, text: str, display: str, key: ApiKey) -> Tenant:
 
 
 def write_formation(formation: Formation, path: Path) -> None:
-    """Readable by its owner only, whole or not at all, and kept through a power loss from here on. Raises
-    :class:`DiskFull`, :class:`DiskError`."""
+    """Write the formation atomically and durably to a file that only its owner can read.
+
+    Raises :class:`DiskFull` or :class:`DiskError`.
+    """
     with closing(RealDisk(path.parent)) as disk:
         disk.write_atomic(path.name, _encoded(formation))
 
@@ -187,14 +195,14 @@ def _formation(read: Callable[[], bytes], place: str) -> Formation:
         raw = read()
     except (OSError, DiskError) as error:
         raise unreadable(place, _why(error)) from None
-    with suppress(*UNREADABLE):  # which the next step tells
+    with suppress(*UNREADABLE):  # decode_formation reports these errors below
         made = msgspec.json.decode(raw, type=_Versioned)
         if made.version not in (VERSION_OF_LEVEL_1, FORMATION_VERSION):
             known = f"{VERSION_OF_LEVEL_1} and {FORMATION_VERSION}"
-            raise FormationError(f"{place} is of version {made.version}; this release reads {known}")
+            raise FormationError(f"{place} has version {made.version}; this release reads versions {known}")
         if made.requires > NEWEST:
             raise FormationError(
-                f"{place}: this cluster is at level {made.requires}, and this release knows {NEWEST} at most: "
+                f"{place}: this cluster is at level {made.requires}, but this release supports at most {NEWEST}: "
                 "install the release that the other nodes run"
             )
     return decode_formation(raw, place, Formation)
@@ -207,27 +215,27 @@ def _why(error: Exception) -> str:
 
 def _check_tenants(tenants: Sequence[Tenant]) -> None:
     check_unlike("tenant", [tenant.number for tenant in tenants])
-    check_unlike("tenant's id", [tenant.id for tenant in tenants])
+    check_unlike("tenant ID", [tenant.id for tenant in tenants])
     check_unlike("key", [key.id for tenant in tenants for key in tenant.keys])
     if not any(tenant.number == OPERATOR and tenant.keys for tenant in tenants):
-        raise ValueError("there is no operator with a key")
+        raise ValueError("the operator tenant is missing or has no API key")
     for tenant in tenants:
         sound = all(len(key.digest) == DIGEST_BYTES and len(key.salt) == SALT_BYTES for key in tenant.keys)
         if tenant.number < OPERATOR or not sound:
-            raise ValueError(f"tenant {tenant.number} has an impossible number or key")
+            raise ValueError(f"tenant {tenant.number} has an invalid number or API key")
 
 
 def write_directory(formation: Formation, node: int, directory: Path, *, fresh: bool = False) -> None:
-    """Make the data directory of one node. Raises :class:`FormationError` when it holds anything already."""
+    """Create the data directory of one node. Raise :class:`FormationError` if the directory is not empty."""
     try:
         new = [path for path in (directory, *directory.parents) if not path.exists()]
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if any(directory.iterdir()):
-            raise FormationError(f"{directory} is not empty; a data directory is made once")
+            raise FormationError(f"{directory} is not empty; a new data directory must be empty")
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFull(f"disk full: cannot make {directory}; free space on that volume") from None
-        raise FormationError(f"cannot make {directory}: {error.strerror}") from None
+            raise DiskFull(f"disk full: cannot create {directory}; free space on that volume") from None
+        raise FormationError(f"cannot create {directory}: {error.strerror}") from None
     for path in new:
         _sync_names(path.parent)
     with closing(RealDisk(directory)) as disk:
@@ -235,49 +243,52 @@ def write_directory(formation: Formation, node: int, directory: Path, *, fresh: 
 
 
 def fill_directory(disk: Disk, formation: Formation, node: int, *, fresh: bool = False) -> None:
-    """What a node's empty data directory has to hold before its first start."""
+    """Write the files that a node needs for its first start into its empty data directory."""
     if fresh:
-        # First: there is no moment at which this directory could be started as one that may vote.
+        # Write this file first, so that a partly created replacement can never start as a voting member.
         disk.write_atomic(FRESH_FILE, b"")
     disk.write_atomic(FORMATION_FILE, _encoded(formation))
     disk.write_atomic(IDENTITY_FILE, formation.node(node).identity.encode())
 
 
 def open_directory(directory: Path) -> RealDisk:
-    """An existing data directory. Raises :class:`FormationError`."""
+    """Open an existing data directory. Raise :class:`FormationError` if that fails."""
     try:
         if directory.is_dir():
             return RealDisk(directory)
-        why = "it is no directory" if directory.exists() else "there is none"
+        why = "it is not a directory" if directory.exists() else "it does not exist"
     except (OSError, DiskError) as error:
         why = _why(error)
     raise FormationError(f"cannot use data directory {directory}: {why}; form a cluster first (holdfast node form)")
 
 
 def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:
-    """The formation of a data directory and the node it belongs to."""
+    """Return the formation stored in a data directory and the record of the node that owns the directory."""
     formation = _formation(partial(disk.read, FORMATION_FILE), f"{disk.place}/{FORMATION_FILE}")
     try:
         identity = disk.read(IDENTITY_FILE).decode().strip()
     except (OSError, DiskError, UnicodeDecodeError) as error:
-        why = "it is no text" if isinstance(error, UnicodeDecodeError) else _why(error)
+        why = "it is not valid UTF-8" if isinstance(error, UnicodeDecodeError) else _why(error)
         raise FormationError(
-            f"cannot read {disk.place}/{IDENTITY_FILE}: {why}. A directory that lost its identity may have "
-            "lost more: replace the node (docs/operations/recovery.md)"
+            f"cannot read {disk.place}/{IDENTITY_FILE}: {why}. The directory may have lost other files "
+            "too: replace the node (docs/operations/recovery.md)"
         ) from None
     for number in (record.node for record in formation.nodes):
         record = formation.node(number)
         if record.identity == identity:
             return formation, record
     raise FormationError(
-        f"{disk.place} has identity {identity}, which cluster {formation.cluster} does not know: it is of another "
+        f"{disk.place} has identity {identity}, which cluster {formation.cluster} does not know: it belongs to another "
         "cluster, or was replaced"
     )
 
 
 def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal: bool) -> None:
-    """Raises :class:`FormationError` when this directory has forgotten what a node must remember: a node that forgot
-    its votes and entries must never take part under its old identity, nor a replacement vote before it caught up."""
+    """Raise :class:`FormationError` if the directory has lost state that Raft's safety depends on.
+
+    A node that has lost its votes and entries must never rejoin under its old identity, and a replacement must not vote
+    before it has caught up.
+    """
     begun = disk.exists(BEGUN_FILE)
     if begun and not has_journal:
         raise FormationError(
@@ -285,29 +296,31 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
         )
     if node in formation.replaced and not begun and not disk.exists(FRESH_FILE):
         raise FormationError(
-            f"{disk.place} replaces a lost disk, but its file {FRESH_FILE!r} is gone and nothing shows that it has "
+            f"{disk.place} replaces a lost disk, but its file {FRESH_FILE!r} is missing and it may not have "
             "caught up: replace this node again (docs/operations/recovery.md), do not start it"
         )
 
 
 def note_journal(disk: Disk) -> None:
-    """The journal has begun. Written after its first file, so that a crash between the two loses nothing."""
+    """Record that the journal exists. Call this after its first file is created, so that a crash in between is safe."""
     if not disk.exists(BEGUN_FILE):
         disk.write_atomic(BEGUN_FILE, b"")
 
 
 def note_caught_up(disk: Disk) -> None:
-    """The replicas of a replacement hold what their groups hold: it may vote, also after a restart."""
+    """Record that a replacement node has caught up, so that it may vote even after a restart."""
     with suppress(FileNotFoundError):
         disk.remove(FRESH_FILE)
     disk.sync_directory()
 
 
 def replace_node(node: int, survivors: Sequence[Path], target: Path) -> str:
-    """Give ``node`` a new identity in every surviving directory and make an empty directory for it; all nodes stopped.
+    """Create a replacement data directory for ``node``, and write its new identity to every surviving directory.
 
-    The new replica grants no vote before it has caught up, so that an entry which only the lost disk and one survivor
-    had cannot be outvoted by the other survivor and an empty disk.
+    All nodes must be stopped. The new identity is returned.
+
+    The replacement does not vote until it has caught up. Otherwise it could elect a survivor that lacks an entry that
+    only the lost disk and another survivor had.
     """
     with ExitStack() as opened:
         disks = [opened.enter_context(closing(open_directory(path))) for path in survivors]
@@ -319,31 +332,34 @@ def replace_node(node: int, survivors: Sequence[Path], target: Path) -> str:
 
 
 def renew_formation(disk: Disk, formation: Formation) -> None:
-    """On the disk of a node that stays what it was."""
+    """Overwrite the formation file of an existing node, which keeps its identity."""
     disk.write_atomic(FORMATION_FILE, _encoded(formation))
 
 
 def requiring(formation: Formation, level: int) -> Formation:
-    """What has to stand on every disk before any group rises to ``level``."""
+    """Return a formation that requires ``level``. Every node must store it before any group moves to that level."""
     return msgspec.structs.replace(formation, version=FORMATION_VERSION, requires=max(formation.requires, level))
 
 
 def replaced_formation(node: int, survivors: Sequence[Disk], identity: str) -> Formation:
-    """What has to stand on every disk once ``node`` has this new identity. Raises :class:`FormationError`."""
+    """Return the formation in which ``node`` has the new ``identity``. Every node must store it.
+
+    Raises :class:`FormationError` unless ``survivors`` are the directories of exactly all other nodes.
+    """
     formations = [load_directory(disk) for disk in survivors]
     if not formations:
-        raise FormationError("name the data directories of the surviving nodes")
+        raise FormationError("specify the data directories of the surviving nodes")
     clusters = {formation.cluster for formation, _ in formations}
     if len(clusters) != 1:
-        raise FormationError(f"the directories are of different clusters: {', '.join(sorted(clusters))}")
-    # An upgrade that was broken off may have reached some of them only.
+        raise FormationError(f"the directories belong to different clusters: {', '.join(sorted(clusters))}")
+    # An interrupted upgrade may have reached only some nodes, so use the highest required level.
     first = max((formation for formation, _ in formations), key=attrgetter("requires"))
     numbers = {record.node for _, record in formations}
     wanted = {record.node for record in first.nodes} - {node}
     first.node(node)
     if numbers != wanted:
         raise FormationError(
-            f"the survivors have to be nodes {sorted(wanted)}, the directories are those of {sorted(numbers)}"
+            f"the directories must be those of the surviving nodes {sorted(wanted)}, got nodes {sorted(numbers)}"
         )
     return msgspec.structs.replace(first, replaced={**first.replaced, node: identity})
 
@@ -354,8 +370,11 @@ def _sync_names(directory: Path) -> None:
 
 
 def place_slots(groups: Iterable[int]) -> list[int]:
-    """The group of each slot: consistent hashing with bounded loads, on ketama's ring. A slot whose group is full goes
-    to the next one along the ring that is not. A 17th group moves 7 % of the slots, where 6 % are its share."""
+    """Return the group that owns each slot, using consistent hashing with bounded loads on a ketama ring.
+
+    If a slot's group is full, the slot goes to the next group on the ring that has room. Adding a 17th group moves 7%
+    of the slots; the minimum would be 6%.
+    """
     numbers = {f"group-{group}": group for group in sorted(groups)}
     ring = HashRing(nodes=list(numbers), hash_fn="ketama", vnodes=VIRTUAL_NODES)
     points = [(position, numbers[name]) for position, name in ring.get_points()]

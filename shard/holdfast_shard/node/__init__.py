@@ -1,1 +1,1 @@
-"""The node process: many groups over one event loop, one journal and one listener."""
+"""The node process, which runs the replicas of many groups with one event loop, one journal and one listener."""

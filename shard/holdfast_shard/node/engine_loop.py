@@ -24,26 +24,30 @@ from .environment import NodeEnvironment
 from .service import GroupService
 
 SNAPSHOT_STEP_S = 0.002
-"""How long one step of writing a snapshot may hold the loop."""
+"""The longest time that one step of writing a snapshot may block the event loop."""
 SNAPSHOT_PAUSE_S = 0.010
-"""Between two steps: a group's snapshot takes a sixth of a core, for its replicas come to theirs at the same entry, and
-have the same to do meanwhile. A million rows take some twenty seconds, in which the log grows on."""
+"""The pause between two snapshot steps, which limits a snapshot to a sixth of a core.
+
+All replicas of a group start their snapshots at the same entry and must keep serving meanwhile. A million rows take
+about twenty seconds, during which the log keeps growing.
+"""
 TURNS_MAX = 8
-"""Rounds of engine and journal in one go before sockets get their turn again."""
+"""The maximum number of consecutive engine and journal rounds before the loop returns to the sockets."""
 TURN_S = 0.01
-"""Likewise: a leader with much to do must go on hearing votes and broken connections."""
+"""The time limit for consecutive rounds, so that a busy leader still notices votes and broken connections."""
 MARK_AFTER_S = 1.0
-"""How long the journal rests before it notes that all of it is synced."""
+"""The idle time after which the journal writes a sync record to prove that all earlier records are durable."""
 TIMER_MIN_S = 0.001
-"""Event loops count milliseconds: a timer for less may ring at once, and again."""
+"""The shortest timer delay. Event loops have millisecond resolution, so a shorter timer could fire early and spin."""
 
 
 class EngineLoop:
-    """Owns engine, journal and state machines of one node. In each turn what came in goes through engine and journal,
-    and what follows goes out.
+    """Owns and drives the Raft engine, the journal and the state machines of one node.
 
-    ``on_progress`` is called after each turn, with the groups whose replicas have changed; ``on_fatal`` once, when it
-    can serve no more."""
+    Each turn passes the pending input through the engine and the journal, and sends the resulting messages.
+    ``on_progress`` is called after each turn with the groups whose replicas have changed. ``on_fatal`` is called once
+    if the node cannot continue.
+    """
 
     def __init__(
         self,
@@ -68,17 +72,17 @@ class EngineLoop:
         self._scheduled = False
         self._stopped = False
         self._rests_until = 0.0
-        """When services or journal need a turn, unless something comes in before. The host says itself when it does."""
+        """The time at which a group service or the journal next needs a turn. The host has its own, in `wakeup`."""
         self._timer: asyncio.TimerHandle | None = None
         self._rings_at = inf
-        """When the timer does: not after the next turn is due, but often before."""
+        """The time at which the timer fires. It is never later than the next turn is due, but often earlier."""
         self._synced_at = self._now()
-        """When the journal had something to sync last."""
+        """The time of the last journal sync."""
         self.syncs = Durations()
         """The histogram of how long each journal flush and sync took."""
         self.recent_syncs = recent_durations()
         self.recent_lateness = recent_durations()
-        """How late the timer rang."""
+        """The most recent delays, in seconds, between the timer's due time and its callback."""
         members = formation.members_of(node)
         self.machines: dict[int, Machine] = {
             group: MetaMachine(formation.meta(), formation.first_level, surroundings.replay_as_python)
@@ -101,14 +105,14 @@ class EngineLoop:
             fresh=fresh,
         )
         self._levels = {group: machine.level for group, machine in self.machines.items()}
-        """Another counts as a change of the group."""
+        """The last known level of each group. A new level is reported as a change of that group."""
         self.services = {
             group: GroupService(group, self.host.replicas[group], self.machines[group], self.host.propose, stamp)
             for group in members
         }
 
     def wake(self) -> None:
-        """Something came in: run a turn once everything of this round of the loop is in."""
+        """Schedule a turn for the end of this event loop iteration, so that it handles all input of the iteration."""
         if not self._scheduled and not self._stopped:
             self._scheduled = True
             self._turn_end.put_off(self._turn)
@@ -119,7 +123,7 @@ class EngineLoop:
             return
         try:
             self._work()
-        except BaseException as error:  # noqa: BLE001 - whatever it is, this node must not go on half broken
+        except BaseException as error:  # noqa: BLE001 - any error leaves the node in an unknown state
             self.stop()
             self._on_fatal(error)
 
@@ -127,18 +131,18 @@ class EngineLoop:
         host, journal = self.host, self.journal
         began = now = self._now()
         if not journal.marked and began >= self._synced_at + MARK_AFTER_S:
-            # Before the engine's step, which counts every write that is to be synced.
+            # Append the sync record before the engine's step, which registers every write that needs a sync.
             journal.mark()
         for _ in range(TURNS_MAX):
             host.step(now)
             if host.applied:
                 self._hand_out(now)
-            # Most groups of a node rest: one look at each says so.
+            # Most groups are idle, and one comparison is enough to skip each of them.
             for service in self.services.values():
                 if service.due_at <= now:
                     service.turn(now)
             host.step(now)
-            # Followers write while we do: what may leave before our own sync leaves now.
+            # Send before the local sync, so that the followers write in parallel with the leader.
             if messages := host.take_messages():
                 self._on_messages(messages)
             if journal.appended > journal.durable:
@@ -165,7 +169,7 @@ class EngineLoop:
         self._rest(changed, now)
 
     def _hand_out(self, now: float) -> bool:
-        """Returns whether a service has more to do now that its entries were applied."""
+        """Pass the applied entries to their group services. Return whether any service now has more work."""
         more = False
         for group, entry in self.host.take_applied():
             more = self.services[group].applied(entry, now) or more
@@ -175,7 +179,7 @@ class EngineLoop:
         return more
 
     def _rest(self, changed: set[int], now: float) -> None:
-        """Find out when the next turn is due."""
+        """Compute when the next turn is due, and set the timer."""
         at = inf if self.journal.marked else self._synced_at + MARK_AFTER_S
         for service in self.services.values():
             if service.due_at <= now:
@@ -188,8 +192,10 @@ class EngineLoop:
         self._arm(now)
 
     def _arm(self, now: float) -> None:
-        """A timer that was set for earlier stays as it is: most turns put off the next, and to cancel a timer costs the
-        event loop a round of its own."""
+        """Set the timer for the next turn, unless it is already set for an earlier time.
+
+        Most turns postpone the next one, and cancelling a timer would cost an extra event loop iteration.
+        """
         at = min(self.host.wakeup, self._rests_until)
         if at <= now:
             self.wake()
@@ -203,7 +209,7 @@ class EngineLoop:
         now = self._now()
         self.recent_lateness.append(max(now - self._rings_at, 0.0))
         self._timer, self._rings_at = None, inf
-        # Often that was all.
+        # Often the timer fires only to advance lease time, and no turn is needed.
         self.host.count_time(now)
         self._arm(now)
 
@@ -212,7 +218,7 @@ class EngineLoop:
             return
         try:
             done = job.step(SNAPSHOT_STEP_S)
-        except Exception as error:  # noqa: BLE001 - a disk that fails here fails the node
+        except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
             self.stop()
             self._on_fatal(error)
             return
@@ -225,7 +231,7 @@ class EngineLoop:
             self._timer.cancel()
 
     def close(self) -> None:
-        """Stop, and make durable what was said."""
+        """Stop the loop, sync the journal and close it."""
         self.stop()
         if not self.host.halted:
             self.journal.flush()

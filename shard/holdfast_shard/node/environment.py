@@ -1,4 +1,4 @@
-"""What a node takes from the machine it runs on; a simulator brings its own. And what time it is for most nodes."""
+"""The disk, clocks and randomness that a node depends on, and its estimate of the cluster's wall-clock time."""
 
 from __future__ import annotations
 
@@ -12,53 +12,59 @@ from ..raft.disk import Disk
 
 
 class Clocks:
-    """``wall`` gives Unix time in seconds, ``monotonic`` seconds that no correction of the wall clock moves."""
+    """Estimates Unix time as the median of the wall clocks of this node and its peers.
+
+    ``wall`` returns Unix time in seconds. ``monotonic`` returns seconds and is not affected by clock adjustments.
+    """
 
     def __init__(self, wall: Callable[[], float], monotonic: Callable[[], float]) -> None:
         self._wall = wall
         self._monotonic = monotonic
         self._ahead_s: dict[int, float] = {}
-        """Node -> its wall clock less our monotonic one, as of its last HELLO or WELCOME."""
+        """Each peer's wall clock minus the local monotonic clock, as of the peer's last HELLO or WELCOME."""
 
     def heard(self, node: int, wall_ms: int) -> None:
-        """``wall_ms`` 0: it does not say."""
+        """Record the wall-clock time that a peer reported. A ``wall_ms`` of 0 means that it did not report one."""
         if wall_ms > 0:
             self._ahead_s[node] = wall_ms / 1000 - self._monotonic()
 
     @property
     def wall_ms(self) -> int:
-        """Of this node, for others."""
+        """This node's own Unix time in milliseconds, as it is reported to peers."""
         return int(self._wall() * 1000)
 
     def unix_s(self) -> float:
-        """By the clock in the middle; of two the earlier one, for what was counted once never falls."""
+        """Return the median Unix time. Of two middle values use the earlier, because a stamp can never be taken
+        back."""
         now = self._monotonic()
         return median_low([self._wall(), *(now + ahead for ahead in self._ahead_s.values())])
 
     def ahead_s(self) -> float:
-        """This node's clock less the one in the middle."""
+        """Return the number of seconds by which this node's wall clock is ahead of the median."""
         return self._wall() - self.unix_s()
 
 
 def _wall() -> float:
-    # Looked up at each call: a simulator puts its own in this place.
+    # Look up time.time on every call, because the simulator replaces it.
     return time.time()
 
 
 @dataclass(frozen=True, slots=True)
 class NodeEnvironment:
+    """The resources that a node takes from its machine. The simulator substitutes its own."""
+
     disk: Disk
     """The data directory."""
     monotonic: Callable[[], float] = time.monotonic
-    """Seconds; what timeouts are measured with."""
+    """The clock for timeouts, in seconds."""
     stopwatch: Callable[[], float] = time.perf_counter
-    """Seconds; what leases are measured with. Its rate may be off by the stated drift and no more."""
+    """The clock for leases, in seconds. Its rate must not deviate by more than the documented maximum drift."""
     wall: Callable[[], float] = _wall
-    """Unix time in seconds. It may jump and be wrong: no lease depends on it."""
+    """The wall clock, as Unix time in seconds. It may jump or be wrong, so no lease depends on it."""
     rng: random.Random = field(default_factory=random.Random)
-    """Spreads elections; nothing secret."""
+    """The source of randomness for election timeouts. It is not used for secrets."""
     replay_as_python: str | None = None
-    """The version of Python under which earlier releases ran on this data, if the operator has stated it."""
+    """The Python version under which earlier releases ran on this data, if the operator has specified it."""
 
 
 Surroundings = NodeEnvironment

@@ -1,4 +1,4 @@
-"""How long a leader takes to pass a lock on to a caller that waits."""
+"""Measures the handover time: how long a leader takes to grant a released lock to the next waiter."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from holdfast.servers.telemetry.histogram import Durations
 
 
 class Handovers:
-    """Of one group, while this node led it."""
+    """The handover time histograms of one group, by tenant. They cover only the time when this node was the leader."""
 
     def __init__(self) -> None:
         self.by_tenant: dict[int, Durations] = {}
 
     def add(self, events: list[Event], seconds: float) -> None:
-        """The events of an entry leave now, ``seconds`` after its first request came. Counts once per tenant."""
+        """Record ``seconds`` once for each tenant that has a grant among the events of an entry.
+
+        ``seconds`` is the time from the arrival of the entry's first request until its events are sent.
+        """
         for tenant in {event.tenant for event in events if event.kind == EventKind.GRANTED}:
-            # Taken out and put back, so that deleted tenants drift to the front.
+            # Move the tenant to the end, so that deleted tenants end up at the front and are evicted first.
             durations = self.by_tenant.pop(tenant) if tenant in self.by_tenant else Durations()
             self.by_tenant[tenant] = durations
             durations.add(seconds)
@@ -26,5 +29,5 @@ class Handovers:
                 del self.by_tenant[next(iter(self.by_tenant))]
 
     def counts(self, tenants: Iterable[int]) -> dict[int, list[int]]:
-        """The buckets of those that have any."""
+        """Return the histogram bucket counts of each of ``tenants`` that has had a handover."""
         return {tenant: self.by_tenant[tenant].counts for tenant in tenants if tenant in self.by_tenant}

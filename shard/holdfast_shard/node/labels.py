@@ -1,6 +1,7 @@
-"""Keeps labels on which versions of Python disagree out of a log below level 5.
+"""Rejects labels whose validity depends on the Python version before they enter a log that is below level 5.
 
-Routers refuse them too, but those of earlier releases do not, and one such entry would stop every upgraded node.
+Current routers reject such labels too, but routers of earlier releases do not. A single such entry would stop every
+upgraded node.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
     try:
         for stamped in batches:
             for options in stamped.batch.options.values():
-                with suppress(*UNREADABLE):  # a report, or bytes that the machine refuses
+                with suppress(*UNREADABLE):  # not a tenant change, or invalid data that the state machine rejects
                     check_undisputed(decode_change(options.change).action)
     except InvalidArgument as error:
         return Refusal(Code.INVALID, str(error))

@@ -1,4 +1,4 @@
-"""What the log and the metrics say of who leads the groups of a node."""
+"""Logs and counts the leader changes in the groups of a node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from holdfast.protocol.messages import GroupRole
 
 LEADERLESS_S: Final = 3.0
-"""An election is over much sooner, unless no majority can be reached."""
+"""The time without a leader after which a warning is logged. An election is much faster if a quorum is reachable."""
 
 log = logging.getLogger("holdfast.node")
 
@@ -20,13 +20,13 @@ class LeadershipLog:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, asyncio.TimerHandle] = {}
-        """For the leader of groups that have none."""
+        """The pending warning timers of the groups that have no leader."""
         self._reported: set[int] = set()
-        """Groups of which the log says that they have no leader."""
+        """The groups that have been logged as having no leader."""
         self._led_terms: dict[int, int] = {}
-        """The last in which a leader was known."""
+        """The last term in which each group had a known leader."""
         self.changes = dict.fromkeys(groups, 0)
-        """Leaders known since the first, by group."""
+        """The number of leader changes in each group since its first known leader."""
         for group in groups:
             self._wait(group)
 
@@ -39,7 +39,7 @@ class LeadershipLog:
         if now.node == 0:
             self._wait(now.group)
             return
-        # A term has one leader at most; who led in it may be lost from sight and found again.
+        # A term has at most one leader, so losing and regaining contact within a term is not a leader change.
         self.changes[now.group] += self._led_terms.get(now.group, now.term) != now.term
         self._led_terms[now.group] = now.term
         if now.group in self._waiting:

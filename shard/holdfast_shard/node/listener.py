@@ -1,4 +1,4 @@
-"""Who calls this node: routers, peers and operators; one HELLO each, then messages of their role."""
+"""Accepts connections from routers, peers and operators. Each sends a HELLO, then the messages that its role allows."""
 
 from __future__ import annotations
 
@@ -44,13 +44,16 @@ from .service import GroupService, Sender, Told, read_group_request
 from .timing import Timing
 
 REMIND_EVERY_S = 1.0
-"""A router that is reminded makes all its callers ask for what they await, and one that stops reading again and again,
-for the large answers of a few, must not make everybody ask each time."""
+"""The minimum interval between reminders to a router that it has missed events.
+
+After a reminder, all of the router's clients poll for their pending results. A router that often stops reading, because
+a few clients receive large responses, must not trigger that every time.
+"""
 ROUTES_KEPT = 100_000
-"""Ways to clients of a group that are kept, whether the group still knows the client or not."""
+"""The number of client routes per group above which routes of clients that the group has forgotten are evicted."""
 
 Client = tuple[int, int]
-"""(tenant, number)."""
+"""A client's identity within a group: (tenant, client number)."""
 
 log = logging.getLogger("holdfast.node")
 
@@ -64,11 +67,11 @@ class Caller:
         self.node = 0
         self.identity = ""
         self.level = OLDEST
-        """The newest that it knows."""
+        """The newest level that the caller supports."""
         self.missed: set[int] = set()
-        """Groups of which it has missed events, for it did not read."""
+        """The groups whose events were dropped because the caller was not reading."""
         self.reminded = False
-        """Less than ``REMIND_EVERY_S`` ago."""
+        """Whether the caller was sent a reminder within the last ``REMIND_EVERY_S``."""
 
 
 class Listener:
@@ -92,8 +95,11 @@ class Listener:
         clocks: Clocks,
         on_level: Callable[[int, int, int, Told], None],
     ) -> None:
-        """``requires``: the level that callers have to know. ``on_level`` gets (kind, group, level) of what a router
-        asks of levels, and whom to tell how it ended."""
+        """Create a listener. ``requires`` returns the level that callers must support.
+
+        ``on_level`` handles a router's REQUIRE or RISE request. It receives the message kind, the group, the level and
+        a callback for the result.
+        """
         self._formation = formation
         self._node = node
         self._services = services
@@ -116,16 +122,20 @@ class Listener:
             self._accept, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
         )
         self.tenant_ids: dict[int, str] = {}
-        """As the balancer told them last; only nodes without a replica of the meta group are told."""
+        """The tenant IDs last received from the quota balancer. Only nodes outside the meta group receive them."""
         self._callers: dict[Connection, Caller] = {}
         self._routes: dict[int, OrderedDict[Client, Caller]] = {group: OrderedDict() for group in services}
-        """Per group: the router from which each client was last heard; events may be lost."""
+        """The router that last sent a request for each client, by group. Events are sent there, on a best-effort
+        basis."""
         self._former: dict[int, dict[Client, Caller]] = {group: {} for group in services}
-        """And the one before it, for what came last may be a late copy of what a client sent before it moved on.
-        Invariant: another than in ``_routes``, which has the client, too."""
+        """The previous router of each client, by group.
+
+        It receives events too, because the last request may be a delayed duplicate from before the client switched
+        routers. Invariant: every client here is also in ``_routes``, with a different router.
+        """
 
     async def listen(self, host: str, port: int) -> tuple[str, int]:
-        """Raises ``OSError`` when the port is taken."""
+        """Start listening and return the bound address. Raise ``OSError`` if the port is in use."""
         return await self._acceptor.listen(host, port)
 
     def _accept(self) -> Connection:
@@ -139,13 +149,15 @@ class Listener:
         )
 
     def _on_open(self, connection: Connection) -> None:
-        # What is turned away is not one of the callers: its messages are ignored.
+        # A rejected connection is not registered as a caller, so its messages are ignored.
         if self._new.enter(connection):
             self._callers[connection] = Caller(connection)
 
     def _on_flow(self, connection: Connection) -> None:
-        """A router that reads again is told once more who leads the groups of which it has missed events: its callers
-        ask for what they await then."""
+        """Resend the roles of the groups whose events a router missed, once it resumes reading.
+
+        This reminder makes the router's clients poll for their pending results.
+        """
         caller = self._callers.get(connection)
         if caller is None or not caller.missed or connection.paused or caller.reminded:
             return
@@ -156,7 +168,7 @@ class Listener:
         self._loop.call_later(REMIND_EVERY_S, self._remind_again, caller)
 
     def _remind_again(self, caller: Caller) -> None:
-        """Of what it has missed since."""
+        """End the rate limit on reminders, and send another one if the caller has missed more events."""
         caller.reminded = False
         self._on_flow(caller.connection)
 
@@ -184,12 +196,12 @@ class Listener:
         if caller is None:
             return
         if kind == Msg.PEER and caller.role == Role.NODE:
-            pass  # of a node that shares no group with this one, or too large
+            pass  # the sender shares no group with this node, or the message is too large
         elif not caller.role or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)
         elif body is None:
             self._refuse(
-                connection, request, Refusal(Code.TOO_LARGE, f"a message has at most {MESSAGE_BYTES_MAX} bytes")
+                connection, request, Refusal(Code.TOO_LARGE, f"a message must be at most {MESSAGE_BYTES_MAX} bytes")
             )
         elif kind == Msg.WATCH and caller.role == Role.ROUTER:
             self._on_watch(caller, group, request, body)
@@ -202,15 +214,17 @@ class Listener:
         elif kind == Msg.PING:
             connection.send(Msg.PONG, 0, request, b"")
         elif kind == Msg.PONG:
-            pass  # a sign of life, which the connection has noted
+            pass  # the connection has already recorded it as a sign of life
         else:
-            self._refuse(connection, request, Refusal(Code.BAD_MESSAGE, f"a {caller.role} does not send kind {kind}"))
+            self._refuse(
+                connection, request, Refusal(Code.BAD_MESSAGE, f"a {caller.role} must not send message kind {kind}")
+            )
 
     def _on_tenant_ids(self, connection: Connection, request: int, body: bytes) -> None:
         try:
             self.tenant_ids = decode_tenant_ids(body)
         except UNREADABLE as error:
-            self._refuse(connection, request, Refusal(Code.BAD_MESSAGE, f"invalid ids of tenants: {error}"))
+            self._refuse(connection, request, Refusal(Code.BAD_MESSAGE, f"invalid tenant IDs: {error}"))
 
     def _on_status(self, connection: Connection, request: int, body: bytes) -> None:
         try:
@@ -224,7 +238,9 @@ class Listener:
         connection = caller.connection
         service = self._services.get(group)
         if service is None:
-            self._refuse(connection, request, Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica here"), group)
+            self._refuse(
+                connection, request, Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica on this node"), group
+            )
             return
         try:
             group_request, senders = read_group_request(caller, request, body, self._clock())
@@ -243,7 +259,9 @@ class Listener:
     def _on_watch(self, caller: Caller, group: int, request: int, body: bytes) -> None:
         service = self._services.get(group)
         if service is None or service.watches is None:
-            self._no_watch(caller, group, request, Code.NO_SUCH_GROUP, f"group {group} has no locks here")
+            self._no_watch(
+                caller, group, request, Code.NO_SUCH_GROUP, f"this node has no replica of lock group {group}"
+            )
             return
         try:
             asked = decode_watch(body)
@@ -266,7 +284,7 @@ class Listener:
             self._on_input()
 
     def _no_watch(self, caller: Caller, group: int, request: int, code: Code, text: str) -> None:
-        """Watches have request ids of their own: REFUSED would be taken for that of a group request."""
+        """Reject a watch with WATCHED. A REFUSED could be mistaken for the response to a group request with that ID."""
         caller.connection.send(Msg.WATCHED, group, request, encode(Watched(False, [], Refusal(code, text))))
 
     def _learn(self, group: int, caller: Caller, senders: list[Sender]) -> None:
@@ -283,7 +301,7 @@ class Listener:
                 self._drop_forgotten(group)
 
     def _forget_way(self, group: int, caller: Caller) -> None:
-        """Whoever was heard another way before is told things that way."""
+        """Remove the routes through a closed connection. Clients with a previous router fall back to that one."""
         routes, former = self._routes[group], self._former[group]
         for key in [key for key, via in former.items() if via is caller]:
             del former[key]
@@ -294,7 +312,7 @@ class Listener:
                 del routes[key]
 
     def _drop_forgotten(self, group: int) -> None:
-        """Look at two for each that is new, and forget those that the group has forgotten."""
+        """Check the two oldest routes, and evict those whose clients the group has forgotten."""
         routes, machine = self._routes[group], self._services[group].machine
         for key in list(islice(routes, 2)):
             if machine.knows(*key):
@@ -342,29 +360,31 @@ class Listener:
     def _check_hello(self, hello: Hello) -> None:
         formation = self._formation
         if hello.role not in (Role.ROUTER, Role.NODE, Role.BALANCER, Role.ADMIN):
-            raise Unauthenticated("a node serves routers and nodes; clients connect to a router")
+            raise Unauthenticated("nodes accept only routers and other nodes; clients must connect to a router")
         if hello.cluster != formation.cluster:
-            raise WrongCluster(f"this node is of cluster {formation.cluster}, the caller of {hello.cluster or 'none'}")
+            raise WrongCluster(
+                f"this node belongs to cluster {formation.cluster}, the caller to {hello.cluster or 'none'}"
+            )
         if not hmac.compare_digest(hello.key.encode(), formation.secret.encode()):
             raise Unauthenticated("the cluster secret is wrong")
         if hello.role != Role.ADMIN and hello.levels[1] < self._requires():
             raise VersionMismatch(
-                f"this cluster is at level {self._requires()}, the caller's release knows {hello.levels[1]} at most: "
-                "install this node's release there"
+                f"this cluster is at level {self._requires()}, but the caller supports at most {hello.levels[1]}:"
+                " upgrade the caller to this node's release"
             )
         if hello.role in (Role.NODE, Role.BALANCER):
             known = {record.node: formation.node(record.node).identity for record in formation.nodes}
             if hello.node == self._node or known.get(hello.node) != hello.identity:
                 raise WrongCluster(
-                    f"node {hello.node} with identity {hello.identity or 'none'} is no member: its disk was replaced, "
-                    "or it was formed anew"
+                    f"node {hello.node} with identity {hello.identity or 'none'} is not a member: "
+                    "its disk was replaced, or the cluster was formed again"
                 )
 
     def _check_names(self, hello: Hello, names: frozenset[str]) -> None:
-        """Whoever calls is what its certificate says, and that is of this cluster as the meta group knows it now."""
+        """Check that the caller's certificate matches its claimed role and names a current member of this cluster."""
         cluster = self._formation.cluster
         nodes = {node_name(node, cluster) for node in self._members()}
-        # Nodes ask the meta group as routers do, to say where they are.
+        # A node certificate is valid for the router role, because nodes announce their addresses in that role.
         allowed = (
             {node_name(hello.node, cluster)} & nodes
             if hello.role in (Role.NODE, Role.BALANCER)
@@ -372,13 +392,13 @@ class Listener:
         )
         if not allowed & names:
             shown = ", ".join(sorted(names)) or "no name"
-            raise Unauthenticated(f"a certificate for {shown} is not that of a {hello.role} of cluster {cluster}")
+            raise Unauthenticated(f"a certificate for {shown} is not valid for a {hello.role} of cluster {cluster}")
 
     def _refuse(self, connection: Connection, request: int, refusal: Refusal, group: int = 0) -> None:
         connection.send(Msg.REFUSED, group, request, encode(refusal))
 
     def older_than(self, level: int) -> list[str]:
-        """Who is connected and does not know ``level``: role and address."""
+        """Return the role and the node number or host of each connected caller that does not support ``level``."""
         return [
             f"{caller.role} {caller.node or host_of(connection)}"
             for connection, caller in self._callers.items()
@@ -388,7 +408,7 @@ class Listener:
     # Output.
 
     def answer(self) -> None:
-        """Send what the services have to say."""
+        """Send the pending replies, events and watch notices of all group services."""
         for group, service in self._services.items():
             if service.replies:
                 replies, service.replies = service.replies, []
@@ -418,14 +438,14 @@ class Listener:
                 if caller is not None:
                     by_caller.setdefault(caller, []).append(event)
         for caller, mine in by_caller.items():
-            # A router that does not read gets no events: its clients find out by tickets and change numbers.
+            # Drop the events for a router that is not reading. Its clients recover by using tickets and change numbers.
             if caller.connection.paused:
                 caller.missed.add(group)
             else:
                 caller.connection.send(Msg.EVENTS, group, 0, encode(mine))
 
     def broadcast(self, kind: Msg, body: bytes, role: Role = Role.ROUTER) -> bool:
-        """To everybody of this role; returns whether there was anybody."""
+        """Send a message to all callers with this role. Return whether there was at least one."""
         callers = [caller for caller in self._callers.values() if caller.role == role]
         for caller in callers:
             caller.connection.send(kind, 0, 0, body)
@@ -437,7 +457,7 @@ class Listener:
 
     @property
     def routers(self) -> int:
-        """How many are connected, each process counted once; a node that announces itself is none."""
+        """The number of distinct router processes that are connected, excluding nodes that announce their address."""
         return len({caller.identity for caller in self._callers.values() if caller.role == Role.ROUTER} - {""})
 
     async def close(self) -> None:
@@ -447,6 +467,6 @@ class Listener:
 
 
 def _listens(caller: object) -> bool:
-    """A router that does not read is told when it reads again."""
+    """Return whether the caller is reading. A router that is not reading is notified when it resumes."""
     assert isinstance(caller, Caller)
     return not caller.connection.paused

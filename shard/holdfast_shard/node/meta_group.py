@@ -1,8 +1,8 @@
-"""What nodes do for the meta group: tell routers of changes, write the audit log to a file, and say where they listen.
+"""A node's duties for the meta group: notify routers of changes, write the audit file, and announce its address.
 
-``audit.jsonl`` has every audit record that this node's replica applied, one JSON line each, while the state keeps the
-last ones only. What a crash cut off its end is appended again at the next start, from the state. The file may be
-renamed at any time, and is begun anew then.
+``audit.jsonl`` contains one JSON line for every audit record that this node's replica has applied, whereas the
+replicated state keeps only the latest records. Lines lost in a crash are appended again from the state at the next
+start. The file may be renamed at any time; a new one is then created.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ BEAT_S = 1.0
 
 
 class MetaWatch:
-    """Every connection hears the whole record once, and then each change from there on without a gap."""
+    """Sends the meta record to routers: the full record when a router connects, then every change without gaps."""
 
     def __init__(
         self,
@@ -54,14 +54,14 @@ class MetaWatch:
         self._timer: asyncio.TimerHandle | None = None
 
     def greeting(self) -> list[tuple[Msg, bytes]]:
-        """What a router is told when it connects."""
+        """Return the messages to send to a router that has just connected."""
         said = [(Msg.META, encode(self._told))]
         if self._leads:
             said.append((Msg.BEAT, self._beat()))
         return said
 
     def after_turn(self) -> bool:
-        """After every turn of the engine: pass on what has changed. Returns whether the record has."""
+        """Publish the changes after an engine turn. Return whether the meta record has changed."""
         self._audit.follow(self._machine.tenancy.audit)
         changed = self._machine.version != self._told.version
         if changed:
@@ -92,7 +92,7 @@ class MetaWatch:
 
 AUDIT_FILE: Final = "audit.jsonl"
 TAIL_BYTES: Final = 1 << 16
-"""Read at a start: the longest line is well below it."""
+"""The number of bytes read from the end of the audit file at startup. It is well above the longest line."""
 
 
 class _Seq(msgspec.Struct):
@@ -103,7 +103,7 @@ _decode_seq = msgspec.json.Decoder(_Seq).decode
 
 
 class AuditFile:
-    """Raises what the disk raises."""
+    """The file ``audit.jsonl`` in a node's data directory. Disk errors propagate to the caller."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -117,8 +117,11 @@ class AuditFile:
             self._seq = max((_last_of(disk, name)[0] for name in renamed), default=0)
 
     def follow(self, audit: Audit) -> None:
-        """Append what is new. What the state no longer has (after a snapshot of another node) is said to be missing:
-        those records are in the other nodes' files."""
+        """Append the new audit records to the file.
+
+        After a snapshot is installed, the state may lack some records. A line then lists them as missing; they are in
+        the files of the other nodes.
+        """
         if audit.seq <= self._seq:
             return
         lines: list[bytes] = []
@@ -128,7 +131,7 @@ class AuditFile:
             lines.append(msgspec.json.encode(json_of(record)))
             last = record.seq
         lines += _missing(last, audit.seq + 1)
-        # Opened each time, which is seldom: it may have been renamed.
+        # Reopen the file for each write, because it may have been renamed. Writes are rare.
         file = self._disk.append(AUDIT_FILE)
         try:
             file.write(b"".join(line + b"\n" for line in lines))
@@ -138,7 +141,7 @@ class AuditFile:
 
 
 def _missing(after: int, before: int) -> list[bytes]:
-    """The line that says which records are missing between these two, if any are."""
+    """Return a line that reports the gap between two sequence numbers, or an empty list if there is no gap."""
     if before == after + 1:
         return []
     return [msgspec.json.encode({"seq": before - 1, "missing": [after + 1, before - 1]})]
@@ -153,7 +156,7 @@ def _size_of(disk: Disk) -> int:
 
 
 def _last_of(disk: Disk, name: str) -> tuple[int, int]:
-    """The seq of the last whole line, 0 without one, and where that line ends."""
+    """Return the sequence number of the last complete line (0 if there is none) and the offset at which it ends."""
     file = disk.open(name)
     try:
         start = max(file.size - TAIL_BYTES, 0)
@@ -183,12 +186,14 @@ async def announce(
     members: Callable[[], dict[int, str]],
     tls: Certificates | None,
 ) -> None:
-    """Have the meta group say that ``node`` is at ``address``; to say it again costs no version.
+    """Register ``address`` as the address of ``node`` in the meta group. Repeating this does not create a new version.
 
-    ``members`` are the meta group's, by number. ``known`` is what this node's own replica of it says, None without one.
-    What it says at a start is old: an announcement of an earlier start may still be on its way to it. So with a replica
-    this watches, woken by ``changed``, until cancelled; without one it returns when the leader has applied the one
-    announcement.
+    ``members`` returns the addresses of the meta group's members by node number. ``known`` returns the address
+    according to the local replica of the meta group, or None if this node has no such replica.
+
+    Right after a start, the local replica is stale: an announcement from an earlier start may still be applied. With a
+    local replica, this function therefore checks again on each ``changed`` until it is cancelled. Without one, it
+    returns as soon as the leader has applied the announcement.
     """
     columns = OperationBatch(0, 0, bytes([Kind.ANNOUNCE]), [0], [address], [0], [node], [0], [0], {})
     group_request = encode([Stamped(0, b"\xff\xff", columns)])
@@ -203,7 +208,7 @@ async def announce(
 
 
 async def _tell(formation: Formation, members: dict[int, str], group_request: bytes, tls: Certificates | None) -> bool:
-    """Ask the members in turn until one of them, the leader, has applied it."""
+    """Send the request to each member in turn until the leader applies it. Return whether that succeeded."""
     for member, address in members.items():
         security = tls.toward(node_name(member, formation.cluster)) if tls is not None else None
         if await _try(formation, address, group_request, security):

@@ -1,6 +1,6 @@
-"""The metrics of a node.
+"""Node metrics.
 
-Groups and tenants are labels; names of locks never are.
+Groups and tenants are used as labels. Lock names never are.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from .service import GroupService
 from .tenant_metrics import TenantMetrics
 
 POINTS_MAX: Final = 10_000
-"""Values of one instrument: far more groups than a node has."""
+"""The maximum number of data points per instrument. It is far above the number of groups on a node."""
 DIGEST_BYTES: Final = 6
-"""Of a digest in a metric: a float holds so many exactly."""
+"""The number of digest bytes that are exported as a metric value. A float represents this many exactly."""
 
 
 class Watched(Protocol):
-    """The engine loop, as far as metrics look at it."""
+    """The attributes of the engine loop that the metrics read."""
 
     host: MultiRaftHost
     machines: dict[int, Machine]
@@ -37,7 +37,7 @@ class Watched(Protocol):
 
 
 class NodeMetrics:
-    """``tls``: what the node listens with."""
+    """The metric instruments of a node. ``tls`` provides the certificates whose expiry is reported."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class NodeMetrics:
         return replica.term if replica.engine.leading else None
 
     def _look(self) -> None:
-        """Copies what changes with each entry, on the event loop. Instruments are read in a thread."""
+        """Copy the values that change with each entry. This runs on the event loop; another thread reads the copies."""
         self._counts = {group: machine.counts() for group, machine in self._engine.machines.items()}
         self._checkpoints = {
             group: {1: (machine.digest_index, machine.digest), **machine.checkpoints}
@@ -79,56 +79,64 @@ class NodeMetrics:
         engine, replicas = self._engine, self._replicas
         commits = {group: service.commits for group, service in engine.services.items()}
         applies = {group: replica.applier.runs for group, replica in engine.host.replicas.items()}
-        histogram("sync_seconds", lambda: [({}, engine.syncs)], "How long writes to the disk took")
+        histogram("sync_seconds", lambda: [({}, engine.syncs)], "Time taken to write and sync the journal")
         histogram(
             "group.commit_seconds",
             lambda: _by_group(commits),
-            "Of entries proposed here: until a majority had them on disk",
+            "Time from proposing an entry on this node until a majority had it on disk",
         )
         histogram(
             "group.apply_seconds",
             lambda: _by_group(applies),
-            "How long entries took to be applied, one or several in a row",
+            "Time taken to apply a batch of one or more entries",
         )
         gauge("group.leading", replicas(lambda one: one.engine.leading), "Whether this node leads the group")
-        gauge("group.ready", replicas(lambda one: one.ready), "Whether it leads and serves")
+        gauge("group.ready", replicas(lambda one: one.ready), "Whether this node leads the group and serves requests")
         counter(
             "group.leader_changes",
             lambda: (Observation(count, {"group": group}) for group, count in self._leadership.changes.items()),
-            "Leaders elected after the first one that the node has known",
+            "Leader changes that this node has seen in the group",
         )
-        gauge("group.members", replicas(lambda one: len(one.peers) + 1), "Replicas of the group")
+        gauge("group.members", replicas(lambda one: len(one.peers) + 1), "Number of replicas in the group")
         gauge(
             "group.members_away",
             replicas(lambda one: sum(not one.reachable(peer) for peer in one.peers)),
-            "Other members that are not connected with this node",
+            "Number of group members that are not connected to this node",
         )
         gauge(
             "group.members_diverged",
             replicas(lambda one: len(one.replication.diverged)),
-            "Members that lost what they acknowledged to this leader",
+            "Number of members that have lost entries that they acknowledged to this leader",
         )
-        gauge("group.committed_index", replicas(lambda one: one.commit_index), "Last entry known to be committed")
-        gauge("group.applied_index", replicas(lambda one: one.applied_index), "Last entry applied")
-        gauge("group.durable_index", replicas(lambda one: one.durability.index), "Last entry on this node's disk")
+        gauge("group.committed_index", replicas(lambda one: one.commit_index), "Index of the last committed entry")
+        gauge("group.applied_index", replicas(lambda one: one.applied_index), "Index of the last applied entry")
+        gauge(
+            "group.durable_index",
+            replicas(lambda one: one.durability.index),
+            "Index of the last entry on this node's disk",
+        )
         gauge(
             "group.digest_index",
             self._at_checkpoints(lambda index, _: index),
-            "Last applied entry whose index is a multiple of the stride",
+            "Highest applied index that is a multiple of the stride label",
         )
         gauge(
             "group.digest",
             self._at_checkpoints(lambda _, digest: int.from_bytes(digest[:DIGEST_BYTES])),
-            "Beginning of the digest at that entry",
+            "First bytes of the state digest at digest_index",
         )
-        gauge("group.log_bytes", replicas(lambda one: one.log.size_bytes), "Log in memory")
-        gauge("group.snapshot_bytes", replicas(_snapshot_bytes), "Newest snapshot")
-        for name, kind in (("held", "Holds of locks"), ("waiters", "Acquires that wait"), ("sessions", "Sessions")):
+        gauge("group.log_bytes", replicas(lambda one: one.log.size_bytes), "Size of the in-memory Raft log")
+        gauge("group.snapshot_bytes", replicas(_snapshot_bytes), "Size of the newest snapshot")
+        for name, kind in (
+            ("held", "Number of holds"),
+            ("waiters", "Number of waiters"),
+            ("sessions", "Number of sessions"),
+        ):
             gauge(f"group.{name}", self._counted(name), kind)
         gauge(
             "clock.ahead_seconds",
             single(lambda: self._clock_ahead_s),
-            "This machine's clock less that of most nodes, as of their last connection",
+            "Offset of this node's clock from the median of all nodes, measured when they last connected",
         )
 
     def _replicas(self, value: Callable[[Replica], int]) -> Observe:

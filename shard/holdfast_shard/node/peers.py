@@ -1,4 +1,4 @@
-"""Connections between nodes: the higher number dials the lower; a newer connection replaces the older."""
+"""Connections between nodes. The node with the higher number connects, and a new connection replaces the old one."""
 
 from __future__ import annotations
 
@@ -35,8 +35,11 @@ class Peers:
         on_disconnected: Callable[[int], None],
         on_message: Callable[[int, int, int, bytes], None],
     ) -> None:
-        """``requires``: the level that every peer has to know. ``on_message`` gets the peer's number before what a
-        receiver gets (:attr:`Connection.receivers`)."""
+        """Create the connection set. ``requires`` returns the level that every peer must support.
+
+        ``on_message`` receives the peer's node number, followed by the arguments of a :attr:`Connection.receivers`
+        callback.
+        """
         self._formation = formation
         self._node = node
         self._tls = tls
@@ -62,7 +65,7 @@ class Peers:
             connection = self._live.get(peer)
             if connection is not None:
                 for bundle in bundles:
-                    # Not at the end of the turn: our own sync comes first there, and followers should write meanwhile.
+                    # Send immediately, not at the end of the turn, so that the followers write while this node syncs.
                     connection.send_now(Msg.PEER, 0, 0, bundle)
 
     @property
@@ -70,7 +73,7 @@ class Peers:
         return set(self._live.values())
 
     def accepted(self, peer: int, connection: Connection) -> None:
-        """A peer's connection said HELLO and was welcomed."""
+        """Start using a peer's connection after its handshake has succeeded."""
         if peer not in self._numbers:
             return
         old = self._live.get(peer)
@@ -90,12 +93,12 @@ class Peers:
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             if welcome.cluster != formation.cluster or welcome.identity != formation.node(peer).identity:
-                raise WrongCluster("a different node answers at this address")
+                raise WrongCluster("a different node is listening at this address")
             if welcome.levels[1] < self._requires():
-                # It would pass over entries that it does not know, and part from the others.
+                # The peer would skip the entries that it does not understand and diverge from the other replicas.
                 raise VersionMismatch(
-                    f"this cluster is at level {self._requires()}, and its release knows {welcome.levels[1]} at most: "
-                    "install this node's release there"
+                    f"this cluster is at level {self._requires()}, but the peer supports at most {welcome.levels[1]}:"
+                    " upgrade the peer to this node's release"
                 )
             self._clocks.heard(peer, welcome.wall_ms)
             self.accepted(peer, connection)

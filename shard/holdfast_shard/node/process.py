@@ -51,23 +51,25 @@ __all__ = [
 ]  # fmt: skip
 
 LOG_TAIL_BYTES = 16 << 20
-"""Of each group: what is kept behind a snapshot, and how much may follow it. The log is held in memory, and it is all
-applied again at a restart, so less than the engine's default serves better."""
+"""The amount of log that each group keeps after compaction, and also the log growth that triggers a snapshot.
+
+This is below the engine's default, because the log is held in memory and is applied again after a restart.
+"""
 
 CONFIG = ReplicaConfig(kept_tail_bytes=LOG_TAIL_BYTES, snapshot_log_bytes=LOG_TAIL_BYTES)
 
 HANDOVER_S = 1.0
-"""Longest time that a node told to stop spends on handing over what it leads."""
+"""The longest time that a node spends transferring its leaderships during a graceful shutdown."""
 HANDOVER_LOOK_S = 0.005
 
 log = logging.getLogger("holdfast.node")
 
 
 class Node:
-    """Create inside a running loop, then :meth:`run`.
+    """A shard node. Create it inside a running event loop, then call :meth:`run` and :meth:`serve`.
 
-    ``listen`` where it is not the formation's address, ``advertise`` where others find it elsewhere than it listens;
-    ``tls`` of listener and links.
+    ``listen`` overrides the address from the formation. ``advertise`` is the address that other servers connect to, if
+    it differs from ``listen``. ``tls`` secures both incoming and outgoing connections.
     """
 
     def __init__(
@@ -85,7 +87,8 @@ class Node:
         self.formation, self.record = load_directory(disk)
         self.listening = listen or self.record.address
         self.address = advertise or self.listening
-        """Where others find it; as given, for a name may be right where the number behind it is not."""
+        """The address at which other servers reach this node. A host name is not resolved, because its IP may
+        change."""
         self._advertised = advertise is not None
         disk.lock()
         number = self.record.node
@@ -151,7 +154,7 @@ class Node:
         meta = self.engine.machines.get(META_GROUP)
         self._meta = meta if isinstance(meta, MetaMachine) else None
         self._meta_index = 0
-        """Up to where the meta group was followed."""
+        """The last index of the meta group that `_follow_meta` has processed."""
         self._watch = self._meta_watch()
         self._balancer = self._meta_balancer()
 
@@ -191,7 +194,7 @@ class Node:
         return heard
 
     async def run(self) -> tuple[str, int]:
-        """Listen and begin to take part; returns the address."""
+        """Start listening and join the Raft groups. Return the bound address."""
         host, port = split_address(self.listening, port_min=0)
         address = await self.listener.listen(host, port)
         self.listening = f"{address[0]}:{address[1]}"
@@ -202,8 +205,8 @@ class Node:
         return address
 
     def instruments(self) -> Instruments:
-        """Begin to measure. The caller closes them."""
-        # Imported late: it takes a while, and needs memory, that nodes without metrics can do without.
+        """Create the node's metric instruments. The caller must close them."""
+        # Imported lazily, so that a node without metrics saves the import time and the memory.
         from .metrics import NodeMetrics  # noqa: PLC0415
 
         return NodeMetrics(
@@ -211,12 +214,12 @@ class Node:
         ).instruments
 
     def heed_signals(self) -> None:
-        """From now on TERM and INT end :meth:`serve`; before anybody is told that this process is there."""
+        """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before reporting that the process is ready."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._stopping.set)
 
     async def serve(self) -> None:
-        """Until it is told to stop, or a failure; raises what failed."""
+        """Serve until a stop signal or a fatal error, then shut down. Re-raise the error if there was one."""
         announcing = asyncio.create_task(self._announce(), name="announce")
         watching = asyncio.create_task(self._watch_certificates(), name="certificates")
         await self._stopping.wait()
@@ -254,7 +257,7 @@ class Node:
         )
 
     async def _hand_over(self) -> None:
-        """A planned stop is no failure that others first have to notice."""
+        """Transfer leadership before a graceful shutdown, so that the other nodes need not detect a failure first."""
         deadline = self._loop.time() + HANDOVER_S
         while self._failure is None and self.engine.host.hand_over_all(self._now()):
             if self._loop.time() >= deadline:
@@ -283,24 +286,24 @@ class Node:
         return stamp
 
     def _on_level(self, kind: int, group: int, level: int, told: Told) -> None:
-        """What a router asks in the course of an upgrade."""
+        """Handle a router's REQUIRE or RISE request during an upgrade, and pass the result to ``told``."""
         service = self.engine.services.get(group)
         if not OLDEST <= level <= NEWEST:
-            told(Refusal(Code.INVALID, f"node {self.record.node} knows levels {OLDEST} to {NEWEST}, not {level}"))
+            told(Refusal(Code.INVALID, f"node {self.record.node} supports levels {OLDEST} to {NEWEST}, got {level}"))
         elif kind == Msg.REQUIRE:
             told(self._require(level))
         elif service is None:
-            told(Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica here"))
+            told(Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica on this node"))
         elif level > self.formation.requires:
             told(Refusal(Code.CONFLICT, f"node {self.record.node} does not require level {level} yet"))
         else:
             service.rise(level, told)
 
     def _require(self, level: int) -> Refusal | None:
-        """From here on releases that do not know ``level`` neither start here nor are welcomed."""
+        """Require ``level`` from now on: releases that do not support it can neither use this disk nor connect."""
         older = self.listener.older_than(level)
         if older:
-            return Refusal(Code.CONFLICT, f"{older[0]} does not know level {level}: install this release there first")
+            return Refusal(Code.CONFLICT, f"{older[0]} does not support level {level}: upgrade it first")
         if level > self.formation.requires:
             after = requiring(self.formation, level)
             try:
@@ -311,7 +314,7 @@ class Node:
             log.info("an upgrade has begun", extra={"level": level})
         return None
 
-    # Between engine and sockets.
+    # Callbacks between the engine and the sockets.
 
     def _peer_connected(self, peer: int) -> None:
         self.engine.host.connected(peer, self._now())
@@ -325,7 +328,7 @@ class Node:
         try:
             if self.engine.host.receive(peer, body, self._now()):
                 self.engine.wake()
-        except Exception as error:  # noqa: BLE001 - the engine has halted: say why and stop
+        except Exception as error:  # noqa: BLE001 - the engine has halted: log the cause and stop
             self._fatal(error)
 
     def _progress(self, changed: set[int]) -> None:
@@ -342,7 +345,7 @@ class Node:
             self._reporter.after_turn()
 
     def _report_changes(self, changed: set[int]) -> None:
-        """Tell others what is new of these groups."""
+        """Log the role changes in these groups, and send the new roles to routers and to the quota balancer."""
         news = False
         for group in sorted(changed):
             replica = self.engine.host.replicas[group]
@@ -360,7 +363,7 @@ class Node:
             self.listener.broadcast(Msg.ROLES, roles, CallerRole.BALANCER)
 
     def _follow_meta(self, meta: MetaMachine) -> None:
-        """The meta group has applied something here, or its replica has changed."""
+        """Update the routers and the quota balancer after the meta group has applied entries or changed its leader."""
         self._meta_index = meta.applied_index
         if self._watch is not None and self._watch.after_turn():
             self._meta_changed.set()
@@ -380,7 +383,7 @@ class Node:
             self.engine.stop()
             self._stopping.set()
 
-    # What others ask.
+    # Addresses and status.
 
     def _address_of(self, peer: int) -> str:
         return next(record.address for record in self._node_records() if record.node == peer)
@@ -393,8 +396,10 @@ class Node:
         return {m: self.listening if m == self.record.node else self._address_of(m) for m in members}
 
     def status(self, tenants: list[int]) -> dict[str, object]:
-        """With what each of ``tenants`` uses in the groups of this node. Without tenants, with its health instead:
-        routers ask for usage all the time, and need no more."""
+        """Return the node's status, including the usage of each of ``tenants`` in its groups.
+
+        Health data is included only if ``tenants`` is empty, because routers poll the usage often and do not need it.
+        """
         table = {}
         for group, replica in self.engine.host.replicas.items():
             machine = self.engine.machines[group]
@@ -455,6 +460,7 @@ class Node:
 
 
 def listening_line(node: Node) -> dict[str, object]:
+    """Return the JSON object that the node prints when it is ready to accept connections."""
     return {
         "event": "listening",
         "node": node.record.node,

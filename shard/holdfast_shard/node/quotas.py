@@ -1,8 +1,8 @@
-"""Moving quota shares between groups. The node that leads the meta group balances; leaders of the others report usage.
+"""Moves quota shares between groups. Group leaders report their usage, and the meta group's leader balances it.
 
-The balancer puts reports into the meta group's log and tells the groups what follows. It remembers nothing when another
-node leads: what a lost report or share would have changed still differs from what the meta machine holds, and is sent
-again for as long as it does.
+The balancer proposes the reports to the meta group and sends the resulting shares to the lock groups. It passes no
+state to the next leader. If a report or share is lost, the meta state machine still shows the difference, so it is sent
+again until the difference is gone.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from ..machine.quota_shares import NOTHING, Amounts, Report, Usage, decode_repor
 from .service import GroupRequest, GroupService, Replica
 
 GATHER_S = 0.005
-"""How long reports and quota shares are gathered, so that they share entries."""
+"""The time for which reports and quota shares are collected, so that several fit in one log entry."""
 RETRY_S = 1.0
-"""What has not shown its effect for so long is sent again."""
+"""The time after which a report or quota share that has had no effect is sent again."""
 USES_PER_ENTRY_MAX = 2000
 SHARES_PER_REQUEST_MAX = 1000
 
@@ -38,6 +38,8 @@ log = logging.getLogger("holdfast.node")
 
 
 class QuotaBalancer:
+    """Collects usage reports and distributes quota shares while this node leads the meta group."""
+
     def __init__(
         self,
         formation: Formation,
@@ -52,7 +54,11 @@ class QuotaBalancer:
         on_leading: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
-        """``on_input`` when something was handed to a service of this node; ``on_leading`` when reports are wanted."""
+        """Create an inactive balancer.
+
+        ``on_input`` is called after a request was queued on a local group service. ``on_leading`` is called when the
+        balancer becomes active and needs usage reports.
+        """
         self._formation = formation
         self._node = node
         self._machine = machine
@@ -66,22 +72,22 @@ class QuotaBalancer:
         self._leads = False
         self._applied = 0
         self._links: dict[int, Connection] = {}
-        """By node."""
+        """The open connections to the other nodes, by node number."""
         self._leaders: dict[int, tuple[int, int]] = {}
-        """Group -> (term, node), as far as was heard."""
+        """The last known leader of each group, as (term, node)."""
         self._ids_told: dict[int, int] = {}
-        """By node: the version of the record whose tenants it was told."""
+        """The version of the meta record whose tenant IDs were last sent to each node."""
         self._dialing: list[asyncio.Task[None]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
         self._usages: dict[tuple[int, int], Usage] = {}
-        """(group, tenant) -> the newest report, until the machine holds it."""
+        """The newest usage report for each (group, tenant), kept until the meta state machine has applied it."""
         self._proposed: dict[tuple[int, int], tuple[Usage, float]] = {}
         self._carried: dict[tuple[int, int], tuple[int, float]] = {}
-        """(group, tenant) -> the version that was sent last, and when."""
+        """The last share version sent for each (group, tenant), and the time at which it was sent."""
 
     def after_turn(self) -> None:
-        """After every turn of the engine."""
+        """Start, stop or wake the balancer, according to the meta group's state after an engine turn."""
         if self._replica.ready != self._leads:
             self._leads = self._replica.ready
             if self._leads:
@@ -105,7 +111,7 @@ class QuotaBalancer:
         self._wake(GATHER_S)
 
     def close(self) -> None:
-        """Leads no more: the next leader hears everything anew."""
+        """Stop balancing and discard all state. The next leader receives full reports."""
         for task in self._dialing:
             task.cancel()
         self._dialing.clear()
@@ -118,10 +124,10 @@ class QuotaBalancer:
         for memory in (self._leaders, self._usages, self._proposed, self._carried, self._ids_told):
             memory.clear()
 
-    # What comes in.
+    # Input.
 
     def report(self, report: Report) -> None:
-        """From the reporter of this node, or by a link."""
+        """Accept a usage report from the local reporter or from another node."""
         for use in report.uses:
             self._usages[(report.group, use.tenant)] = use
         self._wake(GATHER_S)
@@ -192,7 +198,7 @@ class QuotaBalancer:
             self._wake(RETRY_S)
 
     def _tell_ids(self) -> None:
-        """Nodes without a replica of the meta group need the tenants' ids for their metrics."""
+        """Send the tenant IDs to the nodes outside the meta group, which need them as metric labels."""
         machine = self._machine
         if machine.level < COORDINATING:
             return
@@ -203,11 +209,11 @@ class QuotaBalancer:
                 link.send(Msg.TENANT_IDS, 0, 0, encode(machine.tenancy.ids()))
 
     def _propose(self, now: float) -> None:
-        """Have the meta group hear what it does not know yet."""
+        """Propose the usage reports that the meta group has not applied yet."""
         quota_shares = self._machine.quota_shares
         by_group: dict[int, list[Usage]] = {}
         count = 0
-        # While leadership is being handed over nothing is proposed any more.
+        # Nothing can be proposed during a leadership transfer.
         room = USES_PER_ENTRY_MAX if self._leads_here(META_GROUP) else 0
         for key, use in list(self._usages.items()):
             if not quota_shares.is_news(key[0], use):
@@ -222,7 +228,7 @@ class QuotaBalancer:
             self._hand(META_GROUP, Kind.REPORT, reports)
 
     def _carry(self, now: float) -> None:
-        """Tell the groups of quota shares that they have not said to have."""
+        """Send each group the quota shares that its usage reports have not confirmed yet."""
         quota_shares = self._machine.quota_shares
         unreported: set[tuple[int, int]] = set()
         for group in quota_shares.groups:
@@ -252,7 +258,7 @@ class QuotaBalancer:
         return self._leads_here(group) or self._leaders.get(group, (0, 0))[1] in self._links
 
     def _hand(self, group: int, kind: Kind, options: Iterable[Options]) -> None:
-        """To whoever leads the group. No answer is awaited: the machine shows what came of it."""
+        """Send operations to the group's leader. Ignore the response: the meta state machine will show the outcome."""
         body = _group_request(kind, list(options))
         if self._leads_here(group):
             self._services[group].write(GroupRequest(None, 0, body))
@@ -264,7 +270,7 @@ class QuotaBalancer:
 
 
 def _group_request(kind: Kind, options: list[Options]) -> bytes:
-    """A group request of the service itself, with one batch."""
+    """Build an internal group request with a single batch that contains one operation for each of ``options``."""
     count = len(options)
     nothing = [0] * count
     batch = OperationBatch(
@@ -274,21 +280,24 @@ def _group_request(kind: Kind, options: list[Options]) -> bytes:
 
 
 SCAN_S = 0.2
-"""How often all tenants of a group are looked at; ..."""
+"""The interval at which the usage of all tenants in a group is scanned."""
 SCAN_SHARE = 0.02
-"""... less often when that would take more than this share of a core."""
+"""The fraction of a core that scans may use. The scan interval is extended to stay below it."""
 PROMPT_S = 0.02
-"""Shortest time between two reports of a group. Whoever found a share used up is reported this soon."""
+"""The minimum interval between reports of a group. An exhausted quota share is reported within this time."""
 WANTED_S = 1.0
-"""How long a refusal counts as a wish for more."""
+"""The time for which a quota rejection counts as a request for a larger share."""
 SMALL = 16
-"""A change of less than this part of a share tells nothing: each that is told is an entry in the meta group's log."""
+"""Usage changes below 1/``SMALL`` of a share are not reported, because each report costs a meta group entry."""
 USES_PER_REPORT_MAX = 1000
 
 
 class UsageReporter:
-    """Reports are differences to what was reported before over the same connections, so that nothing may be lost on
-    them; a new connection hears everything."""
+    """Reports the quota usage of the groups that this node leads to the quota balancer.
+
+    Each report contains only the changes since the previous one, so a connection must not lose reports. After a new
+    connection, everything is reported again.
+    """
 
     def __init__(
         self,
@@ -298,28 +307,29 @@ class UsageReporter:
         send: Callable[[Report], bool],
         now: Callable[[], float],
     ) -> None:
-        """``send`` returns whether anybody was there to hear it."""
+        """Create a reporter. ``send`` must return whether a balancer was connected to receive the report."""
         self._groups = {
             group: _Group(group, machine, replicas[group])
             for group, machine in machines.items()
             if isinstance(machine, LockMachine)
         }
         self.noteworthy = [group.machine.noteworthy for group in self._groups.values()]
-        """Of each group: as long as all are empty, :meth:`after_turn` has nothing to do."""
+        """Each group's set of tenants with urgent changes. While all are empty, :meth:`after_turn` has nothing to
+        do."""
         self._send = send
         self._now = now
         self._timer: asyncio.TimerHandle | None = None
         self._listened = False
 
     def begin(self) -> None:
-        """Somebody new listens."""
+        """Report everything again, because a new balancer has connected."""
         for group in self._groups.values():
             group.forget()
         self._listened = True
         self._arm(0.0)
 
     def after_turn(self) -> None:
-        """After a turn of the engine with something noteworthy: what cannot wait for the next scan."""
+        """Report the urgent usage changes after an engine turn, without waiting for the next scan."""
         if not self._listened:
             return
         now = self._now()
@@ -362,26 +372,29 @@ class _Group:
         self.prompt_at = 0.0
         self._replica = replica
         self._term = 0
-        """In which was told what was told."""
+        """The term to which the reports in ``_told`` belong."""
         self._told: dict[int, Usage] = {}
         self._wishes: dict[int, tuple[float, Amounts]] = {}
-        """Tenant -> until when, and how much more it wants."""
+        """The unmet demand of each tenant, as (expiry time, additional amounts)."""
 
     def forget(self) -> None:
         self._told.clear()
 
     def keep(self, tenants: list[int]) -> None:
-        """These are all that there are: nothing is remembered of others, which are gone."""
+        """Forget all tenants except ``tenants``; the others have been deleted."""
         if len(self._told) > len(tenants):
             self._told = {number: self._told[number] for number in tenants if number in self._told}
             self._wishes = {number: self._wishes[number] for number in tenants if number in self._wishes}
 
     def leads(self) -> bool:
-        """Only of a leader that has applied all that was committed before it: others know too little."""
+        """Return whether this replica is a ready leader, and reset the report state in a new term.
+
+        Only a leader that has applied all earlier entries knows the current usage.
+        """
         if not self._replica.ready:
             return False
         if self._replica.term != self._term:
-            # What was refused before was refused by another leader, who told of it.
+            # Discard the earlier quota rejections, because the previous leader has already reported them.
             self._term = self._replica.term
             self._told.clear()
             self._wishes.clear()
@@ -406,8 +419,10 @@ class _Group:
 
 
 def _says_the_same(told: Usage, use: Usage, share: Amounts) -> bool:
-    """Whether the meta group would move nothing for it. What is used beyond a lowered share is told to the last: it is
-    reserved for the group for as long as it is."""
+    """Return whether the usage has changed too little for the meta group to move any quota.
+
+    Usage above a reduced share is always reported exactly, because it stays reserved for the group until it drops.
+    """
     if (told.version, told.wanted) != (use.version, use.wanted):
         return False
     return all(

@@ -1,8 +1,8 @@
-"""What a leader does for one group: group requests in, entries out, answers back. Sans-io.
+"""The leader's request handling for one group: batch requests into log entries and reply with the results. No I/O.
 
-Requests that arrive while entries are under way leave together as the next entry. Every request ends in exactly one
-reply: its answers, a refusal that is certain (nothing happened), or silence when its outcome cannot be known here; then
-the router sends it again. What nobody waits for any more when its turn comes is not proposed.
+Requests that arrive while entries are in flight are combined into the next entry. Each request has exactly one outcome:
+its results, a definite rejection (it had no effect), or an unknown outcome, after which the router sends it again. A
+batch whose deadline has passed by the time it would be proposed is dropped.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ ENTRIES_IN_FLIGHT_MAX = 4
 PENDING_BYTES_MAX = 32 << 20
 PENDING_REQUESTS_MAX = 16_384
 PENDING_RETRY_MS = 100
-"""What a full queue takes to empty at the slowest disk it is sized for."""
+"""The retry delay after an overload: the time a full queue takes to drain on the slowest supported disk."""
 
 READ_RETRY_MS = 100
 _NO_ANSWERS = encode([])
@@ -50,25 +50,25 @@ log = logging.getLogger("holdfast.node")
 
 
 class GroupRequest(msgspec.Struct, frozen=True):
-    """``caller`` is whatever the driver needs to answer it; None when nobody waits for that."""
+    """A queued request for one group. ``caller`` identifies where to send the reply, and is None if none is needed."""
 
     caller: object
     request: int
     body: bytes
     arrived: float = 0.0
-    """Seconds, by the clock that turns are told."""
+    """The arrival time in seconds, on the engine loop's clock."""
     time_left_ms: Sequence[int] = ()
-    """How long from then on each batch that came is waited for; 0: it is carried out however late. Empty: all are."""
+    """The time limit of each original batch, counted from ``arrived``. Zero or an empty list means no limit."""
     late_at: float = inf
-    """No batch of ``body`` is late before."""
+    """The earliest deadline of any batch in ``body``."""
     kept: tuple[int, ...] | None = None
-    """Positions of the batches of ``body`` among those that came; None for all."""
+    """The original positions of the batches that remain in ``body``, or None if no batch was dropped."""
     traceparent: str = ""
     timing: Timing | None = None
-    """The driver adds it to a request that has a ``traceparent``."""
+    """The timestamps for tracing. The listener sets this if the request has a ``traceparent``."""
 
     def awaited(self, now: float) -> GroupRequest:
-        """Without what is late by now."""
+        """Return this request without the batches whose deadlines have passed."""
         if now < self.late_at:
             return self
         batches: list[msgspec.Raw] = []
@@ -84,11 +84,11 @@ class GroupRequest(msgspec.Struct, frozen=True):
 
     @property
     def is_void(self) -> bool:
-        """Whether nobody waits for any of it."""
+        """Whether all batches have been dropped because their deadlines passed."""
         return self.kept == ()
 
     def complete(self, answers: bytes) -> bytes:
-        """The answers to ``body`` as answers to what came: ``DROPPED`` for each batch that was left out."""
+        """Map the results for ``body`` back to the original batches, with ``DROPPED`` for each dropped batch."""
         if self.kept is None:
             return answers
         told: list[msgspec.Raw | None] = [None] * len(self.time_left_ms)
@@ -103,13 +103,13 @@ def _shortest_wait_s(time_left_ms: Sequence[int]) -> float:
 
 
 class _ClientOf(msgspec.Struct, array_like=True, gc=False):
-    """The first field of a batch; the rest is skipped unread."""
+    """The client number, which is the first field of a batch. The other fields are not decoded."""
 
     client: int
 
 
 class Sender(msgspec.Struct, array_like=True, gc=False):
-    """Whose batch it is."""
+    """The tenant and client that sent a batch."""
 
     tenant: int
     slots: bytes
@@ -120,19 +120,19 @@ _decode_senders = decoder(list[Sender])
 
 
 def read_group_request(caller: object, request: int, body: bytes, now: float) -> tuple[GroupRequest, list[Sender]]:
-    """What a router sends. Raises ``BadMessage``, ``TooLarge``."""
+    """Decode and validate a group request from a router. Raises ``BadMessage`` or ``TooLarge``."""
     try:
         asked = decode_traced_group_request(body)
         batches, time_left_ms = bytes(asked.batches), asked.time_left_ms
         if len(batches) > GROUP_REQUEST_BYTES_MAX:
-            raise TooLarge(f"a group request has at most {GROUP_REQUEST_BYTES_MAX} bytes")
+            raise TooLarge(f"a group request must be at most {GROUP_REQUEST_BYTES_MAX} bytes, got {len(batches)}")
         senders = _decode_senders(batches)
     except UNREADABLE as error:
         raise BadMessage(f"invalid group request: {error}") from None
     if len(senders) > BATCHES_PER_GROUP_REQUEST_MAX:
-        raise TooLarge(f"a group request has at most {BATCHES_PER_GROUP_REQUEST_MAX} batches")
+        raise TooLarge(f"a group request must have at most {BATCHES_PER_GROUP_REQUEST_MAX} batches, got {len(senders)}")
     if time_left_ms and len(time_left_ms) != len(senders):
-        raise BadMessage("a group request has a waiting time for each of its batches, or none")
+        raise BadMessage("a group request must have a time limit either for every batch or for none")
     late_at = now + _shortest_wait_s(time_left_ms)
     return GroupRequest(caller, request, batches, now, time_left_ms, late_at, None, asked.traceparent), senders
 
@@ -167,6 +167,8 @@ class _ProposedEntry(msgspec.Struct):
 
 
 class GroupService:
+    """Queues the requests for one group, proposes them as log entries and collects the replies."""
+
     def __init__(
         self,
         group: int,
@@ -175,50 +177,55 @@ class GroupService:
         propose: Callable[[int, bytes, float], Proposal],
         stamp: Callable[[], int] = lambda: 0,
     ) -> None:
-        """``stamp``: of this moment, 0 while no clock can be trusted (``holdfast.protocol.levels``)."""
+        """Create the service for a group.
+
+        ``stamp`` returns the stamp for the current time, or 0 if no clock can be trusted (see
+        ``holdfast.protocol.levels``).
+        """
         self.group = group
         self.machine = machine
         self._replica = replica
         self._propose = propose
         self._stamp = stamp
         self._stamped_term = 0
-        """The last in which this replica proposed: a stamp came with its first entry."""
+        """The last term in which this replica proposed an entry. The first entry of each term carries a stamp."""
         self._rising: list[tuple[int, Told]] = []
-        """Levels that the group is to rise to, and who is told how that ended."""
+        """The pending requests to raise the group's level, as (level, result callback)."""
         self.watches = Watches(group, machine) if isinstance(machine, LockMachine) else None
         self._pending: deque[GroupRequest] = deque()
         self._pending_bytes = 0
         self._reads: deque[GroupRequest] = deque()
         self._reads_bytes = 0
         self._readable: deque[GroupRequest] = deque()
-        """Reads whose entry was applied: any state from now on answers them."""
+        """The reads whose barrier entry has been applied, so that they can be served from the current state."""
         self._in_flight: dict[int, _ProposedEntry] = {}
-        """By index, ascending: what was proposed here and is not resolved."""
+        """The entries that this replica has proposed and whose outcome is still open, by ascending index."""
         self.commits = Durations()
         """The histogram of the time from proposing an entry to committing it."""
         self.recent_commits = recent_durations()
         self.handovers = Handovers()
         self.due_at = 0.0
-        """When to give this group its next turn, unless its replica changes before: seconds, as turns are told."""
+        """The time of this group's next turn, in seconds on the engine loop's clock. A replica change moves it up."""
         self._quiet_until = (0, 0.0)
-        """Nothing of the group runs out before this reading of its clock, nor before this moment."""
+        """A cached lower bound for the group's next expiry, as (group clock reading, engine loop time)."""
         self.replies: list[Reply] = []
         self.events: list[Event] = []
 
     @property
     def leads(self) -> bool:
-        """Whether what is written here now would be proposed."""
+        """Whether this replica currently accepts writes."""
         return self._replica.proposes
 
     @property
     def leading_term(self) -> int | None:
-        """The term in which this replica leads and serves; None when it does not."""
+        """The current term if this replica is a ready leader, otherwise None."""
         return self._replica.term if self._replica.ready else None
 
     # Input.
 
     def rise(self, level: int, told: Told) -> None:
-        """Raise the group to ``level``; ``told`` is called once, with None when that has been applied here."""
+        """Raise the group to ``level``. ``told`` is called once: with None after the change is applied, or a
+        refusal."""
         if self.machine.level >= level:
             told(None)
         elif self._replica.proposes:
@@ -256,7 +263,7 @@ class GroupService:
             self.due_at = 0.0
 
     def applied(self, entry: Applied, now: float) -> bool:
-        """The next entry of the log was applied here. Returns whether something has waited for that."""
+        """Handle the next applied entry. Return whether any queued requests or reads can now proceed."""
         proposed = self._in_flight.pop(entry.index, None)
         result = entry.result
         assert isinstance(result, EntryResult)
@@ -267,12 +274,12 @@ class GroupService:
         if self._rising:
             self._tell_risen()
         if proposed is not None and (proposed.term != entry.term or result.refused):
-            # The index was lost to another term: certainly nothing of these requests was or will be applied from it.
+            # Another term has overwritten this index, so it is certain that this proposal had no effect and never will.
             for group_request in (*proposed.group_requests, *proposed.reads):
                 self._refuse(group_request)
         elif proposed is not None:
             if result.events and ready:
-                # An expiry has no request, and the node's own requests have no time of arrival.
+                # Use the proposal time if there is no arrival time, as for expiries and the node's own requests.
                 arrived = proposed.group_requests[0].arrived if proposed.group_requests else 0.0
                 self.handovers.add(result.events, now - (arrived or proposed.proposed_at))
             self.recent_commits.append(now - proposed.proposed_at)
@@ -298,9 +305,10 @@ class GroupService:
     # Work.
 
     def turn(self, now: float) -> None:
-        """Propose what there is to propose; refuse it all when this replica does not lead. Answer some reads.
+        """Serve some of the ready reads, then propose the queued requests, or reject them if this is not the leader.
 
-        :meth:`rest` finds out when the next one is due, once all groups had theirs."""
+        After all groups have had their turn, :meth:`rest` computes when the next one is due.
+        """
         self.due_at = now
         if self._readable:
             self._serve_reads(now)
@@ -318,7 +326,8 @@ class GroupService:
             self._refuse_pending()
 
     def rest(self, now: float) -> None:
-        """Find out when the next turn is due; only input or an applied entry makes one due when nothing else will."""
+        """Set ``due_at`` to the time of the next turn, or to infinity if only input or an applied entry can cause
+        one."""
         wait_ms: int | None = None
         if self._readable or (self.watches is not None and self.watches.busy and self.watches.pending):
             wait_ms = 0
@@ -329,7 +338,7 @@ class GroupService:
         self.due_at = inf if wait_ms is None else now + wait_ms / 1000
 
     def _next_entry_in_ms(self, now: float) -> int | None:
-        """Of a replica that proposes; None when only input or an applied entry makes an entry due."""
+        """Return the milliseconds until the leader must propose an entry, or None if it has to wait for an event."""
         if self._pending or self._reads or (self._rising and not self._in_flight):
             return 0 if len(self._in_flight) < ENTRIES_IN_FLIGHT_MAX else None
         if self._in_flight:
@@ -337,7 +346,7 @@ class GroupService:
         return 0 if self.machine.backlog else self.due_in_ms(now)
 
     def _serve_reads(self, now: float) -> None:
-        """One request's reads or several small ones: whoever only locks must not wait for all that others look at."""
+        """Serve one large read request or several small ones, so that reads cannot delay lock operations for long."""
         rows = 0
         while self._readable and rows < READ_ROWS_PER_GROUP_REQUEST_MAX:
             group_request = self._awaited(self._readable.popleft(), now)
@@ -350,20 +359,20 @@ class GroupService:
                     Reply(group_request.caller, group_request.request, answers, None, group_request.timing)
                 )
             except Exception:
-                # It changed nothing, and another leader would fare no better: nobody must die of it.
+                # A read changes no state and would fail on any other leader too, so it must not crash the node.
                 log.exception("a read failed", extra={"group": self.group})
                 self._reply(group_request, Refusal(Code.UNAVAILABLE, "the read failed: try again", READ_RETRY_MS))
             rows += budget.rows_used
         self._recall()
 
     def _recall(self) -> None:
-        """What reads met: whoever has it is to say what they are to be told."""
+        """Queue recalls for the delegated holds that reads have encountered, so that their clients report the user."""
         if isinstance(self.machine, LockMachine):
             for body in self.machine.take_recalls():
                 self.write(GroupRequest(None, 0, body))
 
     def take_notices(self, watches: Watches, listens: Callable[[object], bool]) -> list[Notice]:
-        """What there is to tell those who watch; what one turn has no room for is left for the next."""
+        """Return the pending watch notices. Those that exceed this turn's read budget are left for the next turn."""
         notices = watches.take(self.leading_term, listens)
         self._recall()
         if watches.pending:
@@ -371,10 +380,10 @@ class GroupService:
         return notices
 
     def due_in_ms(self, now: float) -> int | None:
-        """Milliseconds until something of the group runs out; None when nothing will."""
+        """Return the milliseconds until the group's next deadline, or None if it has no deadlines."""
         reading, moment = self._quiet_until
         if now < moment and reading <= self.machine.timers.quiet_until:
-            # Most of what entries add runs out later than what was there before.
+            # Use the cached bound. Most new deadlines are later than the earliest existing one.
             return ceil((moment - now) * 1000) if moment < inf else None
         due = self.machine.due_ms()
         if due is None:
@@ -385,7 +394,7 @@ class GroupService:
         return wait_ms
 
     def _awaited(self, group_request: GroupRequest, now: float) -> GroupRequest | None:
-        """What somebody still waits for; None when that is nothing, and the group request is answered."""
+        """Drop the expired batches of a request and return the rest. If none remain, reply and return None."""
         group_request = group_request.awaited(now)
         if not group_request.is_void:
             return group_request
@@ -393,7 +402,7 @@ class GroupService:
         return None
 
     def _gather(self, now: float) -> list[GroupRequest]:
-        """The next entry's group requests."""
+        """Take the group requests for the next entry from the queue."""
         group_requests: list[GroupRequest] = []
         size = 0
         pending = self._pending
@@ -415,8 +424,8 @@ class GroupService:
             self._reads, self._reads_bytes = deque(), 0
         if asked and not group_requests and not reads:
             return
-        # The stopwatch is read here, after the last operation of the entry has arrived (docs/internals/locks.md, Group
-        # clock).
+        # Read the stopwatch here, after the entry's last operation has arrived (see "Group clock" in
+        # docs/internals/locks.md).
         term, elapsed_ms = self._replica.term, self._replica.elapsed_ms(now)
         control = self._control() if self._rising or self._stamped_term != term else None
         entry = build_entry(term, elapsed_ms, [request.body for request in group_requests], control)
@@ -429,16 +438,17 @@ class GroupService:
         self._stamped_term = proposal.term
         stale = self._in_flight.pop(proposal.index, None)
         if stale is not None:
-            # Of an earlier term: what was proposed at this index then is in no log that could still win.
+            # This index was also proposed in an earlier term. That entry is in no log that could still win an election.
             for group_request in (*stale.group_requests, *stale.reads):
                 self._refuse(group_request)
         self._in_flight[proposal.index] = _ProposedEntry(proposal.term, now, group_requests, reads)
 
     def _control(self) -> Control | None:
-        """Of a leader's first entry, and of one that raises the group.
+        """Return the control part for a leader's first entry or for an entry that raises the level.
 
-        With the first comes a stamp: this state may be one that was put back, and what was given after it must not be
-        given again."""
+        The first entry carries a stamp because the state may have been restored from an older copy. Tokens that were
+        issued after that copy was made must not be issued again.
+        """
         level = max(level for level, _ in self._rising) if self._rising else 0
         if not level and self.machine.level < REVOKING:
             return None
@@ -452,7 +462,7 @@ class GroupService:
             told(None)
 
     def _skip_covered(self) -> None:
-        """A snapshot of another leader covered some of our entries: nobody here can say what became of them."""
+        """Reply with OUTCOME_UNKNOWN for the proposals whose indices were skipped by installing a snapshot."""
         while self._in_flight:
             index = next(iter(self._in_flight))
             if index > self._replica.applied_index:
@@ -489,7 +499,7 @@ class GroupService:
             self.replies.append(Reply(group_request.caller, group_request.request, None, refusal))
 
     def drop_caller(self, caller: object) -> None:
-        """The caller is gone: what it sent and was not proposed is not proposed any more."""
+        """Discard the queued requests and the watches of a caller that has disconnected."""
         kept = [group_request for group_request in self._pending if group_request.caller is not caller]
         self._pending = deque(kept)
         self._pending_bytes = sum(len(group_request.body) for group_request in kept)

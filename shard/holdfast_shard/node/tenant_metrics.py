@@ -1,7 +1,8 @@
-"""Metrics by tenant.
+"""Per-tenant metrics.
 
-Every replica has a tenant's totals, but they make bad counters: their sum over nodes is a multiple, and they fall back
-to the last snapshot when a node restarts. So a node counts only what the totals gain in the terms that it leads.
+Every replica has each tenant's totals, but these are unsuitable as counters: a sum over nodes would count them several
+times, and they fall back to the last snapshot when a node restarts. Each node therefore counts only the increase during
+the terms in which it is the leader.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ from .service import GroupService
 
 TENANTS_LABELLED_MAX: Final = 1000
 OTHER: Final = "(other)"
-"""The label of all further tenants together. No tenant can have this id."""
+"""The shared label of all tenants beyond ``TENANTS_LABELLED_MAX``. It is not a valid tenant ID."""
 COLLECT_S: Final = 0.02
-"""Of the event loop, per scrape. With very many tenants, the groups that are left come first in the next one."""
+"""The event loop time that one scrape may use. Groups that do not fit are collected first in the next scrape."""
 
 _BOUNDS_S: Final = tuple(2**n / 1000 for n in range(DURATION_BUCKETS - 1))
 _ENDS: Final = (Reason.RELEASED, Reason.EXPIRED, Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
-"""Shown from zero on, so that a query for an increase finds the first loss."""
+"""The end reasons that are exported even when their count is zero, so that a query detects the first increase."""
 
 
 class _Series:
@@ -58,7 +59,7 @@ def _gain(counts: list[int], before: list[int], now: list[int]) -> None:
 
 
 class _Group:
-    """``led_term``: the term that this node leads the group in, if it does."""
+    """Collects the tenant totals of one group. ``led_term`` returns the term if this node is the leader, else None."""
 
     def __init__(
         self,
@@ -72,7 +73,7 @@ class _Group:
         self._led_term = led_term
         self._series = series
         self._term: int | None = None
-        """Whose entries are counted here."""
+        """The term whose entries are being counted, or None if this node is not its leader."""
         self._counted: dict[int, Totals] = {}
         self._handovers_counted: dict[int, tuple[list[int], float]] = {}
         self._index = 0
@@ -88,7 +89,7 @@ class _Group:
 
     def collect(self) -> None:
         machine = self._machine
-        # A snapshot may have brought the entries of another leader.
+        # The term may differ because a snapshot with another leader's entries was installed.
         if machine.term != self._term or machine.applied_index == self._index:
             return
         self._index = machine.applied_index
@@ -96,7 +97,7 @@ class _Group:
         nothing = machine.totals_of(0)
         for number, totals in self._counted.items():
             before = counted.get(number, nothing)
-            # The totals of a deleted tenant vanish.
+            # Skip a deleted tenant, whose totals have been reset.
             if totals != before and totals.writes >= before.writes:
                 self._series(number).gain(before, totals)
         self._collect_handovers()
@@ -113,8 +114,11 @@ class _Group:
 
 
 class TenantMetrics:
-    """``led_term(group)``: the term that this node leads it in, or None. ``told_ids``: tenants' ids by number, for a
-    node without a replica of the meta group."""
+    """The per-tenant metrics of a node.
+
+    ``led_term(group)`` returns the term if this node leads the group, otherwise None. ``told_ids`` returns the tenant
+    IDs by tenant number, and is used if the node has no replica of the meta group.
+    """
 
     def __init__(
         self,
@@ -142,7 +146,7 @@ class TenantMetrics:
         return self._series[number]
 
     def collect(self) -> None:
-        """Call it on the event loop before the instruments are read."""
+        """Update the series. Call this on the event loop before the instruments are read."""
         until = time.thread_time() + COLLECT_S
         for _ in range(len(self._groups)):
             self._groups[0].collect()
@@ -152,7 +156,7 @@ class TenantMetrics:
         self._label()
 
     def _label(self) -> None:
-        """A new tenant's series waits for its id; that of a deleted one goes."""
+        """Label the series with tenant IDs. Hide a new tenant until its ID is known, and remove deleted tenants."""
         ids = self._meta.tenancy.ids() if isinstance(self._meta, MetaMachine) else self._told_ids()
         newest = max(ids, default=0)
         self._series = {number: each for number, each in self._series.items() if number in ids or number > newest}
@@ -175,12 +179,12 @@ class TenantMetrics:
 
         counter("writes", lambda each: [(each.writes, {})], "Operations written to the log")
         counter("grants", lambda each: [(each.grants, {})], "Locks granted")
-        counter("lock_seconds", lambda each: [(each.lock_ms / 1000, {})], "The time of all holds together")
+        counter("lock_seconds", lambda each: [(each.lock_ms / 1000, {})], "Total time for which locks were held")
         counter("holds_ended", _ends, "Holds that have ended, by reason")
-        counter("quota_refusals", _refusals, "Operations that groups refused, by quota")
-        histogram("wait", lambda each: each.waits, "How long acquires waited for their grant")
-        histogram("hold", lambda each: each.holds, "How long locks were held")
-        histogram("handover", lambda each: each.handovers, "From the arrival of a release until the next grant leaves")
+        counter("quota_refusals", _refusals, "Operations that groups rejected, by exceeded quota")
+        histogram("wait", lambda each: each.waits, "Time that acquires waited before they were granted")
+        histogram("hold", lambda each: each.holds, "Time for which each lock was held")
+        histogram("handover", lambda each: each.handovers, "Time from receiving a release to sending the next grant")
 
 
 def _ends(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:

@@ -1,4 +1,4 @@
-"""When a traced group request passed where in the leader. The router makes spans of it."""
+"""Records when a traced group request passes each stage in the leader. The router turns these times into spans."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..raft import Applied
 
 
 class Timing:
-    """Create it when the request arrives. ``clock``: the one that turns are told."""
+    """The timestamps of one traced request. Create it when the request arrives, with the engine loop's ``clock``."""
 
     def __init__(self, traceparent: str, clock: Callable[[], float]) -> None:
         self._span = parse_traceparent(traceparent)

@@ -1,7 +1,7 @@
-"""Who watches which names of one group, and what they have yet to be told. Sans-io.
+"""The watches on the lock names of one group, and their pending notifications. No I/O.
 
-Only a leader that serves has watches; they end when it steps down, and routers ask the next leader anew. A watcher
-is told how a name looks when there is room to say so, never what it looked like in between.
+Only a ready leader has watches. They end when it steps down, and the routers register them again with the next leader.
+A notification contains the state of the lock at the time it is sent; intermediate states are not reported.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from holdfast.protocol.messages import Refusal, Watched, WatchRequest
 from ..machine import Lock, LockMachine, ReadBudget
 
 Key = tuple[object, int]
-"""(caller, request id)."""
+"""The identity of a watch: (caller, request ID)."""
 
 
 @dataclass(eq=False, slots=True)
@@ -28,7 +28,7 @@ class _Watch:
     target: str
     prefix: bool
     fresh: bool = True
-    """It is to be told that something may have been missed."""
+    """Whether the next notice must warn the watcher that it may have missed changes."""
     views: list[LockView] = field(default_factory=list)
 
 
@@ -40,7 +40,7 @@ class Notice:
 
 
 class Watches:
-    """Observes the machine while anybody watches, and costs nothing otherwise."""
+    """The watches of one group. The state machine is observed only while at least one watch exists."""
 
     def __init__(self, group: int, machine: LockMachine) -> None:
         self._group = group
@@ -48,25 +48,26 @@ class Watches:
         self._watches: dict[Key, _Watch] = {}
         self._names: dict[tuple[int, str], dict[_Watch, None]] = {}
         self._prefixes: dict[int, dict[int, dict[str, dict[_Watch, None]]]] = {}
-        """Tenant -> length in characters -> prefix: a name is looked up once for each length there is."""
+        """The prefix watches by tenant, prefix length and prefix. Matching a name takes one lookup per distinct
+        length."""
         self._changed: dict[tuple[int, str], int] = {}
-        """(tenant, name) -> slot of what changed and is not told."""
+        """The slot of each (tenant, name) whose change has not been reported yet."""
         self._due: dict[_Watch, None] = {}
-        """Those that are to be told something."""
+        """The watches that have a notice pending, as an ordered set."""
         self._refused: list[Notice] = []
         self.busy = False
-        """Whether anybody watches or is to be refused: else :meth:`take` need not be asked."""
+        """Whether there are any watches or pending refusals. If not, the caller can skip :meth:`take`."""
         self._term = 0
 
     @property
     def pending(self) -> bool:
-        """Whether the next :meth:`take` has something to say now."""
+        """Whether changes or refusals are waiting for the next :meth:`take`."""
         return bool(self._changed or self._refused)
 
-    # Who watches.
+    # Adding and removing watches.
 
     def ask(self, caller: object, request: int, asked: WatchRequest, term: int | None) -> None:
-        """``term``: in which this replica leads and serves; None when it does not."""
+        """Start or cancel a watch. ``term`` is the current term if this replica is a ready leader, otherwise None."""
         self.led_in(term)
         self._end((caller, request))
         if not asked.on:
@@ -74,7 +75,7 @@ class Watches:
         if term is None:
             self._refuse(caller, request, Code.NOT_LEADER, f"this node does not lead group {self._group}")
         elif len(self._watches) >= WATCHES_PER_GROUP_MAX:
-            text = f"{WATCHES_PER_GROUP_MAX} names and prefixes of group {self._group} are watched already"
+            text = f"too many watched names and prefixes in group {self._group} (limit: {WATCHES_PER_GROUP_MAX})"
             self._refuse(caller, request, Code.OVERLOADED, text)
         else:
             self._begin(_Watch(caller, request, asked.tenant, asked.name, asked.prefix))
@@ -92,7 +93,7 @@ class Watches:
         self._due[watch] = None
 
     def _peers(self, watch: _Watch) -> dict[_Watch, None]:
-        """Those who watch the same."""
+        """Return the set of watches that have the same tenant and target as ``watch``."""
         if not watch.prefix:
             return self._names.setdefault((watch.tenant, watch.target), {})
         lengths = self._prefixes.setdefault(watch.tenant, {})
@@ -124,13 +125,13 @@ class Watches:
             self._end(key)
 
     def led_in(self, term: int | None) -> None:
-        """Watches end with the term in which they were asked for: the next leader is asked anew."""
+        """End all watches if the leadership term has changed. The routers register them again with the new leader."""
         if term is None or term != self._term:
             self._term = term or 0
             for key in list(self._watches):
                 self._end(key)
 
-    # What changed.
+    # Changes.
 
     def touched(self, lock: Lock) -> None:
         key = (lock.tenant.number, lock.name)
@@ -149,8 +150,10 @@ class Watches:
             yield from prefixes.get(name[:length], ())
 
     def take(self, term: int | None, listens: Callable[[object], bool]) -> list[Notice]:
-        """What there is to tell, as far as one turn's budget of reads goes. A caller that does not listen now is told
-        to read again once it does."""
+        """Return the pending notices, up to the read budget of one turn.
+
+        A caller that is not reading receives no changes. When it resumes, it is told to read the current state.
+        """
         self.led_in(term)
         notices, self._refused = self._refused, []
         self.busy = bool(self._watches)

@@ -1,6 +1,6 @@
-"""Raft: replicated logs on PySyncObj's core, with our own transport, journal, snapshots and election timing.
+"""Raft replication, built on the core of PySyncObj with Holdfast's own transport, journal, snapshots and timers.
 
-This package is the only importer of pysyncobj.
+No other package imports pysyncobj.
 """
 
 from __future__ import annotations

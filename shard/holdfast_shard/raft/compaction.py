@@ -1,7 +1,8 @@
-"""Snapshots of a replica: taken of its own state, sent to a follower that is far behind, and installed there.
+"""Log compaction and snapshot transfer: take a snapshot, send it to a follower that is far behind, and install it.
 
-Replaces the library's dumps, how it sends and installs them, and its log compaction. A snapshot travels as raw bytes by
-offset, and is verified whole before anything changes or is acknowledged.
+This module replaces PySyncObj's dump files, its snapshot transfer and its log compaction. A snapshot is sent as chunks
+of raw bytes, addressed by offset. The follower verifies the complete file before it changes any state or acknowledges
+the snapshot.
 """
 
 from __future__ import annotations
@@ -27,13 +28,16 @@ REPLACES: Final = (
 )
 
 CHUNKS_PER_STEP: Final = 16
-"""Where no stopwatch is given."""
+"""The number of snapshot chunks to write per step when there is no stopwatch to limit the step by time."""
 PATIENCE: Final = 4
-"""While a follower is being sent the present snapshot, the next one waits until the log is this many times too long."""
+"""The factor by which the log may exceed its size limit while the current snapshot is being sent to a follower.
+
+The next snapshot is postponed until then, so that the transfer can finish.
+"""
 
 
 class SnapshotJob:
-    """Writing one snapshot, in small steps between turns of the loop."""
+    """A job that writes one snapshot in small steps, between turns of the event loop."""
 
     def __init__(
         self,
@@ -44,7 +48,7 @@ class SnapshotJob:
     ) -> None:
         self._compaction = compaction
         self._writer = writer
-        # A generator does nothing before its first chunk is asked for; the state it exports is the one of now.
+        # Fetch the first chunk now. A generator does not run until then, and the export must capture the current state.
         self._first = next(chunks, None)
         self._chunks = chunks
         self._stopwatch = stopwatch
@@ -55,7 +59,7 @@ class SnapshotJob:
         return self._compaction.group
 
     def step(self, budget_s: float) -> bool:
-        """Write chunks for about `budget_s` seconds; returns whether the snapshot is finished or given up."""
+        """Write chunks for about `budget_s` seconds. Return whether the job has finished or was aborted."""
         if self.done:
             return True
         if self._first is not None:
@@ -71,7 +75,7 @@ class SnapshotJob:
         return True
 
     def abort(self) -> None:
-        """The exported state was replaced."""
+        """Cancel the job, because an installed snapshot replaces the state that it was exporting."""
         if not self.done:
             self.done = True
             self._chunks = iter(())
@@ -79,8 +83,10 @@ class SnapshotJob:
 
 
 class Compaction:
+    """Takes snapshots of one replica and discards the log entries that they cover."""
+
     snapshot_transfer: SnapshotTransfer
-    """Sets itself."""
+    """The replica's snapshot transfer. The constructor of `SnapshotTransfer` sets this attribute."""
 
     def __init__(
         self,
@@ -98,10 +104,10 @@ class Compaction:
         self._config = config
         self._stopwatch = stopwatch
         self.snapshot: Snapshot | None = store.latest()
-        """The newest whole one."""
+        """The newest complete snapshot, if there is one."""
         self._job: SnapshotJob | None = None
         self._size_at_snapshot = 0
-        """Log bytes that the newest snapshot covers or that came before it."""
+        """The size in bytes of the part of the in-memory log that the newest snapshot covers."""
         self._job_size = 0
         self.taken = 0
         if self.snapshot is not None:
@@ -115,12 +121,12 @@ class Compaction:
         return (self.snapshot.index, self.snapshot.term) if self.snapshot else None
 
     def started(self) -> None:
-        """The log has been read."""
+        """Compute how much of the log the snapshot covers. Call this once, after the log has been loaded."""
         covered = self.snapshot.index if self.snapshot else 0
         self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(covered)
 
     def due(self) -> SnapshotJob | None:
-        """A new job when the log since the last snapshot has grown beyond its limit."""
+        """Start and return a snapshot job if the log since the last snapshot exceeds its size limit."""
         if self._job is not None and not self._job.done:
             return None
         size = self._replica.log.size_bytes - self._size_at_snapshot
@@ -130,7 +136,7 @@ class Compaction:
         return self.begin()
 
     def begin(self) -> SnapshotJob | None:
-        """Start a snapshot of what is applied; None when there is nothing new to take."""
+        """Start a snapshot at the applied index. Return None if nothing was applied since the last snapshot."""
         index = self._replica.engine.applied_index
         term = self._replica.log.term_at(index)
         if term is None or (self.snapshot is not None and index <= self.snapshot.index) or index <= 1:
@@ -165,12 +171,13 @@ class Compaction:
         return self._store.receive(index, term, size, crc)
 
     def adopt(self, receiver: SnapshotReceiver) -> bool:
-        """Make a received snapshot this replica's own: verified, on disk, loaded. Otherwise nothing changes."""
+        """Verify, store and load a snapshot received from the leader. If that fails, change nothing and return
+        False."""
         try:
             snapshot = receiver.finish()
         except SnapshotDamaged:
             return False
-        # An export under way is of the state that is about to go.
+        # A running export would read the state that is about to be replaced.
         self._abandon_job()
         try:
             self._machine.restore(snapshot.chunks())
@@ -182,14 +189,14 @@ class Compaction:
         return True
 
     def replaced(self) -> None:
-        """The state, the log and the snapshot are those of a leader now."""
+        """Release the journal's old entries after the leader's snapshot has replaced the state and the log."""
         assert self.snapshot is not None
         self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(self.snapshot.index)
         self._journal.release(self.group, self.snapshot.index)
 
 
 class _Outgoing:
-    """Leader's side. Invariant: acknowledged <= sent <= snapshot.size."""
+    """The leader's state for a snapshot that it is sending. Invariant: acknowledged <= sent <= snapshot.size."""
 
     __slots__ = ("acknowledged", "nudged_at", "rewound_to", "sent", "snapshot")
 
@@ -199,11 +206,12 @@ class _Outgoing:
         self.acknowledged = 0
         self.nudged_at = -1
         self.rewound_to = -1
-        """Where the last rewinding went: everything under way behind a gap asks for it, and one time is enough."""
+        """The offset of the last resend. Every chunk in flight after a gap triggers a request for it; one resend is
+        enough."""
 
 
 class _Incoming:
-    """Follower's side: one snapshot partly received."""
+    """The follower's state for a partly received snapshot."""
 
     __slots__ = ("identity", "offset", "writer")
 
@@ -214,6 +222,8 @@ class _Incoming:
 
 
 class SnapshotTransfer:
+    """Sends snapshots to followers when this replica is the leader, and receives them when it is a follower."""
+
     def __init__(self, replica: Member, compaction: Compaction, elections: Elections, config: ReplicaConfig) -> None:
         self._replica = replica
         self._compaction = compaction
@@ -223,14 +233,14 @@ class SnapshotTransfer:
         self._outgoing: dict[int, _Outgoing] = {}
         self._incoming: _Incoming | None = None
         self.refused = 0
-        """Snapshots that were damaged or could not be loaded."""
+        """The number of received snapshots that were damaged or could not be loaded."""
         self.installed = 0
 
-    # Leader.
+    # Leader side.
 
     def offer(self, peer: int) -> None:
         snapshot = self._compaction.snapshot
-        assert snapshot is not None, "a log that does not begin at 1 has a snapshot"
+        assert snapshot is not None, "a compacted log must have a snapshot"
         transfer = self._outgoing.get(peer)
         if transfer is None:
             self._outgoing[peer] = _Outgoing(snapshot)
@@ -249,11 +259,13 @@ class SnapshotTransfer:
         self._outgoing.clear()
 
     def lost(self, peer: int) -> None:
-        """The connection broke; on the next one, go on from what was confirmed."""
+        """Forget the transfer to `peer` after a connection change. The follower reports where the next one can
+        resume."""
         self._outgoing.pop(peer, None)
 
     def nudge(self, peer: int, match: int) -> None:
-        """The follower answered a heartbeat: where it confirmed nothing since the last one, send the window again."""
+        """Handle a heartbeat response during a transfer: resend the window if no chunk was confirmed since the last
+        one."""
         transfer = self._outgoing.get(peer)
         if transfer is None or match >= transfer.snapshot.index:
             self._outgoing.pop(peer, None)
@@ -271,7 +283,8 @@ class SnapshotTransfer:
         replica = self._replica
         newest = self._compaction.snapshot
         if newest is not None and replica.log.first_index > transfer.snapshot.index:
-            # What follows the one under way has left the log: the follower would need another at once.
+            # The entries after the snapshot in transit were compacted, so the follower would need another snapshot
+            # right away. Switch to the newest one.
             transfer = self._outgoing[peer] = _Outgoing(newest)
         snapshot = transfer.snapshot
         if not replica.reachable(peer):
@@ -301,7 +314,7 @@ class SnapshotTransfer:
             transfer.sent = max(transfer.sent, transfer.acknowledged)
         self._send(peer)
 
-    # Follower.
+    # Follower side.
 
     def on_chunk(self, peer: int, message: SnapshotChunk, now: float) -> None:
         replica = self._replica
@@ -309,7 +322,7 @@ class SnapshotTransfer:
             return
         if self.not_newer(message):
             self._drop_incoming()
-            # Whatever is committed is also the leader's.
+            # The leader's log contains every committed entry, so the logs match up to the commit index.
             replica.durability.match(message.term, replica.log.commit_index)
             replica.ack_due = True
             return
@@ -325,14 +338,16 @@ class SnapshotTransfer:
         elif message.offset > incoming.offset or not whole:
             self._report(peer, message, incoming.offset, resend=True)
         else:
-            # A part that is here already: a repetition, or a leader that starts over and may skip what is here.
+            # This chunk was already received. It is a duplicate, or the leader has restarted the transfer and can skip
+            # ahead.
             self._report(peer, message, incoming.offset, resend=False)
 
     def chunk_is_whole(self, message: SnapshotChunk) -> bool:
         return bool(message.data) and zlib.crc32(message.data) == message.chunk_crc
 
     def not_newer(self, message: SnapshotChunk) -> bool:
-        """One at or below the commit index would replace newer state by older."""
+        """Return whether the snapshot ends at or below the commit index, so that installing it would roll back
+        state."""
         return message.index <= self._replica.log.commit_index
 
     def _report(self, peer: int, message: SnapshotChunk, offset: int, *, resend: bool) -> None:
@@ -346,7 +361,7 @@ class SnapshotTransfer:
         return self._incoming
 
     def forget_covered(self, index: int) -> None:
-        """This replica's own state has reached what was arriving."""
+        """Discard a partly received snapshot if this replica has already applied `index` and no longer needs it."""
         if self._incoming is not None and self._incoming.identity[0] <= index:
             self._drop_incoming()
 
@@ -372,5 +387,5 @@ class SnapshotTransfer:
         self._compaction.replaced()
 
     def verify_and_restore(self, incoming: _Incoming) -> bool:
-        """Whether the snapshot is whole, on disk and loaded; if not, nothing has changed."""
+        """Verify, store and load the received snapshot. Return False, with nothing changed, if that fails."""
         return self._compaction.adopt(incoming.writer)

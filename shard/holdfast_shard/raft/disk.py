@@ -1,6 +1,7 @@
-"""One directory on a disk, behind an interface small enough to simulate: append, read, rename, remove, sync.
+"""Access to one directory through an interface that is small enough to simulate: append, read, rename, remove, sync.
 
-Nothing is promised to survive a crash before it was synced: a file's bytes by its own sync, a name by `sync_directory`.
+Only synced changes are guaranteed to survive a crash. A file's `sync` makes its contents durable, and `sync_directory`
+makes its name durable.
 """
 
 from __future__ import annotations
@@ -15,18 +16,19 @@ from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
 TEMPORARY_SUFFIX: Final = ".tmp"
-"""Files of this suffix count for nothing; a crash may leave them behind."""
+"""The suffix of temporary files. A crash may leave such files behind, and they are ignored."""
 
 _BUFFERS_PER_CALL: Final = os.sysconf("SC_IOV_MAX")
 _PART_BYTES: Final = 1 << 20
 AHEAD_BYTES: Final = 1 << 18
-"""So many zeros are written ahead at a time, and no more than that stand there."""
+"""The number of zero bytes that are preallocated at a time. A file never ends with more preallocated bytes than
+this."""
 _ZEROS: Final = bytes(AHEAD_BYTES)
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""On macOS, where fsync leaves data in the cache of the drive."""
+"""The fcntl command for a full sync on macOS, where fsync leaves data in the drive's cache."""
 _NO_FULL_SYNC: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.ENOTTY})
-"""What file systems answer that have none, such as those of a network."""
+"""The error codes of file systems that do not support a full sync, such as network file systems."""
 LOCK_FILE: Final = "lock"
 
 
@@ -45,101 +47,106 @@ def _sync_whole(fd: int) -> None:
 _sync_data: Final = getattr(os, "fdatasync", _sync_whole)  # macOS has no fdatasync
 
 SLOW_SYNC_S: Final = 0.25
-"""No lock is granted while a leader's disk syncs. A sync that takes longer than this is logged."""
+"""The duration above which a sync is logged as slow. A leader cannot grant locks while it waits for a sync."""
 SLOW_SYNC_LOG_S: Final = 60.0
 
 log = logging.getLogger("holdfast.node")
 
 
 class DiskError(Exception):
-    """The operating system refused something; says what, where and why."""
+    """A disk operation failed. The message names the operation, the path and the cause."""
 
 
 class DiskFull(DiskError):
-    """No space left, a quota or a file size limit reached. What was being written is not to be relied on."""
+    """The disk is full, or a quota or file size limit was reached. The data being written may be incomplete."""
 
 
 class DirectoryInUse(DiskError):
-    """Another process uses this directory."""
+    """Another process is using this directory."""
 
 
 class AppendFile(Protocol):
-    """A file that only grows. Raises DiskFull, DiskError."""
+    """An append-only file. Its methods raise DiskFull or DiskError."""
 
     @property
     def size(self) -> int:
-        """Bytes, including those that are not synced."""
+        """The file size in bytes, including data that has not been synced yet."""
 
     def write(self, data: bytes) -> None: ...
     def write_all(self, buffers: Sequence[bytes]) -> None:
-        """Write buffers one after the other, without joining them."""
+        """Write the buffers in order, without concatenating them in memory."""
 
     def sync(self) -> None:
-        """Return when everything written is on the disk. After an error nothing is known, ever (fsyncgate)."""
+        """Block until all written data is durable. After an error, the data on disk can never be trusted
+        (fsyncgate)."""
 
     def trim(self) -> None:
-        """No more will be written: give back what was written ahead."""
+        """Remove the preallocated space from the end of the file. Call this after the last write."""
 
     def close(self) -> None: ...
 
 
 class ReadFile(Protocol):
-    """A file's content as of now; stays readable when the file is removed or replaced."""
+    """A file opened for reading. It stays readable even if the file is removed or replaced."""
 
     @property
     def size(self) -> int: ...
     def read(self, offset: int, length: int) -> bytes:
-        """At most `length` bytes; fewer only at the end."""
+        """Read `length` bytes at `offset`. Return fewer only at the end of the file."""
 
     def close(self) -> None: ...
 
 
 class Disk(Protocol):
-    """One directory. Names are plain file names. Raises DiskFull, DiskError; FileNotFoundError for a missing name."""
+    """A directory whose files are addressed by plain file names.
+
+    The methods raise DiskFull or DiskError, and FileNotFoundError if a file does not exist.
+    """
 
     @property
     def place(self) -> str:
-        """What messages call it."""
+        """The name of the directory for use in error messages."""
 
     def append(self, name: str, *, ahead: bool = False) -> AppendFile:
-        """Open for appending, create if missing.
+        """Open a file for appending, and create it if it does not exist.
 
-        ``ahead``: zeros may stand behind what was written, in the file and after a crash, until it is trimmed. Where
-        the file and its blocks are there before, a sync has nothing but data to write: it need not wait for the file
-        system's own journal, which the syncs of all processes share (fdatasync(2);
+        With ``ahead``, space is preallocated: zeros may follow the written data, also after a crash, until the file is
+        trimmed. If the file and its blocks already exist, a sync only has to write data. It then does not wait for the
+        file system's own journal, which all processes share (see fdatasync(2) and
         docs/internals/adr/0002-journal-per-node.md).
         """
 
     def open(self, name: str) -> ReadFile: ...
     def read(self, name: str) -> bytes: ...
     def names(self) -> list[str]:
-        """Sorted."""
+        """Return the names of all files in sorted order."""
 
     def exists(self, name: str) -> bool: ...
     def write_atomic(self, name: str, data: bytes) -> None:
-        """Replace the whole content; durable when this returns, and never seen half done."""
+        """Replace the contents of a file atomically. The new contents are durable when this method returns."""
 
     def truncate(self, name: str, size: int) -> None:
-        """Cut a file; durable when this returns."""
+        """Truncate a file to `size` bytes. The change is durable when this method returns."""
 
     def write_again(self, name: str, offset: int) -> None:
-        """Write what is read from `offset` on once more, in its place; durable when this returns.
+        """Rewrite a file in place from `offset` to its end. The data is durable when this method returns.
 
-        After a failed sync the system may call pages clean that never reached the disk, and a later sync would pass
-        them over (fsyncgate): only writing them makes them dirty again.
+        After a failed sync, the kernel may mark pages as clean although they never reached the disk, and a later sync
+        would skip them (fsyncgate). Only a new write makes them dirty again.
         """
 
     def rename(self, old: str, new: str) -> None:
-        """Replaces `new`; durable after `sync_directory`."""
+        """Rename `old` to `new`, replacing any existing file. The change is durable after `sync_directory`."""
 
     def remove(self, name: str) -> None: ...
     def sync_directory(self) -> None: ...
     def lock(self) -> None:
-        """Take the directory for this process. Raises DirectoryInUse."""
+        """Lock the directory for this process. Raise DirectoryInUse if another process has locked it."""
 
 
 class _SlowSyncs:
-    """Logs the first one, and then at most one in ``SLOW_SYNC_LOG_S`` with the number of those in between."""
+    """A rate-limited log of slow syncs: at most one message per ``SLOW_SYNC_LOG_S``, with a count since the last
+    one."""
 
     def __init__(self) -> None:
         self._silent_until = 0.0
@@ -178,7 +185,7 @@ class _RealAppendFile:
         except OSError as error:
             _fail(error, "open", path)
         self._end = self._size
-        """Of the file, with what was written ahead."""
+        """The size of the file on disk, including preallocated space."""
 
     @property
     def size(self) -> int:
@@ -214,7 +221,7 @@ class _RealAppendFile:
         try:
             self._end += os.pwrite(self._fd, _ZEROS, self._size)
         except OSError:
-            # Whatever it is, it is met again, and told, when there is something to write.
+            # Preallocation is optional. If the error persists, the next real write reports it.
             self._ahead = False
 
     def trim(self) -> None:
@@ -280,7 +287,7 @@ class _RealReadFile:
 
 
 class RealDisk:
-    """A directory of the file system, created if missing. Files are readable by their owner only."""
+    """A directory in the real file system, created if it does not exist. Only the owner can read its files."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._path = Path(path)
@@ -370,9 +377,10 @@ class RealDisk:
             _fail(error, "sync", self._path)
 
     def lock(self) -> None:
-        """May be repeated. Held until `close` or the end of the process.
+        """Lock the directory until `close` is called or the process exits. Calling this again has no effect.
 
-        Earlier releases lock the directory alone. NFS tells other machines only of locks on files.
+        This locks both the directory, because earlier releases lock only that, and a file, because NFS propagates only
+        file locks to other machines.
         """
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -380,7 +388,9 @@ class RealDisk:
                 self._lock_fd = os.open(self._path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise DirectoryInUse(f"{self._path} is in use by another process; stop it or use another one") from error
+            raise DirectoryInUse(
+                f"{self._path} is in use by another process; stop it or choose another path"
+            ) from error
         except OSError as error:
             _fail(error, "lock", self._path)
 

@@ -1,7 +1,8 @@
-"""When elections start and end: pre-vote, check-quorum, term notices, hand-over.
+"""Election timing: pre-vote, check-quorum, term notices and leadership transfer.
 
-Replaces the library's election timers; its vote rules are kept. A vote request is never refused here, only a pre-vote
-is: refusing votes would lock out for ever a node that once raised its term.
+This module replaces PySyncObj's election timers but keeps its voting rules. While a leader is alive, it rejects only
+pre-votes and never real vote requests. Rejecting those would permanently lock out a node that has already increased its
+term.
 """
 
 from __future__ import annotations
@@ -21,20 +22,24 @@ REPLACES: Final = (
 )
 
 FIRST_WAIT_S: Final = (0.1, 0.4)
-"""Before the first pre-vote of a replica that has heard no leader since it started, as parts of election_min_s."""
+"""The range of the delay before the first pre-vote after startup, as fractions of `election_min_s`."""
 RETRY: Final = (0.3, 0.6)
-"""Before the next try after a pre-vote or an election that led nowhere, as parts of election_min_s."""
+"""The range of the delay before a failed pre-vote or election is retried, as fractions of `election_min_s`."""
 BROKEN_RETRY: Final = (0.08, 0.2)
-"""The same while the connection to the last leader is broken: others may not have noticed yet."""
+"""The shorter range that replaces `RETRY` while the connection to the leader is down.
+
+The other members may not have noticed the failure yet.
+"""
 
 LAGGING_ENTRIES: Final = 256
-"""A replica with more entries than this to apply would lead without serving, for as long as that takes."""
+"""The number of unapplied entries above which a replica is lagging. As leader, it could not serve until it caught
+up."""
 LAGGING_WAIT_S: Final = 0.3
-"""So much longer it waits before it asks, for another that could serve at once to be elected."""
+"""The extra delay before a lagging replica starts a pre-vote, so that an up-to-date replica can win instead."""
 
 
 class Elections:
-    """One replica's election state. Times are the host's `now`."""
+    """The election state of one replica. All times are on the host's clock."""
 
     def __init__(self, replica: Member, config: ReplicaConfig, rng: random.Random, now: float) -> None:
         self._replica = replica
@@ -42,14 +47,15 @@ class Elections:
         self._rng = rng
         self._heard_at = -1e9
         self._leader_lost = False
-        """The connection to the leader last followed broke or it resigned, and none was heard since."""
+        """Whether the last leader disconnected or resigned, with no message from any leader since then."""
         self._asked_term: int | None = None
-        """Invariant: not None only while `_consents` counts answers to a pre-vote asked in this very term."""
+        """The term in which the current pre-vote was started, or None if `_consents` is not collecting responses."""
         self._consents: set[int] = set()
         self._voters: set[int] = set()
-        """Who voted for this candidate in its present term."""
+        """The nodes that voted for this candidate in its current term."""
         self.handover: tuple[int, float] | None = None
-        """(target, give up at) while leadership is being handed over; nothing is proposed meanwhile."""
+        """The target node and the deadline of a leadership transfer in progress. Proposals are rejected during a
+        transfer."""
         self._handover_sent = False
         self.deadline = now if len(replica.members) == 1 else now + self._part(FIRST_WAIT_S)
 
@@ -57,24 +63,23 @@ class Elections:
         return self._config.election_min_s * self._rng.uniform(*bounds)
 
     def _timeout(self) -> float:
-        # As `uniform` does, which would be one more call for every entry.
         shortest = self._config.election_min_s
         return shortest + (self._config.election_max_s - shortest) * self._rng.random()
 
     def _retry(self) -> float:
         return self._part(BROKEN_RETRY if self._leader_lost else RETRY)
 
-    # What happens around us.
+    # Events.
 
     def heard(self, now: float) -> None:
-        """The leader of the present term was heard."""
+        """Reset the election timer after a message from the leader of the current term."""
         self._heard_at = now
         self._leader_lost = False
         self._asked_term = None
         self.deadline = now + self._timeout()
 
     def follow(self, peer: int, term: int, now: float) -> bool:
-        """The leader of `term` speaks; returns whether this replica follows it."""
+        """Handle a message from the leader of `term`. Return whether this replica now follows that leader."""
         replica = self._replica
         assert term >= replica.term
         if term == replica.term and replica.engine.leading:
@@ -91,7 +96,7 @@ class Elections:
             self.deadline = min(self.deadline, now + self._part(FIRST_WAIT_S))
 
     def leader_lost(self, now: float) -> None:
-        """Its connection broke, or it has resigned: ask at once, with a little disorder so that two do not collide."""
+        """Schedule a pre-vote soon, because the leader disconnected or resigned. A random delay avoids split votes."""
         self._leader_lost = True
         replica = self._replica
         lagging = replica.last_index - replica.applied_index > LAGGING_ENTRIES
@@ -106,28 +111,28 @@ class Elections:
             self.deadline = max(self.deadline, now + (self._retry() if new is Role.CANDIDATE else self._timeout()))
 
     def hears_leader(self, now: float) -> bool:
-        """Whether a leader is alive as far as this replica can tell."""
+        """Return whether this replica is the leader or has recently received a message from a live leader."""
         if self._replica.engine.leading:
             return True
         alive = now - self._heard_at < self._config.election_min_s
         return alive and self._replica.leader is not None and not self._leader_lost
 
-    # Time.
+    # Timers.
 
     def due(self, now: float) -> None:
-        """The deadline has passed."""
+        """Handle the expiry of `deadline`: a leader checks its quorum, and any other replica starts a pre-vote."""
         replica = self._replica
         if replica.engine.leading:
             self._lead(now)
             return
         self.deadline = now + self._retry()
         if replica.disk_stalled or not replica.may_vote:
-            # It could neither vote nor be voted for before its disk is back, or before it has caught up.
+            # The replica cannot take part in an election until its disk has recovered and it has caught up.
             return
         self._ask(now)
 
     def _lead(self, now: float) -> None:
-        """Check-quorum: the library steps down when it counts and a majority has been silent for too long."""
+        """Schedule a quorum check. On its next tick, PySyncObj steps down if no majority has responded recently."""
         self.deadline = self._replica.next_check(now)
         if self.handover and now >= self.handover[1]:
             self.handover = None
@@ -135,7 +140,7 @@ class Elections:
         self._replica.count_soon()
 
     def resigned(self, now: float) -> None:
-        """This leader stepped down by itself: tell the followers, so that they need not wait for their timeouts."""
+        """Notify the followers that this leader has stepped down, so that they need not wait for their timeouts."""
         self.deadline = now + self._timeout()
         for peer in self._replica.peers:
             self._replica.send(peer, Resigned(self._replica.group, self._replica.term))
@@ -159,25 +164,26 @@ class Elections:
         self.deadline = now + self._part(RETRY)
         self._replica.engine.campaign(now)
 
-    # Messages. The replica has dropped those of a lower term and answered their senders.
+    # Message handlers. The replica has already dropped and responded to messages from lower terms.
 
     def on_ask_pre_vote(self, peer: int, message: AskPreVote, now: float) -> None:
         log = self._replica.log
         if (message.last_term, message.last_index) < (log.last_term, log.last_index) or not self._replica.may_vote:
             if self._leader_lost and len(self._replica.peers) == 2 and self._is_waiting:
-                # The only other candidate cannot win, as a spare follower mostly cannot: there is nobody to wait for.
+                # The only other candidate cannot win (it is usually a spare follower that lags), so campaign without
+                # waiting.
                 self.deadline = now
             return
         if self.hears_leader(now) and self._replica.leader != peer:
             return
         if not self._replica.engine.leading:
-            # Let the asker go first.
+            # Delay this replica's own campaign, so that the sender can win first.
             self.deadline = max(self.deadline, now + self._part(BROKEN_RETRY))
         self._replica.send(peer, PreVote(self._replica.group, self._replica.term, message.term))
 
     @property
     def _is_waiting(self) -> bool:
-        """Whether this replica has not asked for votes or pre-votes yet."""
+        """Whether this replica is a follower that has not started a pre-vote or an election."""
         return self._asked_term is None and self._replica.engine.role is Role.FOLLOWER
 
     def on_pre_vote(self, peer: int, message: PreVote, now: float) -> None:
@@ -194,7 +200,7 @@ class Elections:
         self.deadline = max(self.deadline, now + self._part(RETRY))
 
     def on_vote(self, peer: int, message: Vote, now: float) -> None:
-        """The library counts votes, not voters: it is shown one per voter and term."""
+        """Count a vote. PySyncObj does not detect duplicate votes, so pass it only one per voter and term."""
         candidate = self._replica.engine.role is Role.CANDIDATE and message.term == self._replica.term
         if candidate and self.is_new_voter(peer):
             self._voters.add(peer)
@@ -204,10 +210,11 @@ class Elections:
         return peer not in self._voters
 
     def on_term_notice(self, peer: int, message: TermNotice, now: float) -> None:
-        """The replica has already taken the higher term; ask in it at once."""
+        """Do nothing more: the replica has already adopted the higher term and scheduled a pre-vote."""
 
     def take_term(self, term: int, now: float) -> None:
-        """Someone answered with a higher term: take it, and ask at once in it."""
+        """Adopt a higher term seen in a peer's message, and schedule a pre-vote in that term without the usual
+        timeout."""
         led = self._replica.engine.leading
         self._replica.engine.take_term(term)
         self._heard_at = -1e9
@@ -220,21 +227,21 @@ class Elections:
             self._replica.note_change()
             self.leader_lost(now)
 
-    # Hand-over.
+    # Leadership transfer.
 
     def hand_over(self, target: int, now: float) -> None:
-        """Lead until `target` has everything, then let it campaign; nothing is proposed meanwhile."""
+        """Start a leadership transfer: reject proposals until `target` has the whole log, then tell it to campaign."""
         assert self._replica.engine.leading
         self.handover = (target, now + self._config.election_max_s)
         self._handover_sent = False
 
     def hand_over_if_ready(self, match: int) -> None:
-        """`match`: up to where the target holds the log."""
+        """Send TimeoutNow to the transfer target once its match index, `match`, has reached the end of the log."""
         if self.handover and not self._handover_sent and match == self._replica.log.last_index:
             self._handover_sent = True
             self._replica.send(self.handover[0], TimeoutNow(self._replica.group, self._replica.term))
 
     def on_timeout_now(self, peer: int, message: TimeoutNow, now: float) -> None:
-        """Skips the pre-vote: the leader itself asks for the election."""
+        """Start an election without a pre-vote, because the leader itself has requested it."""
         if self._replica.leader == peer and not self._replica.engine.leading and self._replica.may_vote:
             self._campaign(now)

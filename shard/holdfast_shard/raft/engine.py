@@ -1,6 +1,7 @@
-"""PySyncObj as a passive core: terms, votes, log matching and the commit rule are its; everything else is replaced.
+"""An adapter that uses PySyncObj as a passive Raft core.
 
-The only module that touches the library, its name-mangled attributes and its module globals.
+The library handles terms, votes, log matching and the commit rule. Everything else in it is replaced. No other module
+touches the library, its name-mangled attributes or its module globals.
 """
 
 from __future__ import annotations
@@ -18,15 +19,16 @@ from pysyncobj.version import VERSION
 from .interface import Role, UnsupportedEngine
 from .log import Entry, Log
 
-# The library puts a function that works on Windows alone in its place, on every system, for the whole process.
+# Importing the library replaces socket.inet_ntop, for the whole process and on every platform, with a function that
+# only works on Windows. Restore the original.
 socket.inet_ntop = _socket.inet_ntop
 
 SUPPORTED: Final = "0.3.17"
 FAR: Final = 1e18
-"""The library's own election deadline never comes; elections are started by `elections`."""
+"""A timeout so long that the library's own election timer never fires. The `elections` module starts all elections."""
 
 GLOBALS: Final = ("monotonicTime", "createJournal", "createPoller", "Serializer")
-"""Module globals of pysyncobj.syncobj that this module sets."""
+"""The globals of pysyncobj.syncobj that this module replaces."""
 OVERRIDDEN: Final = (
     "_SyncObj__applyLogEntries",
     "_SyncObj__sendAppendEntries",
@@ -40,7 +42,7 @@ OVERRIDDEN: Final = (
     "_applyCommand",
 )
 ANSWERED_BY_THE_LOG: Final = ("_SyncObj__getCurrentLogIndex", "_SyncObj__getEntries")
-"""Methods that each engine has from its log."""
+"""The library methods that `Engine` overrides to read directly from its `Log`."""
 USED_METHODS: Final = ("_SyncObj__onMessageReceived", "_SyncObj__setCurrentTerm", "_SyncObj__setState", "_onTick")
 USED_ATTRIBUTES: Final = (
     "_SyncObj__raftCurrentTerm",
@@ -55,13 +57,13 @@ USED_ATTRIBUTES: Final = (
 
 
 def require_supported(version: str = VERSION) -> None:
-    """Raises UnsupportedEngine unless the installed library is the one whose internals were audited."""
+    """Raise UnsupportedEngine unless the installed PySyncObj is the version whose internals were audited."""
     if version != SUPPORTED:
-        raise UnsupportedEngine(f"pysyncobj {SUPPORTED} is required, {version} is installed")
+        raise UnsupportedEngine(f"pysyncobj {SUPPORTED} is required, but {version} is installed")
 
 
 class LibraryClock:
-    """The time the library reads; set before every call into it, because all replicas of a process share it."""
+    """The clock that PySyncObj reads. All replicas in a process share it, so `Engine` sets it before each call."""
 
     now: ClassVar[float] = 0.0
 
@@ -72,7 +74,7 @@ class _NoPoller:
 
 
 class _NoSerializer:
-    """Snapshots are ours; the library never dumps, loads, sends or installs one."""
+    """A stub for PySyncObj's serializer. Holdfast handles snapshots itself, so the library never needs one."""
 
     def __init__(self, *_: object) -> None:
         pass
@@ -86,8 +88,11 @@ def _set_library_globals() -> None:
 
 
 class PeerNode(int, Node):  # type: ignore[misc]  # the library has no types
-    """A node is its number. So sets of nodes iterate alike in every process, and the library, which keeps all that it
-    knows of nodes in dictionaries, finds it there without a call."""
+    """A PySyncObj node that hashes and compares like its integer node number.
+
+    As a result, sets of nodes have the same iteration order in every process, and a plain node number works as a key in
+    the library's dictionaries.
+    """
 
     def __str__(self) -> str:
         return str(self.id)
@@ -98,7 +103,7 @@ class PeerNode(int, Node):  # type: ignore[misc]  # the library has no types
 
 
 class Owner(Protocol):
-    """What the engine reports, at once and inside the call that causes it."""
+    """The callbacks through which the engine reports events. Each runs synchronously inside the call that causes it."""
 
     def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None: ...
     def vote_given(self, peer: int, term: int) -> None: ...
@@ -108,7 +113,7 @@ class Owner(Protocol):
 
 
 class _OwnerTransport(Transport):  # type: ignore[misc]
-    """Turns what is left of the library's sending into calls of the owner."""
+    """A PySyncObj transport that turns vote messages, the only ones that the library still sends, into callbacks."""
 
     def __init__(self, owner: Owner) -> None:
         super().__init__(None, None, ())
@@ -121,7 +126,7 @@ class _OwnerTransport(Transport):  # type: ignore[misc]
         elif kind == "response_vote":
             self._owner.vote_given(node.id, message["term"])
         else:
-            raise AssertionError(f"the library sends no {kind}")
+            raise AssertionError(f"PySyncObj sent an unexpected message of type {kind}")
         return True
 
     def destroy(self) -> None:
@@ -132,7 +137,7 @@ _ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 
 
 class Engine(SyncObj):  # type: ignore[misc]
-    """One replica's Raft core. `now` is seconds on the caller's clock."""
+    """The Raft core of one replica. Every `now` argument is a time in seconds on the caller's clock."""
 
     def __init__(self, me: int, members: Iterable[int], log: Log, owner: Owner, quorum_s: float, now: float) -> None:
         require_supported()
@@ -143,7 +148,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.role = Role.FOLLOWER
         self.leading = False
         self.applied_index = log.commit_index
-        """Whoever applies entries sets it."""
+        """The index of the last applied entry. The code that applies entries keeps it up to date."""
         self._nodes = {number: PeerNode(number) for number in sorted(members)}
         transport = _OwnerTransport(owner)
         super().__init__(
@@ -155,7 +160,8 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._SyncObj__needLoadDumpFile = False
         for node in self._nodes.values():
             if node.id != me:
-                # Who is connected is the transport's business; the library only asks whether anyone is.
+                # Mark all peers as connected. The host tracks the real connections; the library only checks that there
+                # is at least one.
                 transport._onNodeConnected(node)
 
     def _on_state(self, old: int, new: int) -> None:
@@ -163,7 +169,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.leading = self.role is Role.LEADER
         self._owner.role_changed(_ROLES[old], _ROLES[new])
 
-    # What the owner asks.
+    # State.
 
     @property
     def term(self) -> int:
@@ -179,7 +185,7 @@ class Engine(SyncObj):  # type: ignore[misc]
     def commit_index(self) -> int:
         return int(self._SyncObj__raftCommitIndex)
 
-    # What the owner makes it do.
+    # Commands.
 
     def tick(self, now: float | None = None) -> bool:
         """Advance the commit index, and step down if no quorum responds. Return whether this node is still the leader.
@@ -192,7 +198,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.leading
 
     def campaign(self, now: float) -> None:
-        """Take the next term and ask for votes."""
+        """Increment the term and request votes from the other members."""
         LibraryClock.now = now
         self._SyncObj__raftElectionDeadline = -FAR
         self._onTick(0)
@@ -216,17 +222,20 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._pass(peer, message, now)
 
     def voted(self, peer: int, term: int, now: float) -> None:
-        """The caller sees to it that a voter counts once per term."""
+        """Count a vote from `peer`. The caller must pass each voter only once per term."""
         self._pass(peer, {"type": "response_vote", "term": term}, now)
 
     def follow(self, peer: int, term: int, commit: int, now: float) -> None:
-        """A leader was heard; `commit` must not exceed what this log has been matched up to."""
+        """Follow `peer` as the leader of `term`. `commit` must not exceed the index up to which the two logs match."""
         self._pass(peer, {"type": "append_entries", "term": term, "commit_index": commit}, now)
 
     def append(
         self, peer: int, term: int, commit: int, previous: tuple[int, int], entries: list[Entry], now: float
     ) -> None:
-        """Append after `previous` = (index, term), which the log holds; what conflicts with `entries` goes."""
+        """Append `entries` and remove any that conflict. `previous` is the (index, term) of the entry before them.
+
+        The log must already contain the previous entry.
+        """
         message = {
             "type": "append_entries",
             "term": term,
@@ -238,9 +247,11 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._pass(peer, message, now)
 
     def acknowledged(self, peer: int, index: int, now: float) -> None:
-        """The follower holds the log up to `index`; the caller has cut that to what is durable here, and leads.
+        """Record that a follower has replicated the log up to `index`.
 
-        This is what the library makes of a `next_node_idx`, once it has looked for all other kinds of messages."""
+        Only a leader may call this, and `index` must not exceed the leader's own durable index. The effect is the same
+        as passing a `next_node_idx` message to the library, without the cost of its message dispatch.
+        """
         self._SyncObj__lastResponseTime[peer] = now
         if index > self._SyncObj__raftMatchIndex[peer]:
             self._SyncObj__raftMatchIndex[peer] = index
@@ -254,7 +265,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         LibraryClock.now = now
         self._SyncObj__onMessageReceived(self._nodes[peer], message)
 
-    # Parts of the library that are replaced.
+    # Overrides of library methods.
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         SyncObj._SyncObj__onBecomeLeader(self)
@@ -267,7 +278,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         nextNodeIdx: int | None = None,  # noqa: N803
         success: bool = False,
     ) -> None:
-        assert success, "mismatches are answered before the library sees them"
+        assert success, "log mismatches must be rejected before they reach PySyncObj"
         assert nextNodeIdx is not None
         self._owner.matched(int(node), nextNodeIdx - 1)
 
@@ -293,13 +304,13 @@ class Engine(SyncObj):  # type: ignore[misc]
         pass
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        raise AssertionError("snapshots are not the library's")
+        raise AssertionError("PySyncObj must not load snapshots")
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
-        raise AssertionError("applying is not the library's")
+        raise AssertionError("PySyncObj must not apply entries")
 
     def _applyCommand(self, *_: object) -> None:  # noqa: N802
-        raise AssertionError("nothing is ever queued in the library")
+        raise AssertionError("PySyncObj must not queue commands")
 
 
 def _configuration(log: Log, quorum_s: float, on_state: Callable[[int, int], None]) -> SyncObjConf:

@@ -30,17 +30,21 @@ if TYPE_CHECKING:
 __all__ = ["LEADING_TURN_S", "TURN_MAX_S", "Applier", "MultiRaftHost", "Replica"]
 
 TURN_MAX_S: Final = 0.1
-"""One turn of the loop counts at most this much lease time: a stall, or a jump of the clock, ends nobody's lease."""
+"""The most lease time that one turn of the loop can consume, so that a stall or a clock jump does not expire leases."""
 LEADING_TURN_S: Final = 0.05
-"""While leading, turns come at least this often, so that the cap does not slow the stopwatch down."""
+"""The longest interval between turns on a leader. It is below `TURN_MAX_S`, so that the cap does not slow lease
+time."""
 
 
 class MultiRaftHost:
-    """Sans-io: input and time come in through the methods, messages, results and the next wake-up go out.
+    """All Raft replicas of one node. The host does no network I/O and reads no clock of its own.
 
-    Per turn of the driver's loop: deliver inputs, `step`, flush and sync the journal, `synced`, `step`, send
-    `take_messages`, hand out what is `applied`. `stopwatch` (seconds) bounds applying by time; without one it is
-    bounded by bytes, which keeps runs of a simulator alike.
+    The driver (the node's engine loop or a test) passes in messages and the current time. It takes out messages,
+    applied entries and the next wake-up time. In each turn it delivers the input, calls `step`, flushes and syncs the
+    journal, calls `synced` and `step`, sends the result of `take_messages`, and handles the result of `take_applied`.
+
+    `stopwatch` returns seconds and limits the time spent applying entries. Without it, only a byte limit applies, which
+    keeps simulated runs deterministic.
     """
 
     def __init__(
@@ -63,43 +67,50 @@ class MultiRaftHost:
         self.disk_stalled = False
         self.halted = False
         self.changed = set(members)
-        """Groups to look at: since the driver last emptied this, their replicas got another role, term or leader, or
-        may do more or less than before. Of entries that were applied, `applied` alone tells."""
+        """The groups whose role, term, leader or readiness changed since the last `take_changed`.
+
+        Applying an entry does not count as a change; see `applied`.
+        """
         self.dropped = 0
-        """Messages that were unreadable, stale, repeated, or about a group that the two nodes do not share."""
+        """The number of messages dropped as malformed, stale, duplicate, or for a group that the sender does not
+        share."""
         self._journal = journal
         self._config = config
         self._turn_at = now
         self._turned = 0.0
         self._write_times: deque[tuple[int, float]] = deque()
-        """(write number, when) of writes that are not durable, oldest first; marked once per step."""
+        """The (write number, time) pairs of journal writes that are not durable yet, oldest first, at most one per
+        step."""
         self._marked = journal.appended
-        """Write number up to which times are noted."""
+        """The highest write number that was added to `_write_times`."""
         self._durable = journal.durable
         peers = sorted({peer for numbers in members.values() for peer in numbers if peer != node})
         self._links = {peer: Link(peer, rng) for peer in peers}
         self._awake: dict[int, Replica] = {}
         self._writing: dict[int, Replica] = {}
-        """Replicas that may have writes which are not durable."""
+        """The replicas that may have writes that are not durable yet."""
         self._answering: dict[int, Replica] = {}
-        """Followers that may owe their leader an acknowledgement."""
+        """The followers that may need to send an acknowledgement to their leader."""
         self._timers: list[tuple[float, int]] = []
         self._sleeping: dict[int, float] = {}
-        """By group: when a leader has to send what it keeps back from spare followers."""
+        """The time, per group, at which the leader must send the entries that it has delayed for spare followers."""
         self._sleeps_until = inf
-        """The earliest of these."""
+        """The earliest time in `_sleeping`."""
         self._phase = rng.random() * config.heartbeat_s
-        """So that the nodes of one machine do not all beat at the same moment."""
+        """A random heartbeat offset, so that nodes on the same machine do not all send heartbeats at the same
+        moment."""
         self._beat_at = now
         self.applied: list[tuple[int, Applied]] = []
-        """(group, entry) in the order of application, until the driver takes them."""
+        """The (group, entry) pairs that were applied since the last `take_applied`, in order."""
         self._replies: dict[int, dict[int, tuple[int, int, int]]] = {peer: {} for peer in peers}
-        """By peer and group: answers to heartbeats. They leave with this node's own heartbeats, for a message of their
-        own would cost both nodes a turn."""
+        """The pending heartbeat responses, by peer and group.
+
+        They are sent with this node's own heartbeats, because a separate message would cost both nodes an extra turn.
+        """
         self.jobs: list[SnapshotJob] = []
-        """Snapshots to be written, until the driver takes them."""
+        """The snapshot jobs that were created since the last `take_snapshot_jobs`."""
         self._led = 0
-        """How many groups this node leads."""
+        """The number of groups that this node leads."""
         self.replicas: Mapping[int, Replica] = {
             group: Replica(
                 group, node, members[group], self, machines[group], journal, recovered.get(group),
@@ -117,7 +128,7 @@ class MultiRaftHost:
     # Input.
 
     def connected(self, peer: int, now: float) -> None:
-        """A connection to `peer` is up; it replaces any earlier one. A node that shares no group is ignored."""
+        """Register a new connection to `peer`, replacing any earlier one. Ignore peers that share no group."""
         if peer not in self._links:
             return
         self._links[peer].connected()
@@ -135,8 +146,10 @@ class MultiRaftHost:
             replica.disconnected(peer, now)
 
     def receive(self, peer: int, message: bytes, now: float) -> bool:
-        """Any bytes; what is bad is counted and dropped. Returns whether that calls for a turn. Raises JournalFailed
-        and ReplicaHalted, having halted."""
+        """Process a message from `peer`, and return whether the driver needs to run a turn.
+
+        Invalid messages are counted and dropped. If JournalFailed or ReplicaHalted is raised, the host has halted.
+        """
         link = self._links.get(peer)
         if link is None or self.halted or len(message) > self._config.message_bytes_max:
             self.dropped += 1
@@ -157,7 +170,7 @@ class MultiRaftHost:
             for part in bundle.messages:
                 self._dispatch(peer, part, now)
         except Exception:
-            # Not the message's fault: the journal failed, or an invariant would have been broken.
+            # The message is not the cause: either the journal failed, or an invariant was about to be violated.
             self.halt()
             raise
         return bool(self._awake or self.changed or link.outbox or link.greets)
@@ -188,7 +201,10 @@ class MultiRaftHost:
                 self._replies[peer][group] = (group, term, index)
 
     def propose(self, group: int, payload: bytes, now: float) -> Proposal:
-        """Append at once in the present term. Raises NotLeader, EntryTooLarge, JournalFailed, ReplicaHalted."""
+        """Append `payload` to the group's log in the current term, and return its position.
+
+        Raises NotLeader, EntryTooLarge, JournalFailed or ReplicaHalted.
+        """
         if self.halted:
             raise self._stopped()
         replica = self.replicas[group]
@@ -200,13 +216,16 @@ class MultiRaftHost:
             raise
 
     def transfer(self, group: int, target: int, now: float) -> None:
-        """Hand a group's leadership to another of its members."""
+        """Transfer the leadership of a group to another member."""
         if self.halted:
             raise self._stopped()
         self.replicas[group].transfer(target, now)
 
     def hand_over_all(self, now: float) -> bool:
-        """Hand whatever is led here to the connected member that has most of it; call again while it says True."""
+        """Transfer each group that this node leads to its most up-to-date connected follower.
+
+        Return True while a transfer is still pending; the caller should then call again.
+        """
         if self.halted:
             return False
         leading = False
@@ -219,7 +238,7 @@ class MultiRaftHost:
         return leading
 
     def synced(self, write: int, now: float) -> None:
-        """The journal is durable up to `write`."""
+        """Record that the journal is durable up to the write number `write`."""
         if self.halted or write <= self._durable:
             return
         self._durable = write
@@ -230,22 +249,24 @@ class MultiRaftHost:
                 del self._writing[group]
 
     def halt(self) -> None:
-        """The disk failed (a failed sync is never tried again): nothing is said, applied or promised any more."""
+        """Stop sending messages and applying entries permanently. This follows a disk failure, which is never
+        retried."""
         self.halted = True
         self.applied.clear()
         for link in self._links.values():
             link.outbox.clear()
 
     def _stopped(self) -> ReplicaHalted:
-        return ReplicaHalted(f"node {self.node} has stopped taking part: its journal failed")
+        return ReplicaHalted(f"node {self.node} has halted because its journal failed")
 
     # Work.
 
     def step(self, now: float) -> None:
-        """Run due timers and all work that the inputs made. Raises JournalFailed and ReplicaHalted, having halted."""
+        """Run the expired timers and all pending work. If JournalFailed or ReplicaHalted is raised, the host has
+        halted."""
         if self.halted:
             raise self._stopped()
-        # Most steps come at the moment of the last one or have nothing to do, and find that out here.
+        # Most steps have the same time as the previous one or have no work, so each part is behind a cheap check.
         if now > self._turn_at:
             self.count_time(now)
         try:
@@ -268,7 +289,7 @@ class MultiRaftHost:
             self._write_times.append((self._marked, now))
 
     def count_time(self, now: float) -> None:
-        """What leaders count their time by; :meth:`step` does it, too."""
+        """Advance the uptime by which leaders measure lease time. :meth:`step` does this too."""
         self._turned += min(max(now - self._turn_at, 0.0), TURN_MAX_S)
         self._turn_at = max(now, self._turn_at)
 
@@ -299,15 +320,18 @@ class MultiRaftHost:
                 job = replica.compaction.due()
                 if job is not None:
                     self.jobs.append(job)
-            # A deadline that moved closer; one that moved away is looked at when the old one comes.
+            # Re-arm the timer only if the deadline moved earlier. A later deadline is noticed when the old timer fires.
             deadline = replica.elections.deadline
             if deadline < self._armed[group]:
                 self._armed[group] = deadline
                 heapq.heappush(self._timers, (deadline, group))
 
     def _look_at(self, deadline: float, now: float) -> float:
-        """When to look at a deadline. A distant one mostly moves away meanwhile: it is first looked at together with
-        those of other groups, before it comes."""
+        """Return the time at which to check an election deadline.
+
+        A distant deadline is usually postponed before it arrives. It is therefore first checked at a heartbeat shortly
+        before it is due, together with the deadlines of other groups.
+        """
         near = 2 * self._config.heartbeat_s
         return max(deadline, now) if deadline - now <= near else self.next_beat(deadline - near)
 
@@ -337,7 +361,7 @@ class MultiRaftHost:
     # Output.
 
     def take_messages(self) -> dict[int, list[bytes]]:
-        """What may leave now, by peer, in order."""
+        """Return and clear the encoded messages that are ready to be sent, by peer and in order."""
         if self.halted:
             return {}
         if self._answering:
@@ -374,14 +398,16 @@ class MultiRaftHost:
         return changed
 
     def take_snapshot_jobs(self) -> list[SnapshotJob]:
-        """Snapshots to be written: call `step(budget_s)` of each between turns until it returns True."""
+        """Return and clear the new snapshot jobs. Call `step` on each job between turns until it returns True."""
         jobs, self.jobs = self.jobs, []
         return jobs
 
     @property
     def wakeup(self) -> float:
-        """When `step` must be called next, at the latest; in the past when there is work left. Call `count_time` before
-        this is asked again, and it may not be needed."""
+        """The latest time at which `step` must be called next. It is in the past if work is pending.
+
+        When that time comes, call `count_time` and read this property again: the step may no longer be necessary.
+        """
         if self._awake:
             return self._turn_at
         times = [self._beat_at, self._sleeps_until]
@@ -391,7 +417,7 @@ class MultiRaftHost:
             times.append(self._turn_at + LEADING_TURN_S)
         return min(times)
 
-    # What the replicas ask.
+    # The interface for replicas (`ReplicaHost`).
 
     def reachable(self, peer: int) -> bool:
         return self._links[peer].established
@@ -416,12 +442,15 @@ class MultiRaftHost:
         self._led += change
 
     def next_beat(self, now: float, count: int = 1) -> float:
-        """The `count`-th heartbeat after `now`, on this node's own grid; none that is less than half a period away."""
+        """Return the time of this node's `count`-th heartbeat after `now`, at least half a period in the future."""
         period = self._config.heartbeat_s
         beat = ((now - self._phase) // period + count) * period + self._phase
-        # Division rounds: the beat of this very moment would come twice.
+        # Because of rounding, the result could be the heartbeat that is being sent right now. Skip that one.
         return beat if beat > now + period / 2 else beat + period
 
     def uptime(self, now: float) -> float:
-        """Seconds of all turns so far, each capped; never falls, never runs faster than `now`."""
+        """Return the total duration of all turns in seconds, with each turn capped at `TURN_MAX_S`.
+
+        The result never decreases and never advances faster than `now`.
+        """
         return self._turned + min(max(now - self._turn_at, 0.0), TURN_MAX_S)

@@ -1,4 +1,4 @@
-"""What the engine replicates, its settings, and what it tells whoever drives it."""
+"""The public types of the Raft engine: the state machine protocol, results, errors and configuration."""
 
 from __future__ import annotations
 
@@ -13,16 +13,22 @@ from .journal import SEGMENT_BYTES
 
 
 class StateMachine(Protocol):
-    """A deterministic state machine; every replica applies the same entries in the same order."""
+    """A deterministic state machine. Every replica applies the same entries in the same order."""
 
     def apply(self, index: int, term: int, payload: bytes | None) -> object:
-        """Apply one entry; None is the no-op that opens a term. Never raises, whatever the bytes."""
+        """Apply one entry and return its result. This method must not raise, even if the payload is invalid.
+
+        A payload of None is the no-op entry with which a leader starts its term.
+        """
 
     def export(self) -> Iterator[bytes]:
-        """Chunks of the state as of this call; entries may be applied between chunks. One export at a time."""
+        """Return the current state as a sequence of chunks.
+
+        Entries that are applied between chunks must not affect the export. Only one export runs at a time.
+        """
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the whole state. Raises ValueError on bad data and then leaves the old state as it was."""
+        """Replace the whole state with an export. If the data is invalid, raise ValueError and keep the old state."""
 
 
 class Role(enum.Enum):
@@ -32,7 +38,7 @@ class Role(enum.Enum):
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """An entry that was applied here; `result` is what the state machine returned."""
+    """An entry that this replica has applied. `result` is the value that the state machine returned."""
 
     index: int
     term: int
@@ -41,14 +47,15 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """Where a payload stands in the log. It was applied if and only if that index is applied with that term."""
+    """The log position of a proposed payload. The payload takes effect if and only if `index` is applied with
+    `term`."""
 
     index: int
     term: int
 
 
 class NotLeader(Exception):
-    """This replica cannot propose. Nothing was appended."""
+    """The proposal was rejected because this replica is not the leader or is transferring leadership."""
 
     def __init__(self, group: int, leader: int | None) -> None:
         super().__init__(
@@ -59,7 +66,7 @@ class NotLeader(Exception):
 
 
 class EntryTooLarge(ValueError):
-    """A payload above `ReplicaConfig.entry_bytes_max`. Nothing was appended."""
+    """The proposal was rejected because its payload exceeds `ReplicaConfig.entry_bytes_max`."""
 
 
 class UnsupportedEngine(Exception):
@@ -67,66 +74,69 @@ class UnsupportedEngine(Exception):
 
 
 class LogDamaged(Exception):
-    """Journal and snapshot of a group leave a gap; the replica refuses to start."""
+    """Entries are missing between a group's snapshot and its journal, so the replica cannot start."""
 
 
 class ReplicaHalted(Exception):
-    """The replica stopped for good in this process: its disk failed, or going on could break a promise."""
+    """The replica has stopped until the process restarts, because its disk failed or continuing would be unsafe."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig:
-    """Times are seconds, sizes bytes. `validate` names the first setting that cannot work."""
+    """The settings of the Raft engine. Times are in seconds and sizes are in bytes."""
 
     heartbeat_s: float = 0.1
-    """A leader is heard this often by every follower."""
+    """The interval between a leader's heartbeats."""
     election_min_s: float = 0.7
-    """A leader heard more recently than this is alive; also the check-quorum and disk-stall limit of a leader."""
+    """The minimum election timeout. A leader also steps down after this long without a quorum or a disk sync."""
     election_max_s: float = 1.2
     broken_link_s: float = 0.05
-    """Longest random delay between losing the connection to the leader and asking for pre-votes."""
+    """The maximum random delay between losing the connection to the leader and starting a pre-vote."""
     spare_lag_s: float = 0.010
-    """A follower that the majority does without gets entries at most this often, and at most this late."""
+    """The interval at which entries are sent to a spare follower, which is a follower that the quorum does not need."""
     inflight_bytes: int = 8 << 20
-    """Unacknowledged entry bytes per follower; one entry may always be under way."""
+    """The limit on unacknowledged entry bytes per follower. One entry may always be in flight, regardless of its
+    size."""
     append_bytes: int = 1 << 20
-    """Entries of one append message; a single larger entry goes alone."""
+    """The limit on entry bytes per append message. A larger entry is sent in a message of its own."""
     entry_bytes_max: int = 8 << 20
     message_bytes_max: int = 16 << 20
-    """A received message larger than this is dropped unread."""
+    """The size above which a received message is dropped without being decoded."""
     kept_tail_bytes: int = 64 << 20
-    """Entries kept behind a snapshot, so that a short absence needs no snapshot."""
+    """The amount of log kept after compaction, so that a briefly absent follower can catch up without a snapshot."""
     snapshot_log_bytes: int = 64 << 20
-    """A snapshot is due when the log since the last one exceeds this and the last one's size."""
+    """The log growth that triggers a snapshot. The growth must also exceed the size of the previous snapshot."""
     segment_bytes: int = SEGMENT_BYTES
-    """A file of the node's journal is followed by the next when it exceeds this."""
+    """The size at which the journal starts a new segment file."""
     snapshot_chunk_bytes: int = 256 << 10
     snapshot_window_bytes: int = 1 << 20
     apply_budget_s: float = 0.002
     apply_bytes: int = 256 << 10
-    """Entries applied in one go end at this many bytes, or at `apply_budget_s` where a stopwatch is given."""
+    """The limit on entry bytes applied in one step. With a stopwatch, `apply_budget_s` limits the step as well."""
 
     def validate(self) -> None:
-        """Raises ValueError."""
+        """Raise ValueError for the first invalid setting."""
         if not self.heartbeat_s > 0:
-            raise ValueError(f"heartbeat_s must be positive, is {self.heartbeat_s}")
+            raise ValueError(f"heartbeat_s must be positive, got {self.heartbeat_s}")
         if self.election_min_s < 3 * self.heartbeat_s:
             raise ValueError(
-                f"election_min_s {self.election_min_s} must be at least 3 x heartbeat_s {self.heartbeat_s}"
+                f"election_min_s must be at least 3 x heartbeat_s ({self.heartbeat_s}), got {self.election_min_s}"
             )
         if self.election_max_s <= self.election_min_s:
-            raise ValueError(f"election_max_s {self.election_max_s} must exceed election_min_s {self.election_min_s}")
+            raise ValueError(
+                f"election_max_s must be greater than election_min_s ({self.election_min_s}), got {self.election_max_s}"
+            )
         if not 0 < self.broken_link_s < self.election_min_s:
-            raise ValueError(f"broken_link_s {self.broken_link_s} must lie between 0 and election_min_s")
+            raise ValueError(f"broken_link_s must be between 0 and election_min_s, got {self.broken_link_s}")
         if not 0 < self.spare_lag_s <= self.heartbeat_s:
-            raise ValueError(f"spare_lag_s {self.spare_lag_s} must lie between 0 and heartbeat_s")
+            raise ValueError(f"spare_lag_s must be between 0 and heartbeat_s, got {self.spare_lag_s}")
         for name in ("inflight_bytes", "append_bytes", "entry_bytes_max", "kept_tail_bytes", "snapshot_log_bytes",
                      "snapshot_chunk_bytes", "snapshot_window_bytes", "apply_bytes"):  # fmt: skip
             if getattr(self, name) <= 0:
-                raise ValueError(f"{name} must be positive, is {getattr(self, name)}")
+                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
         if self.message_bytes_max < max(self.entry_bytes_max, self.append_bytes, self.snapshot_chunk_bytes) * 3 // 2:
             raise ValueError(
-                f"message_bytes_max {self.message_bytes_max} leaves no room for the largest entry or chunk"
+                f"message_bytes_max must be at least 1.5 x the largest entry or chunk, got {self.message_bytes_max}"
             )
         if self.apply_budget_s <= 0:
-            raise ValueError(f"apply_budget_s must be positive, is {self.apply_budget_s}")
+            raise ValueError(f"apply_budget_s must be positive, got {self.apply_budget_s}")

@@ -1,7 +1,8 @@
-"""The journal: terms, votes and log entries of any number of groups, append-only, one sync for all of them.
+"""The journal: a write-ahead log with the terms, votes and entries of all groups on a node, so that they share a sync.
 
-Rules: what `sync` acknowledged is found again after any crash, in order, and nothing is ever made up; damage is
-refused, never guessed around (`recovery`). A write or sync that failed ends the journal in this process.
+Every record that `sync` has confirmed is recovered, in order, after any crash, and recovery never returns a record that
+was not written. A damaged journal is rejected rather than repaired (see `recovery`). After a failed write or sync, the
+journal is unusable until the process restarts.
 """
 
 from __future__ import annotations
@@ -44,17 +45,21 @@ SEGMENT_BYTES_MAX: Final = 1 << 30
 CARRY_STEP_BYTES: Final = 64 << 10
 CARRY_STEP_FACTOR: Final = 4
 CARRY_STEP_RECORDS: Final = 100
-"""While entries are carried forward, each append reads about this much of an old segment, or this many times its own
-bytes if that is more, and at most so many records: well under a millisecond, yet faster than the journal grows."""
+"""The most records that one append reads from an old segment while live entries are being carried forward.
+
+Each append also reads only about `CARRY_STEP_BYTES`, or `CARRY_STEP_FACTOR` times its own size if that is more. A step
+then takes well under a millisecond, but copying is still faster than the journal grows.
+"""
 
 
 SEGMENTS_KEPT: Final = 4
-"""Up to this many segments nothing is carried."""
+"""The journal size, in segments, up to which no entries are carried forward."""
 GARBAGE_FACTOR: Final = 2
-"""Nor as long as at least one in this many bytes is live: so copying at most doubles what is written."""
+"""The ratio of total to live bytes above which entries are carried forward. Copying thus at most doubles the writes."""
 
 
 def worth_carrying(total_bytes: int, groups: Mapping[int, GroupLog], segment_bytes: int) -> bool:
+    """Return whether the journal holds enough garbage to justify copying the live entries out of its oldest segment."""
     if total_bytes <= SEGMENTS_KEPT * segment_bytes:
         return False
     live_bytes = sum(run.size_bytes for log in groups.values() for run in log.runs)
@@ -71,18 +76,20 @@ class StoredEntry:
 
 
 class Carrier:
-    """Reads one sealed segment twice, a bounded piece at a time: to find the newest record of each live entry, and to
-    hand those out. An older record of the same entry was truncated, whatever its term.
+    """Finds the live entries of a sealed segment, so that they can be copied forward and the segment can be deleted.
+
+    The segment is read twice, in bounded steps. The first pass finds the newest record of each live entry, and the
+    second returns those records. Any older record with the same index was truncated, regardless of its term.
     """
 
     def __init__(self, file: ReadFile, name: str, segment: int, is_live: Callable[[int, int, int], bool]) -> None:
-        """`is_live(group, index, term)`"""
+        """Start reading a segment. `is_live(group, index, term)` must return whether that entry is still needed."""
         self._file = file
         self._name = name
         self._is_live = is_live
         self._offset = 0
         self._newest: dict[tuple[int, int], int] = {}
-        """Offset of the newest record by (group, index)."""
+        """The offset of the newest record for each (group, index)."""
         self._found = False
         self.segment = segment
         self.done = False
@@ -91,7 +98,8 @@ class Carrier:
         self._file.close()
 
     def step(self, bytes_max: int, records_max: int) -> list[StoredEntry]:
-        """Go on for about as much as asked for; returns what is to be carried. Raises DiskError on a damaged file."""
+        """Read the next part of the segment and return the entries to carry forward. Raise DiskError if it is
+        damaged."""
         entries = [e for e in self._read(bytes_max, records_max) if self._is_live(e.group, e.index, e.term)]
         if not self._found:
             self._newest.update(((entry.group, entry.index), entry.offset) for entry in entries)
@@ -103,7 +111,7 @@ class Carrier:
         return [entry for entry in entries if self._newest.get((entry.group, entry.index)) == entry.offset]
 
     def _read(self, bytes_max: int, records_max: int) -> Iterator[StoredEntry]:
-        """At least one record."""
+        """Read records up to the given limits, but at least one, and yield those that are log entries."""
         block = self._file.read(self._offset, bytes_max)
         at = 0
         for count in range(records_max):
@@ -129,55 +137,59 @@ class Carrier:
 
 
 class JournalFailed(DiskError):
-    """A write or sync failed. Nothing more can be promised by this process; it is never tried again."""
+    """A journal write or sync failed. It is never retried, and the journal is unusable until the process restarts."""
 
 
 class JournalFull(JournalFailed, DiskFull):
-    """It failed because the disk is full."""
+    """A journal write or sync failed because the disk is full."""
 
 
 class Journal:
-    """`append_*` and `flush` belong to one thread; `sync` may run in another meanwhile, one at a time.
+    """The write-ahead log of a node.
 
-    Write numbers rise by one per record, over the whole life of the journal on disk.
-    Invariant: durable <= flushed <= appended.
+    The `append_*` methods and `flush` must be called from a single thread. One `sync` at a time may run concurrently in
+    another thread.
+
+    Each record has a write number, which increases by one per record and continues across restarts. Invariant: durable
+    <= flushed <= appended.
     """
 
     def __init__(self, disk: Disk, segment_bytes: int, recovery: Recovery) -> None:
         self._disk = disk
         self._segment_bytes = segment_bytes
         self.torn: TornTail | None = recovery.torn
-        """What `open` cut off the end, written but never acknowledged."""
+        """The incomplete, never acknowledged data that `open` removed from the end of the journal, if any."""
         self.appended = self.flushed = self.durable = recovery.last_number
         self.syncs = 0
-        """Since it was opened, of those that had something to wait for."""
+        """The number of syncs since the journal was opened, not counting calls that had nothing to sync."""
         self._groups = recovery.groups
         self._sizes = recovery.segment_sizes
-        """Bytes of each segment but the last, oldest first."""
+        """The size in bytes of each segment except the current one, oldest first."""
         self._segment = recovery.last_segment
         self._crc_base = place(self._segment, 0)
         self._position = 0
         self._segment_start = 0
-        """Where the first record behind the segment's header stands; a segment holds at least one."""
+        """The offset just after the current segment's header. A segment is not rotated until it has a record there."""
         self._buffers: list[bytes] = []
         self._failure: str | None = None
         self._full = False
         self.marked = False
-        """Whether the last record is a mark, which proves the one before."""
+        """Whether the last record is a sync record, which proves that the record before it was synced."""
         self._carrier: Carrier | None = None
-        # Shared with the thread that syncs.
+        # The following attributes are shared with the thread that syncs.
         self._lock = threading.Lock()
         self._sealed: list[AppendFile] = []
         self._names_synced = True
         self._doomed: list[tuple[int, int]] = []
-        """(segment, write number that must be durable before it is deleted), oldest first."""
+        """The segments to delete, oldest first, each with the write number that must be durable before the deletion."""
         self._file: AppendFile | None = None
 
     @staticmethod
     def open(disk: Disk, *, segment_bytes: int = SEGMENT_BYTES) -> tuple[Journal, dict[int, RecoveredGroup]]:
-        """Read everything, cut a torn tail, and make sure that what was read is on the disk.
+        """Recover the journal, remove a torn tail, and make all recovered records durable.
 
-        Raises JournalDamaged when something that was acknowledged is missing or altered, JournalFailed, DiskError.
+        Raises JournalDamaged if an acknowledged record is missing or corrupt, and JournalFailed or DiskError on I/O
+        errors.
         """
         assert 1024 <= segment_bytes <= SEGMENT_BYTES_MAX
         recovery = Recovery(disk)
@@ -194,8 +206,8 @@ class Journal:
             else:
                 self._file = self._disk.append(segment_name(self._segment), ahead=True)
                 self._position = self._file.size
-                # A killed process leaves what it wrote in the page cache, and one whose sync failed leaves it there as
-                # if it were on the disk: what was read counts once it was written and synced here.
+                # After a kill or a failed sync, records may exist only in the page cache. After a failed sync their
+                # pages even look clean. Rewrite and sync these records before relying on them.
                 self._disk.sync_directory()
                 for name, offset in recovery.unproved():
                     self._disk.write_again(name, offset)
@@ -206,9 +218,12 @@ class Journal:
     # Appending.
 
     def append_entry(self, group: int, index: int, term: int, payload: bytes) -> int:
-        """Returns the write number. `index` follows the last; the payload is kept until flushed, not copied."""
+        """Append a log entry and return its write number.
+
+        `index` must follow the group's last index. The journal keeps a reference to the payload until the next flush.
+        """
         log = self._groups.get(group) or GroupLog()
-        assert index == log.last + 1 or (log.last == 0 and index > 0), "a log has no gaps"
+        assert index == log.last + 1 or (log.last == 0 and index > 0), "log indices must be consecutive"
         if self._carrier is not None:
             self._carry(self._carrier, max(CARRY_STEP_BYTES, CARRY_STEP_FACTOR * len(payload)))
         number = self._append(ENTRY, group, index, term, payload)
@@ -217,7 +232,7 @@ class Journal:
         return number
 
     def append_truncate(self, group: int, from_index: int) -> int:
-        """Entries from `from_index` on are gone."""
+        """Record that the group's entries from `from_index` onwards were removed, and return the write number."""
         number = self._append(TRUNCATE, group, from_index)
         self._groups[group].truncate(from_index)
         self._collect()
@@ -230,7 +245,8 @@ class Journal:
         return number
 
     def append_start(self, group: int, index: int, term: int) -> int:
-        """The log now begins after a snapshot at (index, term); a log without that very entry is replaced."""
+        """Record that the log now starts after a snapshot at (index, term). Discard the log unless it has that
+        entry."""
         log = self._groups.get(group) or GroupLog()
         kept = log.term_at(index) == term
         number = self._append(START, group, index, term, KEPT if kept else REPLACED)
@@ -240,7 +256,7 @@ class Journal:
         return number
 
     def release(self, group: int, index: int) -> None:
-        """Entries up to `index` are covered by a durable snapshot and not needed any more."""
+        """Record that a durable snapshot covers the entries up to `index`, so that their segments can be deleted."""
         log = self._groups.get(group)
         if log is None or min(index, log.last) <= log.released:
             return
@@ -249,10 +265,10 @@ class Journal:
         self._collect()
 
     def mark(self) -> int:
-        """Note how far the journal is synced, unless that is the last thing noted; returns the last write number.
+        """Append a sync record, unless the last record already is one, and return the last write number.
 
-        To be called, flushed and synced when the journal is idle: only a later record can prove that the last
-        acknowledged one was synced.
+        Call this, then flush and sync, when the journal becomes idle. Only a later record can prove to recovery that
+        the last acknowledged record was synced.
         """
         if not self.marked:
             self._append(MARK, 0, 0)
@@ -277,7 +293,7 @@ class Journal:
     # Writing.
 
     def flush(self) -> int:
-        """Hand what was appended to the operating system; returns the highest write number handed over."""
+        """Write the buffered records to the operating system, and return the highest flushed write number."""
         if self._failure is not None:
             raise self._again()
         if self._buffers:
@@ -291,7 +307,7 @@ class Journal:
         return self.flushed
 
     def sync(self) -> int:
-        """Wait until everything flushed before this call is on the disk; returns the highest durable write number."""
+        """Block until all flushed records are durable, and return the highest durable write number."""
         if self._failure is not None:
             raise self._again()
         with self._lock:
@@ -324,14 +340,14 @@ class Journal:
             doomed = [segment for segment, number in self._doomed if number <= self.durable]
             del self._doomed[: len(doomed)]
         for segment in doomed:
-            # Oldest first and one by one: a gap would be taken for damage.
+            # Delete one segment at a time, oldest first, because recovery treats a gap as damage.
             self._disk.remove(segment_name(segment))
             self._disk.sync_directory()
 
     def close(self) -> None:
-        """Close the files, without what was written ahead."""
+        """Remove the preallocated space and close the files."""
         if self._file is not None and self._failure is None:
-            # Where it fails, the next start cuts it off.
+            # If trimming fails, recovery removes the zeros at the next start.
             with suppress(DiskError):
                 self._file.trim()
         for file in (*self._sealed, self._file):
@@ -378,7 +394,10 @@ class Journal:
         self._segment_start = self._position
 
     def _collect(self) -> None:
-        """Give up the oldest segments that hold nothing live, once what says so is durable."""
+        """Schedule the oldest segments without live entries for deletion, and start carrying entries forward if needed.
+
+        A segment is deleted only after the records that made it obsolete are durable.
+        """
         live = {run.segment for log in self._groups.values() for run in log.runs}
         for segment in list(self._sizes):
             if segment in live:

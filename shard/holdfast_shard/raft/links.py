@@ -1,7 +1,8 @@
-"""Connections between nodes: what is stale or repeated is dropped, whatever delivers it.
+"""Links between nodes. A link drops stale and duplicate messages, regardless of the underlying transport.
 
-Replaces the library's transport. Each side numbers its own connections and its messages on them; a message counts only
-if it echoes the receiver's present connection number and has a higher message number than any before it.
+This module replaces PySyncObj's transport. Each side assigns a number to each connection and numbers the messages that
+it sends on it. A message is accepted only if it echoes the receiver's current connection number and has a higher
+message number than all earlier messages.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ from .messages import Append, Bundle, Message, SnapshotChunk, encode
 REPLACES: Final = ("_SyncObj__transport", "_SyncObj__onNodeConnected", "_SyncObj__connectedNodes")
 
 BUNDLE_BYTES: Final = 1 << 20
-"""A bundle is closed when the entries and chunks in it exceed this."""
+"""The payload size of entries and snapshot chunks at which a new bundle is started."""
 
 CONNECTIONS_MAX: Final = 64
-"""Connection numbers that a peer may claim within one connection of ours; one is right, the rest are late greetings."""
+"""The limit on distinct connection numbers that a peer may use on one connection.
+
+Only one of them is current. The others come from delayed handshakes.
+"""
 
 
 class Link:
-    """One peer node. Invariant: messages wait in `outbox` only while connected; they die with the connection."""
+    """The link to one peer. `outbox` holds messages only while the peer is connected; a disconnect discards them."""
 
     def __init__(self, peer: int, rng: random.Random) -> None:
         self.peer = peer
@@ -31,11 +35,11 @@ class Link:
         self._theirs = 0
         self._sent = 0
         self._seen: dict[int, int] = {}
-        """Highest message number per connection number of theirs, since this connection began."""
+        """The highest message number received on this connection, for each of the peer's connection numbers."""
         self.established = False
-        """Both sides know each other's connection number."""
+        """Whether the handshake is complete, so that both sides know each other's connection number."""
         self.greets = False
-        """Our connection number is to be said, with or without messages."""
+        """Whether this side must send its connection number, even if there are no messages to send."""
         self.outbox: list[Message] = []
 
     def connected(self) -> None:
@@ -56,11 +60,11 @@ class Link:
         self.outbox.clear()
 
     def greet(self) -> None:
-        """Say our connection number again: the other side does not seem to know it."""
+        """Send the connection number again, because the peer does not seem to know it."""
         self.greets = self.up
 
     def accept(self, bundle: Bundle) -> bool:
-        """Whether the bundle is of this very connection, and new."""
+        """Process the header of a received bundle. Return whether the bundle is new and belongs to this connection."""
         if not self.up:
             return False
         if bundle.connection != self._theirs and bundle.echo in (0, self.mine) and self.is_new(bundle):
@@ -82,7 +86,7 @@ class Link:
         return bundle.number > self._seen.get(bundle.connection, 0) and len(self._seen) < CONNECTIONS_MAX
 
     def take(self) -> list[bytes]:
-        """The bundles that leave now."""
+        """Encode and return the bundles that are ready to be sent."""
         if self._theirs == 0:
             if not self.greets:
                 return []

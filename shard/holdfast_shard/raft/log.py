@@ -1,8 +1,10 @@
-"""A group's log in memory, mirrored to the journal, and what of it is on this replica's disk.
+"""The in-memory Raft log of one group, which is mirrored to the journal, and the tracking of its durable prefix.
 
-The log is what the library is shown instead of its own journal. Entries are (command, index, term); a command is one
-type byte and the payload. Durability is counted by the number of the write, not by index, because a truncated index
-comes back with other content; the library takes an appended entry for durable.
+PySyncObj uses `Log` in place of its own journal. An entry is a tuple (command, index, term), and a command is one type
+byte followed by the payload.
+
+The library assumes that an appended entry is already durable, so `Durability` tracks that separately. It uses journal
+write numbers rather than indices, because after a truncation an index is reused for a different entry.
 """
 
 from __future__ import annotations
@@ -29,20 +31,26 @@ Entry = tuple[bytes, int, int]
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
 ENTRY_OVERHEAD_BYTES: Final = 160
-"""What an entry costs in memory beside its bytes: tuple, numbers, write number."""
+"""The memory that an entry needs in addition to its command: the tuple, its integers and its write number."""
 
 
 def known_type(command: bytes) -> bool:
-    """Types 2 (membership) and 3 (version) of the library are refused, like anything unknown."""
+    """Return whether a command is a regular entry or a no-op.
+
+    PySyncObj's types 2 (membership change) and 3 (version change) are not accepted.
+    """
     return command[:1] == REGULAR or command == NO_OP
 
 
 class Log:
-    """One group's log.
+    """The Raft log of one group.
 
-    Invariants: indices are contiguous; `_entries[0]` is never sent or applied again, it only anchors matching (it is
-    the snapshot's last entry, or the first entry of the tail kept behind it); `_writes` runs parallel to `_entries`;
-    nothing at or below `commit_index` is ever truncated.
+    Invariants:
+
+    - Indices are consecutive, and `_writes[i]` is the journal write number of `_entries[i]`.
+    - `_entries[0]`, the anchor, is used only for log matching and is never sent or applied again.
+      It is the snapshot's last entry, or the oldest entry that compaction has kept.
+    - Entries at or below `commit_index` are never truncated.
     """
 
     def __init__(
@@ -55,17 +63,17 @@ class Log:
         index, term = snapshot or (1, 0)
         self.commit_index = index
         self.on_vote: Callable[[], None] = lambda: None
-        """Told whenever a term or vote was written."""
+        """The callback that runs after each write of a term or vote."""
         self.vote_write = 0
-        """Write number of the newest term and vote; nothing that depends on them may leave before it is durable."""
+        """The write number of the latest term and vote. Messages that depend on them must wait until it is durable."""
         self.on_truncate: Callable[[int], None] = lambda last: None
-        """Told the new last index whenever entries are cut off."""
+        """The callback that receives the new last index after each truncation."""
         entries = [(command, i, t) for i, t, command in recovered.entries] if recovered else []
         self._entries: list[Entry] = self._aligned(entries, index, term)
         if recovered is not None and recovered.released > index:
             raise LogDamaged(
-                f"group {group}: entries up to {recovered.released} were dropped for a snapshot, but the newest that "
-                f"can be read ends at {index}"
+                f"group {group}: entries up to {recovered.released} were compacted, but the newest readable"
+                f" snapshot ends at {index}"
             )
         self.last_index = self._entries[-1][1]
         self._writes = [0] * len(self._entries)
@@ -82,7 +90,8 @@ class Log:
         at = index - entries[0][1] if entries else 0
         if at < len(entries) and entries[at][2] == term:
             return entries
-        # Stopped between installing a snapshot and noting it in the journal: the snapshot supersedes what that holds.
+        # The node stopped after it installed a snapshot but before it recorded that in the journal. The snapshot
+        # supersedes the journal's entries.
         if entries or index > 1:
             self._journal.append_start(self._group, index, term)
         return [anchor]
@@ -96,24 +105,24 @@ class Log:
         return self._entries[-1][2]
 
     def term_at(self, index: int) -> int | None:
-        """None where the log holds no such index."""
+        """Return the term of the entry at `index`, or None if the log does not contain that index."""
         at = index - self._entries[0][1]
         return self._entries[at][2] if 0 <= at < len(self._entries) else None
 
     def entry(self, index: int) -> Entry:
         at = index - self._entries[0][1]
-        assert at >= 0, "entry below the log"
+        assert at >= 0, "the entry has been compacted"
         return self._entries[at]
 
     def entries(self, index: int, count: int | None = None) -> list[Entry]:
-        """So many from `index` on, or all; none when the log begins later."""
+        """Return `count` entries starting at `index`, or all of them. Return an empty list if `index` was compacted."""
         at = index - self._entries[0][1]
         if at < 0:
             return []
         return self._entries[at:] if count is None else self._entries[at : at + count]
 
     def first_of_term(self, index: int, floor: int) -> int:
-        """The lowest index, not below `floor`, from which all entries up to `index` are of that entry's term."""
+        """Return the first index that has the same term as the entry at `index`, but no index below `floor`."""
         first = self._entries[0][1]
         term = self._entries[index - first][2]
         while index > floor and index > first and self._entries[index - 1 - first][2] == term:
@@ -121,7 +130,7 @@ class Log:
         return index
 
     def durable_from(self, index: int, write: int) -> int:
-        """The last index reached from `index` over entries whose write number is at most `write`."""
+        """Scan forward from `index` and return the last index whose write number is at most `write`."""
         writes = self._writes
         at = index - self._entries[0][1] + 1
         while at < len(writes) and writes[at] <= write:
@@ -129,7 +138,7 @@ class Log:
         return at - 1 + self._entries[0][1]
 
     def restart_at(self, index: int, term: int) -> None:
-        """A snapshot at (index, term) was installed: keep what follows it if it is part of it, else nothing."""
+        """Restart the log at an installed snapshot. Keep later entries only if the log contains (index, term)."""
         assert index > self.commit_index
         self._journal.append_start(self._group, index, term)
         if self.term_at(index) == term:
@@ -143,7 +152,7 @@ class Log:
         self.commit_index = index
 
     def drop_before(self, index: int) -> None:
-        """Forget entries below `index`, which becomes the anchor."""
+        """Discard the entries before `index`, which becomes the new anchor."""
         count = index - self._entries[0][1]
         if count <= 0:
             return
@@ -153,7 +162,7 @@ class Log:
         del self._writes[:count]
 
     def tail_start(self, index: int, tail_bytes: int) -> int:
-        """The lowest index such that entries from it up to `index` stay within `tail_bytes`; at most `index`."""
+        """Return the lowest index such that the entries from there to just before `index` fit in `tail_bytes`."""
         first = self._entries[0][1]
         kept = 0
         while index > first:
@@ -167,7 +176,7 @@ class Log:
         at = index - self._entries[0][1] + 1
         return sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries[max(at, 0) :])
 
-    # What the library calls.
+    # The journal interface that PySyncObj calls.
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -176,7 +185,7 @@ class Log:
         return self._entries[at]
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        assert index == self.last_index + 1, "a log has no gaps"
+        assert index == self.last_index + 1, "log indices must be consecutive"
         self._writes.append(self._journal.append_entry(self._group, index, term, command))
         self._entries.append((command, index, term))
         self.last_index = index
@@ -185,7 +194,7 @@ class Log:
     def deleteEntriesFrom(self, at: int) -> None:  # noqa: N802 - the library's name
         index = at + self._entries[0][1]
         if index <= self.commit_index:
-            raise ReplicaHalted(f"group {self._group}: asked to truncate committed entry {index}")
+            raise ReplicaHalted(f"group {self._group}: cannot truncate committed entry {index}")
         if index > self.last_index:
             return
         self._journal.append_truncate(self._group, index)
@@ -196,7 +205,7 @@ class Log:
         self.on_truncate(index - 1)
 
     def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802
-        assert term >= self.term, "terms never fall"
+        assert term >= self.term, "the term must not decrease"
         self.vote_write = self._journal.append_vote(self._group, term, voted_for)
         self.term = term
         self.voted_for = voted_for
@@ -209,11 +218,12 @@ class Log:
         return self.voted_for
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802
-        assert index >= self.commit_index, "commit never falls"
+        assert index >= self.commit_index, "the commit index must not decrease"
         self.commit_index = index
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        # The snapshot's: lower, the library walks every index since 1 in one tick; higher, it may commit what is not.
+        # At startup this is the snapshot's index. With a lower value, the library would scan every index from 1 in a
+        # single tick. With a higher value, it could treat uncommitted entries as committed.
         return self.commit_index
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
@@ -224,19 +234,22 @@ class Log:
 
 
 class Durability:
-    """Invariants: `index` is durable here; `matched` is what of this log is the leader's of `term`, in `term` alone."""
+    """Tracks how much of a log is durable and how much is known to match the leader's log.
+
+    The log is durable up to `index`. A match is valid only in the term in which it was established.
+    """
 
     def __init__(self, log: Log) -> None:
         self._log = log
         self.write = 0
-        """Highest durable write number of the journal."""
+        """The highest durable write number of the journal."""
         self.index = log.last_index
         self._matched = 0
         self._matched_term = 0
         log.on_truncate = self.truncated
 
     def synced(self, write: int) -> bool:
-        """Returns whether more of the log is durable."""
+        """Advance the durable index after a journal sync up to `write`. Return whether it advanced."""
         self.write = write
         reached = self._log.durable_from(self.index, write)
         grown = reached > self.index
@@ -244,12 +257,12 @@ class Durability:
         return grown
 
     def truncated(self, last: int) -> None:
-        """What was cut off is neither durable nor matched any more, even where its indices are used again."""
+        """Lower the durable and match indices to `last` after a truncation, because the indices above it are reused."""
         self.index = min(self.index, last)
         self._matched = min(self._matched, last)
 
     def match(self, term: int, index: int) -> None:
-        """The leader of `term` showed that the log is its own up to `index`."""
+        """Record that the log matches the log of the leader of `term` up to `index`."""
         if term != self._matched_term:
             self._matched_term = term
             self._matched = 0
@@ -257,25 +270,32 @@ class Durability:
             self._matched = index
 
     def matched(self, term: int) -> int:
-        """What the leader of `term` has matched; 0 when it has matched nothing yet."""
+        """Return the index up to which the log is known to match the leader of `term`, or 0 if there is no match
+        yet."""
         return self._matched if term == self._matched_term else 0
 
     def claim(self, term: int) -> int:
-        """What may be acknowledged to the leader of `term`: matched in this very term, and on disk."""
+        """Return the highest index that may be acknowledged in `term`: it must be matched in that term and durable."""
         return min(self.matched(term), self.index)
 
     def installed(self, index: int) -> None:
-        """A snapshot up to `index` is durable; the log may have been replaced by it."""
+        """Record that an installed snapshot has made everything up to `index` durable."""
         self.index = max(self.index, index)
 
     def countable(self, index: int) -> int:
-        """An acknowledgement as the leader may count it: the library counts the leader itself at once."""
+        """Cap a follower's acknowledgement at the leader's own durable index.
+
+        This is necessary because PySyncObj counts the leader's copy of an entry before it is synced.
+        """
         return min(index, self.index)
 
     def appliable(self, commit: int) -> int:
-        """Nothing is applied before it is durable here; that alone covers a group of one."""
+        """Return the highest index that may be applied: it must be committed and durable on this replica.
+
+        In a group with a single member, this is the only check that makes results wait for the sync.
+        """
         return min(commit, self.index)
 
     def term_is_durable(self) -> bool:
-        """Whether messages that depend on the present term and vote may leave."""
+        """Return whether the current term and vote are durable, so that messages that depend on them may be sent."""
         return self._log.vote_write <= self.write

@@ -1,4 +1,4 @@
-"""One member of a group, as the parts of a replica share it: who it is, its log and core, and how it sends."""
+"""The state that the components of a replica share: its identity, its log, its Raft core and its outgoing messages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .messages import GroupMessage
 
 
 class ReplicaHost(Protocol):
-    """The host, as its replicas see it."""
+    """The interface that the host provides to its replicas."""
 
     disk_stalled: bool
     changed: set[int]
@@ -27,7 +27,10 @@ class ReplicaHost(Protocol):
 
 
 class Member:
-    """`me` and the members are node numbers. Whoever inherits sets log, durability, core and term."""
+    """The base class of `Replica`. The subclass must set `log`, `durability`, `engine` and `term`.
+
+    `me`, `members` and `peers` are node numbers.
+    """
 
     log: Log
     durability: Durability
@@ -40,25 +43,28 @@ class Member:
         self.members: Final = tuple(sorted(members))
         self.peers: Final = tuple(number for number in self.members if number != me)
         self.ack_due = False
-        """A leader waits for an answer; what it says is decided when it leaves."""
+        """Whether the leader is waiting for an acknowledgement. Its index is determined only when it is sent."""
         self.refused = 0
-        """Messages that no correct peer sends: unknown entry types, conflicts with what is committed."""
+        """The number of messages that violated the protocol, such as unknown entry types or conflicts with committed
+        entries."""
         self._host = host
         self._held: list[tuple[int, int, GroupMessage]] = []
-        """Messages waiting for term and vote to be durable: (peer, connection, message), in order."""
+        """The (peer, connection, message) tuples that are waiting for the term and vote to become durable, in order."""
         self._count_due = False
         self._fresh = fresh
 
     @property
     def leader(self) -> int | None:
-        """Whom this replica follows, itself when it leads; None while unknown."""
+        """The node number of the current leader, which may be this node, or None if the leader is unknown."""
         return self.engine.leader
 
     @property
     def may_vote(self) -> bool:
-        """False for a replica on an empty disk that replaces a lost one, until it has an entry committed in the term of
-        a leader it follows: then it has all that was committed before. Voting earlier, it could help a survivor
-        that lacks an entry which only the lost disk and another survivor had.
+        """Whether this replica may take part in elections.
+
+        A replica that replaces a lost disk starts empty. It may not vote until it has an entry that was committed in
+        its current leader's term, because only then does it have all earlier committed entries. If it voted earlier, it
+        could elect a member that lacks an entry that only the lost disk and one other member had.
         """
         if self._fresh and self.leader not in (None, self.me) and self.log.term_at(self.commit_index) == self.term:
             self._fresh = False
@@ -84,7 +90,7 @@ class Member:
         return count * 2 > len(self.members)
 
     def send(self, peer: int, message: GroupMessage) -> None:
-        """Nothing leaves before the term and vote that it depends on are durable."""
+        """Send a message to `peer`, but delay it until the current term and vote are durable."""
         if not self._host.reachable(peer):
             return
         if self.durability.term_is_durable() and not self._held:
@@ -96,17 +102,19 @@ class Member:
         return self._host.reachable(peer)
 
     def next_check(self, now: float) -> float:
-        """When to look for a majority again: together with other groups, so that many idle ones make few turns."""
+        """Return the time of the next quorum check. Checks are aligned across groups, so that idle groups share
+        turns."""
         return self._host.next_beat(now, 2)
 
     def count_soon(self) -> None:
+        """Request a tick of the Raft core in the next step, to advance the commit index and check the quorum."""
         self._count_due = True
 
     def note_change(self) -> None:
-        """The driver is to look at this replica: who leads, or what it may do, is not as before."""
+        """Notify the driver that this replica's role, term, leader or readiness has changed."""
         self._host.changed.add(self.group)
 
     def alive(self, peer: int, now: float) -> None:
-        """The follower answered in this term; that counts for check-quorum, and for nothing else."""
+        """Record that a follower has responded in this term. This counts only for check-quorum, not for commitment."""
         if self.engine.leading:
             self.engine.acknowledged(peer, 0, now)

@@ -1,6 +1,7 @@
-"""Messages between nodes: msgpack arrays of a fixed schema, tagged by small integers.
+"""The Raft messages between nodes. Each is a msgpack array with a fixed schema and a small integer tag.
 
-Every message names its group and carries its sender's term; the bundle around it carries connection and message number.
+Every message contains its group and the sender's term. The enclosing bundle contains the connection number and the
+message number.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ class _Message(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=
 
 
 class Append(_Message, tag=1):
-    """Entries `previous_index + 1` onwards, each (term, type byte + payload)."""
+    """An AppendEntries request. The entries start at `previous_index + 1`; each is (term, type byte + payload)."""
 
     previous_index: Count
     previous_term: Count
@@ -27,13 +28,13 @@ class Append(_Message, tag=1):
 
 
 class Ack(_Message, tag=2):
-    """Everything up to `index` is the sender's of `term`, and durable at the follower."""
+    """A successful AppendEntries response: the follower's log matches the leader's and is durable up to `index`."""
 
     index: Count
 
 
 class Reject(_Message, tag=3):
-    """The log does not hold `previous_index` with the leader's term; try from `hint`."""
+    """A failed AppendEntries response: the logs do not match at `previous_index`. The leader should retry at `hint`."""
 
     previous_index: Count
     hint: Count
@@ -49,32 +50,32 @@ class Vote(_Message, tag=5):
 
 
 class AskPreVote(_Message, tag=6):
-    """Would you vote for me in `term` + 1?"""
+    """A pre-vote request, which asks whether the receiver would vote for the sender in `term + 1`."""
 
     last_index: Count
     last_term: Count
 
 
 class PreVote(_Message, tag=7):
-    """Yes, asked by someone of `asked_term`."""
+    """A granted pre-vote. `asked_term` is the term of the request."""
 
     asked_term: Count
 
 
 class TermNotice(_Message, tag=8):
-    """A message of a lower term arrived; this is mine."""
+    """The response to a message from a lower term. It informs the sender of the current term."""
 
 
 class Resigned(_Message, tag=9):
-    """The leader of `term` has stepped down by itself; it will commit nothing more in it."""
+    """A notice that the leader of `term` has stepped down and will commit no more entries in that term."""
 
 
 class TimeoutNow(_Message, tag=10):
-    """The leader hands over: start an election at once."""
+    """The leader's request that the receiver start an election immediately, to complete a leadership transfer."""
 
 
 class SnapshotChunk(_Message, tag=11):
-    """Raw bytes of the leader's snapshot from `offset`; `chunk_crc` is zlib.crc32 of `data`."""
+    """A chunk of the leader's snapshot file, starting at `offset`. `chunk_crc` is the zlib.crc32 of `data`."""
 
     index: Count
     snapshot_term: Count
@@ -86,7 +87,7 @@ class SnapshotChunk(_Message, tag=11):
 
 
 class SnapshotProgress(_Message, tag=12):
-    """The follower holds the first `offset` bytes; `resend` asks to go on from there."""
+    """A follower's report that it has the first `offset` bytes. With `resend`, the leader must continue from there."""
 
     index: Count
     offset: Count
@@ -94,13 +95,13 @@ class SnapshotProgress(_Message, tag=12):
 
 
 class Beat(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True, tag=13):
-    """One heartbeat per pair of nodes: (group, term, commit, last index sent) of all groups its sender leads."""
+    """A heartbeat with (group, term, commit index, last index sent) for each shared group that the sender leads."""
 
     leads: list[tuple[Count, Count, Count, Count]]
 
 
 class BeatReply(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True, tag=14):
-    """(group, term, durable match) for the groups of a Beat whose leader is followed."""
+    """A heartbeat response with (group, term, durable match index) for each group in which the sender follows."""
 
     follows: list[tuple[Count, Count, Count]]
 
@@ -113,7 +114,7 @@ Message = GroupMessage | Beat | BeatReply
 
 
 class Bundle(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What one node sends another at once. `echo` is the receiver's own connection number, 0 while it is unknown."""
+    """A batch of messages from one node to another. `echo` is the receiver's connection number, or 0 if unknown."""
 
     connection: Count
     echo: Count
@@ -123,4 +124,4 @@ class Bundle(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tr
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Bundle).decode
-"""Raises msgspec.DecodeError (which msgspec.ValidationError is)."""
+"""Decode a bundle. Raises msgspec.DecodeError, or its subclass ValidationError, if the data is invalid."""

@@ -1,8 +1,9 @@
-"""Reading the journal back: what was acknowledged, in order, or a refusal.
+"""Journal recovery: return all acknowledged records in order, or raise an error.
 
-A crash may leave any of the sectors written since the last sync, in any combination. So a bad record is either torn,
-if nothing says that it was ever synced, and is cut off with all that follows; or it is damage. Every record says up to
-which number the journal was known to be synced when it was written, and that is what tells the two apart.
+After a crash, any subset of the sectors written since the last sync may be on disk. Every record stores the highest
+write number that was known to be synced when it was written, which distinguishes two kinds of invalid record. If no
+later record shows that it was synced, it is a torn write and is removed with everything after it. Otherwise the journal
+is damaged.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ from .segments import (
 )
 
 _ADVICE: Final = (
-    "this replica may have acknowledged what is lost; replace the node as one whose disk was lost, "
-    "and do not copy an older directory back"
+    "acknowledged data may be lost; replace the node as if its disk had been lost, "
+    "and do not restore an older copy of the directory"
 )
 
 
 class JournalDamaged(Exception):
-    """Something that was acknowledged is missing or altered: the replica must not take part."""
+    """An acknowledged journal record is missing or corrupt, so the replica must not rejoin its group."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
         super().__init__(f"{file}, byte {offset}: {reason}; {_ADVICE}")
@@ -51,7 +52,7 @@ class JournalDamaged(Exception):
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """What a crash left behind above the last record that can have been acknowledged."""
+    """The incomplete data that a crash left at the end of the journal, after the last acknowledged record."""
 
     file: str
     offset: int
@@ -63,9 +64,9 @@ class RecoveredGroup:
     term: int = 0
     voted_for: int | None = None
     entries: list[tuple[int, int, bytes]] = field(default_factory=list)
-    """(index, term, payload), contiguous."""
+    """The log entries as (index, term, payload), with consecutive indices."""
     released: int = 0
-    """Entries up to here are gone, as told: a replica without a snapshot that reaches this index must not start."""
+    """The index up to which the log was compacted. The replica must not start without a snapshot that covers it."""
 
 
 @dataclass(slots=True)
@@ -76,7 +77,7 @@ class _Carried:
 
 
 class _Replay:
-    """One group while the journal is read. `entries` ends at `log.last`; its front may still be among `carried`."""
+    """The state of one group during recovery. `entries` ends at `log.last`; earlier entries may be in `carried`."""
 
     __slots__ = ("carried", "entries", "log")
 
@@ -103,7 +104,7 @@ class _Replay:
             self.carried[index] = kept
 
     def finish(self) -> int | None:
-        """Drop what is released and put carried entries in front; returns a missing index if there is one."""
+        """Drop the released entries and prepend the carried ones. Return the first missing index, if there is one."""
         log = self.log
         first = self.entries[0][0] if self.entries else log.last + 1
         if first <= log.released:
@@ -119,20 +120,20 @@ class _Replay:
 
 
 class Recovery:
-    """Reads a journal and mends its end. Raises JournalDamaged, DiskError."""
+    """Reads a journal and removes its torn tail. The constructor raises JournalDamaged or DiskError."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._replays: dict[int, _Replay] = {}
         self.torn: TornTail | None = None
         self.last_number = 0
-        """Number of the last record."""
+        """The write number of the last valid record."""
         self._unproved: deque[tuple[int, int, int]] = deque()
-        """(number, segment, offset) of the records that none behind them says to have been synced."""
+        """The (write number, segment, offset) of each record that no later record proves to have been synced."""
         self.last_segment = 0
-        """0 when there is none."""
+        """The number of the last segment, or 0 if the journal is empty."""
         self.segment_sizes: dict[int, int] = {}
-        """All but the last."""
+        """The size in bytes of each segment except the last."""
         self._numbers = sorted(n for n in map(segment_number, disk.names()) if n is not None)
         self._read()
         self._finish()
@@ -148,7 +149,7 @@ class Recovery:
         }
 
     def unproved(self) -> list[tuple[str, int]]:
-        """(file, offset) from which on no record is known to have been synced, oldest first."""
+        """Return the (file, offset) at which the possibly unsynced records start in each segment, oldest first."""
         first: dict[int, int] = {}
         for _, segment, offset in self._unproved:
             first.setdefault(segment, offset)
@@ -162,7 +163,8 @@ class Recovery:
             data = self._disk.read(segment_name(segment))
             end = self._scan(segment, data, first=position == 0)
             if end and 0 < len(data) - end <= AHEAD_BYTES and not data[end:].strip(b"\0"):
-                # Written ahead, and nothing over it. What a later segment misses here shows in its numbers.
+                # The zeros are unused preallocated space. If records were lost here, the write numbers in the next
+                # segment reveal it.
                 self._disk.truncate(segment_name(segment), end)
             elif end == 0 or end < len(data):
                 self._cut(position, end, data)
@@ -173,7 +175,7 @@ class Recovery:
             del self.segment_sizes[self.last_segment]
 
     def _scan(self, segment: int, data: bytes, *, first: bool) -> int:
-        """Replay whole records in order; returns where the first that is none begins, or the end."""
+        """Replay the valid records of a segment. Return the offset of the first invalid one, or the segment's size."""
         view = memoryview(data)
         size = len(data)
         crc_base = place(segment, 0)
@@ -195,7 +197,9 @@ class Recovery:
                     replay = replays[group] = _Replay()
                 log = replay.log
                 if index != log.last + 1 and log.last:
-                    raise JournalDamaged(segment_name(segment), at, f"group {group}: {index} follows {log.last}")
+                    raise JournalDamaged(
+                        segment_name(segment), at, f"group {group}: entry {index} follows entry {log.last}"
+                    )
                 replay.entries.append((index, term, data[at + HEADER_BYTES : end]))
                 log.append(index, term, segment, length)
             else:
@@ -220,7 +224,7 @@ class Recovery:
         elif kind == TRUNCATE:
             if index <= replay.log.released:
                 raise JournalDamaged(
-                    segment_name(segment), offset, f"group {group}: {index} was committed and is undone"
+                    segment_name(segment), offset, f"group {group}: committed entry {index} is truncated"
                 )
             replay.truncate(index)
         elif kind == START:
@@ -230,7 +234,9 @@ class Recovery:
         elif kind == CARRIED:
             replay.carry(index, _Carried(term, payload, segment))
         else:
-            raise DiskError(f"{segment_name(segment)}, byte {offset}: record kind {kind!r} is of another release")
+            raise DiskError(
+                f"{segment_name(segment)}, byte {offset}: unknown record kind {kind!r}, written by another release"
+            )
 
     def _checkpoint(self, payload: bytes, segment: int) -> None:
         try:
@@ -242,10 +248,10 @@ class Recovery:
                 log = self._replays.setdefault(told.group, _Replay()).log
                 log.term, log.voted_for, log.released, log.last = told.term, told.voted_for, told.released, told.last
         elif summaries != [replay.log.summary(group) for group, replay in sorted(self._replays.items())]:
-            raise JournalDamaged(segment_name(segment), 0, "contradicts what the earlier segments hold")
+            raise JournalDamaged(segment_name(segment), 0, "the header contradicts the earlier segments")
 
     def _cut(self, position: int, offset: int, data: bytes) -> None:
-        """The record that should stand here does not: cut it off with all that follows, if it was never synced."""
+        """Remove an invalid record and everything after it. Raise JournalDamaged if the record had been synced."""
         segment = self._numbers[position]
         name = segment_name(segment)
         later = self._numbers[position + 1 :]
@@ -257,9 +263,9 @@ class Recovery:
             removed += len(data)
             mark = max(mark, highest_mark(data, 0, following, expected))
         if mark >= expected or (position == 0 and offset == 0 and segment > 1):
-            raise JournalDamaged(name, offset, f"record {expected} is damaged or missing though it was synced once")
+            raise JournalDamaged(name, offset, f"record {expected} was synced but is now damaged or missing")
         self.torn = TornTail(name, offset, removed)
-        # Highest first: what remains after another crash is torn in the same place.
+        # Remove the newest segment first, so that after another crash the journal is still torn at the same place.
         for following in reversed(later):
             self._disk.remove(segment_name(following))
         if offset == 0:
@@ -274,4 +280,6 @@ class Recovery:
             missing = replay.finish()
             if missing is not None:
                 name = segment_name(self._numbers[0])
-                raise JournalDamaged(name, 0, f"group {group}: entry {missing} is missing, earlier segments are lost")
+                raise JournalDamaged(
+                    name, 0, f"group {group}: entry {missing} is missing because earlier segments were lost"
+                )

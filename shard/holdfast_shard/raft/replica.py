@@ -39,13 +39,16 @@ if TYPE_CHECKING:
 REPLACES: Final = ("_SyncObj__applyLogEntries", "_SyncObj__doApplyCommand", "_SyncObj__raftLastApplied")
 
 _ANSWERED_WITH_OWN_TERM: Final = (Append, SnapshotChunk, RequestVote, AskPreVote, TimeoutNow)
-"""Their senders may be stuck in the past, and learn of the present only by being told."""
+"""The message types that get a TermNotice if their term is stale, because the sender cannot learn the term
+otherwise."""
 _TERM_TAKEN_BY_THE_LIBRARY: Final = (Append, SnapshotChunk, RequestVote)
 _TERM_NOT_TAKEN: Final = (AskPreVote, PreVote)
-"""A pre-vote changes nobody's term."""
+"""The message types that never change the receiver's term."""
 
 
 class Applier:
+    """Applies committed entries to the state machine, in steps that are limited by size and time."""
+
     def __init__(
         self, replica: Replica, machine: StateMachine, config: ReplicaConfig, stopwatch: Callable[[], float] | None
     ) -> None:
@@ -58,11 +61,11 @@ class Applier:
         self.recent_runs = recent_durations()
 
     def is_spent(self, bytes_left: int, ends: float) -> bool:
-        """Whether the loop must get its turn before more is applied."""
+        """Return whether the step's budget is used up, so that applying must yield to the event loop."""
         return bytes_left <= 0 or (self._stopwatch is not None and self._stopwatch() >= ends)
 
     def run(self, out: list[tuple[int, Applied]]) -> bool:
-        """Apply what is due, within the budget; returns whether some is left."""
+        """Apply committed, durable entries within the budget and add them to `out`. Return whether more remain."""
         replica = self._replica
         engine = replica.engine
         index = engine.applied_index
@@ -89,6 +92,8 @@ class Applier:
 
 
 class Replica(Member):
+    """This node's member of one Raft group."""
+
     def __init__(
         self,
         group: int,
@@ -109,9 +114,9 @@ class Replica(Member):
         self._config = config
         self._now = now
         self._leadership: tuple[int, float | None] | None = None
-        """(index of this term's first entry, uptime when the stopwatch started) while leading."""
+        """The index of this term's first entry and the host's uptime at the start of the term. None unless leading."""
         self.ready = False
-        """Leads, and has applied everything of earlier terms."""
+        """Whether this replica is the leader and has applied all entries from earlier terms."""
         self.compaction = Compaction(self, machine, journal, store, config, stopwatch)
         self.log = Log(group, journal, recovered, self.compaction.anchor())
         self.log.on_vote = self._wrote_vote
@@ -139,7 +144,7 @@ class Replica(Member):
             SnapshotProgress: self.snapshot_transfer.on_progress,
         }
 
-    # What the driver may ask, beside what it shares with its parts.
+    # State for the driver, in addition to that of `Member`.
 
     @property
     def role(self) -> Role:
@@ -147,11 +152,14 @@ class Replica(Member):
 
     @property
     def proposes(self) -> bool:
-        """Ready, and not handing leadership over: nothing is proposed meanwhile."""
+        """Whether this replica accepts proposals: it is ready and is not transferring leadership."""
         return self.ready and self.elections.handover is None
 
     def elapsed_ms(self, now: float) -> int:
-        """Whole milliseconds since it became leader, never more than real time; 0 when it does not lead."""
+        """Return the milliseconds since this replica became leader, or 0 if it is not the leader.
+
+        The result never exceeds the real elapsed time.
+        """
         if self._leadership is None or self._leadership[1] is None:
             return 0
         return int((self._host.uptime(now) - self._leadership[1]) * 1000)
@@ -181,14 +189,14 @@ class Replica(Member):
     # Proposing.
 
     def may_propose(self, payload: bytes) -> None:
-        """Raises NotLeader and EntryTooLarge."""
+        """Raise NotLeader or EntryTooLarge if `payload` cannot be proposed."""
         if len(payload) >= self._config.entry_bytes_max:
-            raise EntryTooLarge(f"{len(payload)} bytes, at most {self._config.entry_bytes_max - 1} are possible")
+            raise EntryTooLarge(f"payload must be at most {self._config.entry_bytes_max - 1} bytes, got {len(payload)}")
         if not self.engine.leading or self.elections.handover is not None:
             raise NotLeader(self.group, None if self.engine.leading else self.leader)
 
     def propose(self, payload: bytes, now: float) -> Proposal:
-        """Append in the present term, at once or never. To be called when `may_propose` has raised nothing."""
+        """Append `payload` to the log in the current term. The caller must check `may_propose` first."""
         self._now = now
         index, term = self.log.last_index + 1, self.term
         self.log.add(REGULAR + payload, index, term)
@@ -196,7 +204,10 @@ class Replica(Member):
         return Proposal(index, term)
 
     def transfer(self, target: int, now: float) -> None:
-        """Hand leadership to `target`; nothing is proposed meanwhile. Raises NotLeader, ValueError for a stranger."""
+        """Start a leadership transfer to `target`. Proposals are rejected until it ends.
+
+        Raises NotLeader, or ValueError if `target` is not another member of the group.
+        """
         if target not in self.peers:
             raise ValueError(f"node {target} is not another member of group {self.group}")
         if not self.engine.leading:
@@ -206,7 +217,7 @@ class Replica(Member):
         self.note_change()
         self._host.wake(self.group)
 
-    # What the host passes on.
+    # Input from the host.
 
     def receive(self, peer: int, message: GroupMessage, now: float) -> None:
         self._now = now
@@ -222,18 +233,18 @@ class Replica(Member):
             self._host.wake(self.group)
 
     def _changes_nothing(self, peer: int) -> bool:
-        """Whether an acknowledgement just counted leaves nothing to do: of most entries that is every second one."""
+        """Return whether the acknowledgement just processed leaves no work. That is true for about half of them."""
         return not self._count_due and self.elections.handover is None and self.replication.complete(peer)
 
     def is_of_the_past(self, message: GroupMessage) -> bool:
-        """Of a lower term; a pre-vote says nothing about its sender's term."""
+        """Return whether a message has a stale term. Pre-vote responses are exempt from this check."""
         return message.term < self.term and not isinstance(message, PreVote)
 
     def answer_lower_term(self, peer: int) -> None:
         self.send(peer, TermNotice(self.group, self.term))
 
     def on_beat(self, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
-        """A leader's heartbeat. Returns the durable match to answer with, None when there is nothing to answer."""
+        """Handle a leader's heartbeat. Return the durable match index for the response, or None to send no response."""
         self._now = now
         if term < self.term:
             self.answer_lower_term(peer)
@@ -267,14 +278,14 @@ class Replica(Member):
         self._host.wake(self.group)
 
     def synced(self, write: int, now: float) -> bool:
-        """Returns whether everything of this replica is durable."""
+        """Handle a journal sync up to `write`. Return whether all writes of this replica are now durable."""
         self._now = now
         if self.durability.synced(write):
             self._host.wake(self.group)
             if self.replication.progress:
                 self.replication.durable_grew(now)
             else:
-                self._count_due = True  # it may be alone
+                self._count_due = True  # a single-member group commits without acknowledgements
         if self._held and self.durability.term_is_durable():
             held, self._held = self._held, []
             for peer, connection, message in held:
@@ -291,14 +302,14 @@ class Replica(Member):
             self._host.wake(self.group)
 
     def step_down(self, now: float) -> None:
-        """The disk has stalled: a leader that cannot write must not hold up a group that could."""
+        """Resign because the disk has stalled. A leader that cannot write must not block the healthy members."""
         self._now = now
         if self.engine.leading:
             self.engine.resign()
             self.elections.resigned(now)
 
     def work(self, applied: list[tuple[int, Applied]], now: float) -> bool:
-        """Commit, apply and send what there is; returns whether something is left to apply."""
+        """Commit, apply and send pending entries. Return whether entries remain to be applied."""
         self._now = now
         if self._count_due and self.engine.leading:
             self._count_due = False
@@ -319,12 +330,12 @@ class Replica(Member):
                     self._host.wake_at(self.group, due)
         return left
 
-    # What log and core report.
+    # Callbacks from the log and the Raft core.
 
     def _wrote_vote(self) -> None:
         self.term = self.log.term
         self.note_change()
-        # Only who is awake is told when its writes are durable.
+        # The host notifies only woken replicas when their writes become durable.
         self._host.wake(self.group)
 
     def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None:
@@ -347,7 +358,7 @@ class Replica(Member):
             self.snapshot_transfer.stepped_down()
 
     def became_leader(self) -> None:
-        # The stopwatch starts with the next turn: certainly after the win.
+        # The lease stopwatch starts in the next turn, which is guaranteed to be after the election was won.
         self._leadership = (self.log.last_index, None)
         self.elections.deadline = self._now
         self.replication.became_leader()

@@ -1,13 +1,13 @@
-"""Replication: what a leader sends to whom and may count, and how a follower takes it.
+"""Log replication: the leader sends entries and counts acknowledgements, and the follower appends the entries.
 
-A leader has a window in bytes per follower; the commit index rides on what goes next, or on the heartbeat. A follower
-compares first, then lets the library append what is new.
+The leader limits the bytes in flight to each follower. It sends the commit index with the next append or heartbeat. A
+follower first compares the entries with its log, and passes only the new ones to PySyncObj.
 
-The fastest followers that make a majority get each entry at once. The others are *spare*: they get several entries in
-one message, and sync once for them (``docs/internals/adr/0010-spare-followers.md``).
+The fastest followers that form a majority with the leader receive each entry immediately. The others are *spare*: they
+receive several entries per message and sync once for all of them (``docs/internals/adr/0010-spare-followers.md``).
 
-Replaces the library's sending loop, its unconditional truncation, and its raising of the commit index over what was
-never matched.
+This module replaces PySyncObj's send loop. It also avoids two defects of the library: truncating the log without a
+conflict, and advancing the commit index over entries that were never matched.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ PROBE_BYTES: Final = 64 << 10
 
 class Sending(enum.Enum):
     PROBE = 0
-    """One append under way until the follower has shown where its log agrees."""
+    """The leader sends one append at a time until it finds the index at which the follower's log matches."""
     STREAM = 1
     SNAPSHOT = 2
 
 
 class Progress:
-    """What the leader knows of one follower.
+    """The leader's view of one follower's replication progress.
 
-    Invariants: counted <= match < next; match never falls within a term; next never falls to or below match;
-    `in_flight` holds (last index, bytes) of appends between match and next, `in_flight_bytes` their sum.
+    Invariants: counted <= match < next, and match never decreases within a term. `in_flight` contains (last index,
+    bytes) for each append between match and next, and `in_flight_bytes` is the sum of those bytes.
     """
 
     __slots__ = ("counted", "in_flight", "in_flight_bytes", "match", "next", "probing", "rests_until", "spare", "state")
@@ -55,19 +55,20 @@ class Progress:
     def __init__(self, following: int) -> None:
         self.match = 0
         self.counted = 0
-        """Up to where the commit rule counts this follower."""
+        """The index up to which this follower counts towards commitment: `match`, capped at the leader's durable
+        index."""
         self.next = following
         self.state = Sending.PROBE
         self.probing = False
         self.spare = False
-        """What it acknowledged last, a majority had before."""
+        """Whether a majority already had the entry that this follower acknowledged last."""
         self.rests_until = 0.0
-        """While it is spare, it is sent nothing before."""
+        """The earliest time at which entries are sent again while this follower is spare."""
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
 
     def restart(self, following: int) -> None:
-        """Look for the agreement again; everything under way counts as lost."""
+        """Return to probing at the index `following`, and treat all appends in flight as lost."""
         self.state = Sending.PROBE
         self.probing = False
         self.next = max(following, self.match + 1)
@@ -83,17 +84,19 @@ class Progress:
 
 
 class Replication:
+    """The leader's side of log replication."""
+
     def __init__(self, replica: Member, snapshot_transfer: SnapshotTransfer, config: ReplicaConfig) -> None:
         self._replica = replica
         self._snapshot_transfer = snapshot_transfer
         self._config = config
         self.progress: dict[int, Progress] = {}
-        """Per follower, while this replica leads."""
+        """The progress of each follower. Empty unless this replica is the leader."""
         self.diverged: set[int] = set()
-        """Followers that lack what they acknowledged in this term. They are sent nothing more."""
+        """The followers that have lost entries that they acknowledged in this term. They are sent no more entries."""
 
     def became_leader(self) -> None:
-        # The no-op is the last entry; what is below it is where agreement is looked for first.
+        # The new term's no-op is the last entry, so probing starts with the entry before it.
         self.progress = {peer: Progress(self._replica.log.last_index) for peer in self._replica.peers}
 
     def stepped_down(self) -> None:
@@ -105,26 +108,27 @@ class Replication:
         return progress.match if progress else 0
 
     def sent(self, peer: int) -> int:
-        """The last index that the follower should have by now; 0 while that is being found out."""
+        """Return the last index that was streamed to `peer`, or 0 while it is being probed or sent a snapshot."""
         progress = self.progress[peer]
         return progress.next - 1 if progress.state is Sending.STREAM else 0
 
     def connection_changed(self, peer: int) -> None:
-        """What was under way on the old connection may be lost."""
+        """Return to probing `peer`, because the appends in flight on the old connection may have been lost."""
         progress = self.progress.get(peer)
         if progress:
             progress.restart(progress.match + 1 if progress.match else progress.next)
             self.need_all()
 
     def need_all(self) -> None:
-        """No follower is spare until its next acknowledgement shows that it is."""
+        """Treat every follower as needed for the quorum until its next acknowledgement shows that it is spare."""
         for progress in self.progress.values():
             progress.spare = False
 
     # Sending.
 
     def pump(self, now: float) -> float:
-        """Send what is due. Returns when entries that were kept back from spare followers are; inf for none."""
+        """Send the pending entries. Return the time at which the entries delayed for spare followers are due, or
+        inf."""
         last = self._replica.log.last_index
         due = inf
         for peer, progress in self.progress.items():
@@ -141,7 +145,7 @@ class Replication:
         return due
 
     def window_open(self, progress: Progress) -> bool:
-        """Whether more may be under way to a follower: it and the network decide the pace, not the log's length."""
+        """Return whether flow control allows another append, so that a slow follower is not flooded with a long log."""
         return progress.in_flight_bytes < self._config.inflight_bytes
 
     def _may_send(self, peer: int) -> bool:
@@ -171,7 +175,10 @@ class Replication:
         self._snapshot_transfer.offer(peer)
 
     def _append(self, peer: int, following: int, size_max: int) -> tuple[int, int]:
-        """Send entries from `following` on, at least one if there is one; returns their number and bytes."""
+        """Send one append that starts at the index `following`. Return the number of entries and their size in bytes.
+
+        The first entry is always included, even if it exceeds `size_max`.
+        """
         replica = self._replica
         log = replica.log
         entries: list[tuple[Count, bytes]] = []
@@ -187,18 +194,19 @@ class Replication:
         replica.send(peer, Append(replica.group, replica.term, following - 1, previous_term, commit, entries))
         return len(entries), size
 
-    # Answers.
+    # Responses from followers.
 
     def on_ack(self, peer: int, message: Ack, now: float) -> None:
         self.acknowledged(peer, message.index, now)
 
     def complete(self, peer: int) -> bool:
-        """Whether the follower has been sent all that there is, and nothing is being found out about it."""
+        """Return whether there is nothing to send to `peer`: it is streaming and has been sent the whole log."""
         progress = self.progress.get(peer)
         return progress is None or (progress.state is Sending.STREAM and progress.next > self._replica.log.last_index)
 
     def acknowledged(self, peer: int, index: int, now: float) -> None:
-        """The follower holds the log of this term up to `index` on its disk (0: it is alive, and nothing more)."""
+        """Handle a follower's report that its log is durable up to `index`. An index of 0 only shows that it is
+        alive."""
         progress = self.progress.get(peer)
         if progress is None:
             return
@@ -217,7 +225,10 @@ class Replication:
         self.count(peer, progress, now)
 
     def _majority_has(self, index: int) -> bool:
-        """Spare followers do not count here, so those that are not spare always make a majority with the leader."""
+        """Return whether the leader and the followers that are not spare form a majority that has `index`.
+
+        Spare followers are excluded so that the remaining followers always form a majority with the leader.
+        """
         count = 1
         for progress in self.progress.values():
             if progress.match >= index and not progress.spare:
@@ -225,14 +236,14 @@ class Replication:
         return self._replica.is_majority(count)
 
     def _agreed(self, peer: int, progress: Progress) -> None:
-        """The follower's log is known to be this one up to `match`: stream what follows, if it is still in the log."""
+        """Start streaming to a follower whose log matches up to `match`, or send a snapshot if it is too far behind."""
         if progress.state is Sending.STREAM:
             return
         if progress.next <= self._replica.log.first_index:
             if progress.state is Sending.SNAPSHOT:
                 self._snapshot_transfer.nudge(peer, progress.match)
             elif self._may_send(peer):
-                # What it needs left the log while it was being asked.
+                # The entries that the follower needs were compacted during the probe.
                 self._send_snapshot(peer, progress)
             return
         self._snapshot_transfer.accepted(peer)
@@ -240,7 +251,7 @@ class Replication:
         progress.state = Sending.STREAM
 
     def count(self, peer: int, progress: Progress, now: float) -> None:
-        """Let the commit rule count a follower, as far as the leader's own disk reaches."""
+        """Report a follower's match index to the Raft core, capped at the leader's own durable index."""
         replica = self._replica
         progress.counted = replica.durability.countable(progress.match)
         replica.engine.acknowledged(peer, progress.counted, now)
@@ -249,12 +260,12 @@ class Replication:
             replica.count_soon()
 
     def _majority_index(self) -> int:
-        """What a majority holds; the commit rule is asked only when that has grown."""
+        """Return the highest index that a majority has. The Raft core is ticked only if it exceeds the commit index."""
         counted = sorted([progress.counted for progress in self.progress.values()])
         return counted[-(len(self._replica.members) // 2)]
 
     def durable_grew(self, now: float) -> None:
-        """Acknowledgements that were cut to the leader's disk count for more now."""
+        """Recount the acknowledgements that were capped at the leader's durable index, now that it has advanced."""
         for peer, progress in self.progress.items():
             if progress.match > progress.counted:
                 self.count(peer, progress, now)
@@ -270,7 +281,8 @@ class Replication:
             if message.previous_index != progress.next - 1:
                 return
             if message.previous_index <= progress.match:
-                # It acknowledged this in this very term: its directory was copied back, or its disk lied.
+                # The follower acknowledged this entry earlier in this term. Either its directory was restored from an
+                # older copy, or its disk lost synced data.
                 self.diverged.add(peer)
                 self._replica.note_change()
                 return
@@ -280,11 +292,13 @@ class Replication:
 
 
 class Follower:
+    """The follower's side of log replication."""
+
     def __init__(self, replica: Member, elections: Elections) -> None:
         self._replica = replica
         self._elections = elections
         self._acked = (0, 0)
-        """(term, index) last acknowledged."""
+        """The (term, index) of the last acknowledgement."""
 
     def on_append(self, peer: int, message: Append, now: float) -> None:
         replica = self._replica
@@ -305,8 +319,10 @@ class Follower:
         self._take(peer, message, previous, now)
 
     def _skip_committed(self, message: Append) -> tuple[int, int] | None:
-        """Where the log begins only after `previous_index`: everything committed is the leader's too (its log is
-        complete), so comparing may begin at the log's anchor."""
+        """Return the (index, term) of the log's anchor if `previous_index` was compacted here, otherwise None.
+
+        The leader's log contains every committed entry, so the comparison can safely start at the anchor.
+        """
         log = self._replica.log
         if message.previous_index >= log.first_index:
             return None
@@ -335,7 +351,10 @@ class Follower:
         self._replica.ack_due = True
 
     def matching(self, message: Append, after: int) -> int:
-        """How many entries after index `after` the log already holds with the same terms. They are never cut off."""
+        """Return how many of the message's entries after the index `after` are already in the log with the same term.
+
+        These entries are never truncated.
+        """
         log = self._replica.log
         count = 0
         for at in range(after - message.previous_index, len(message.entries)):
@@ -345,11 +364,12 @@ class Follower:
         return count
 
     def would_undo(self, match: int) -> bool:
-        """Whether replacing what follows `match` would cut off what is committed."""
+        """Return whether replacing the entries after `match` would truncate a committed entry."""
         return match < self._replica.log.commit_index
 
     def raise_commit(self, peer: int, term: int, commit: int, now: float) -> None:
-        """Never above what the leader of `term` has been matched up to: an unmatched tail may be lost."""
+        """Advance the commit index, but not beyond the match index in `term`: later entries may still be
+        overwritten."""
         commit = self.committable(term, commit)
         if commit > self._replica.log.commit_index:
             self._replica.engine.follow(peer, term, commit, now)
@@ -367,7 +387,10 @@ class Follower:
         self._replica.send(peer, Reject(self._replica.group, message.term, message.previous_index, max(hint, floor)))
 
     def on_beat(self, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
-        """The answer to a heartbeat: the durable match, or None when something was rejected or another is followed."""
+        """Handle a heartbeat and return the durable match index.
+
+        Return None if `peer` is not accepted as the leader, or if an append was lost and a Reject is sent instead.
+        """
         replica = self._replica
         if not self._elections.follow(peer, term, now):
             return None
@@ -375,21 +398,21 @@ class Follower:
         if commit > replica.log.commit_index:
             self.raise_commit(peer, term, commit, now)
         if sent > matched:
-            # On a stream in order this means that something sent before was lost.
+            # Messages arrive in order, so an earlier append must have been lost.
             hint = max(matched, min(replica.log.commit_index, replica.log.last_index)) + 1
             replica.send(peer, Reject(replica.group, term, sent, hint))
             return None
         return replica.durability.claim(term)
 
     def acknowledgement(self) -> Ack | None:
-        """What there is to tell the leader: more is durable, or it repeated what was already acknowledged."""
+        """Return an acknowledgement if more entries are durable or the leader has resent entries, otherwise None."""
         replica = self._replica
         term = replica.term
         claim = replica.durability.claim(term)
         if not self._replica.ack_due and (term, claim) == self._acked:
             return None
         if claim < replica.durability.matched(term) and (term, claim) == self._acked:
-            # The sync under way will bring more; heartbeats show meanwhile that this replica lives.
+            # Wait for the pending sync. Until then, heartbeat responses show the leader that this replica is alive.
             return None
         self._replica.ack_due = False
         self._acked = (term, claim)

@@ -1,6 +1,6 @@
-"""The journal's files: the form of their records, and which of them hold live entries.
+"""The record format of the journal's segment files, and the index of which segments contain live entries.
 
-docs/internals/journal-format.md describes the records for readers of files.
+docs/internals/journal-format.md specifies the format.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 HEADER: Final = struct.Struct("<IIQQI4sQQ")
-"""CRC, length of the whole record, number, highest number known to be synced, group, kind, index, term."""
+"""The record header: CRC, total record length, write number, highest synced write number, group, kind, index, term."""
 _AFTER_CRC: Final = struct.Struct("<IQQI4sQQ")
 HEADER_BYTES: Final = HEADER.size
 
@@ -30,13 +30,14 @@ MARK: Final = b"HFRM"
 
 _KINDS: Final = frozenset({SEGMENT, ENTRY, TRUNCATE, VOTE, START, RELEASE, CARRIED, MARK})
 _NUMBERS_MAX: Final = 1 << 24
-"""More records than that are not written between two syncs."""
+"""An upper bound on the number of records that are written between two syncs."""
 _WORK_FACTOR: Final = 16
-"""So many times its own length are read of what may be records."""
+"""The limit on checksum work when a damaged segment is searched for records, as a multiple of the segment's size."""
 UNTOLD: Final = 1 << 63
+"""The result of `highest_mark` when the search was abandoned. It is higher than any real write number."""
 
 KEPT: Final = b"\x01"
-"""Payload of a start whose log held the snapshot's last entry and goes on behind it."""
+"""The payload of a START record if the log contained the snapshot's last entry, so that later entries are kept."""
 REPLACED: Final = b"\x00"
 
 _VERSION: Final = 1
@@ -50,21 +51,21 @@ _NAME: Final = re.compile(r"journal-([0-9a-f]{16})\.log")
 
 @dataclass(frozen=True, slots=True)
 class GroupSummary:
-    """What a segment's first record says of a group: all that is needed when earlier segments are gone."""
+    """The state of one group as stored in a segment's first record. It allows recovery without the earlier segments."""
 
     group: int
     term: int
     voted_for: int | None
     released: int
-    """Entries up to here may be missing."""
+    """The index up to which entries may be missing, because a snapshot covers them."""
     last: int
-    """Last index of the log; 0 when it has none yet."""
+    """The last index of the log, or 0 if the log is empty."""
 
 
 def place(segment: int, offset: int) -> int:
-    """Start value of a record's CRC, so that a record counts only where it was written.
+    """Return the initial CRC value for a record at this position, so that a record is valid only where it was written.
 
-    Bytes inside a payload, which a client may choose, are thus never taken for a record.
+    As a result, payload bytes that a client has chosen are never mistaken for a record.
     """
     return (segment * 0x9E3779B1 & 0xFFFFFFFF) ^ offset
 
@@ -77,7 +78,7 @@ def encode_header(
 
 
 def is_whole(data: bytes, offset: int, segment: int) -> bool:
-    """Whether a record stands at `offset`, as it was written there."""
+    """Return whether a complete record with a valid CRC starts at `offset`."""
     if offset < 0 or offset + HEADER_BYTES > len(data):
         return False
     crc, length = struct.unpack_from("<II", data, offset)
@@ -87,10 +88,10 @@ def is_whole(data: bytes, offset: int, segment: int) -> bool:
 
 
 def highest_mark(data: bytes, offset: int, segment: int, lowest: int) -> int:
-    """The highest "synced" of all whole records at or after `offset`, wherever they stand; 0 without any.
+    """Return the highest "synced" field of any valid record at or after `offset`, or 0 if there is no such record.
 
-    `lowest` is the lowest number that such a record can have. When bytes that look like records are so many that
-    looking at them all would take for ever, the answer is that there may be one: `UNTOLD`.
+    `lowest` is the lowest write number that such a record can have. If so many byte sequences resemble records that
+    checking them all would take too long, return `UNTOLD`, which means that a synced record may exist.
     """
     highest = 0
     work = _WORK_FACTOR * len(data)
@@ -111,7 +112,7 @@ def highest_mark(data: bytes, offset: int, segment: int, lowest: int) -> int:
 
 
 def _may_be(data: bytes, start: int, lowest: int) -> bool:
-    """A look at the header alone: a client may fill megabytes with what resembles its magic."""
+    """Return whether the header is plausible. This skips the CRC, because a payload can contain many fake headers."""
     if start + HEADER_BYTES > len(data):
         return False
     _, length, number, synced, _, kind, _, _ = HEADER.unpack_from(data, start)
@@ -128,14 +129,14 @@ def encode_checkpoint(summaries: list[GroupSummary]) -> bytes:
 
 
 def decode_checkpoint(payload: bytes) -> list[GroupSummary]:
-    """Raises ValueError for another version or length."""
+    """Decode a segment header. Raise ValueError if its version or length is wrong."""
     if len(payload) < _CHECKPOINT.size:
-        raise ValueError("segment header too short")
+        raise ValueError("the segment header is too short")
     version, count = _CHECKPOINT.unpack_from(payload)
     if version != _VERSION:
-        raise ValueError(f"journal version {version} is not the {_VERSION} that this release reads")
+        raise ValueError(f"journal version {version} is not supported; this release reads version {_VERSION}")
     if len(payload) != _CHECKPOINT.size + count * _GROUP.size:
-        raise ValueError("segment header of wrong length")
+        raise ValueError("the segment header has the wrong length")
     return [
         GroupSummary(group, term, None if voted_for == _NOBODY else voted_for, released, last)
         for group, term, voted_for, released, last in _GROUP.iter_unpack(payload[_CHECKPOINT.size :])
@@ -143,7 +144,7 @@ def decode_checkpoint(payload: bytes) -> list[GroupSummary]:
 
 
 def encode_vote(voted_for: int | None) -> int:
-    """A vote as a record's index field."""
+    """Encode a vote for the index field of a record: the node number plus one, or 0 for no vote."""
     return 0 if voted_for is None else voted_for + 1
 
 
@@ -161,7 +162,7 @@ def segment_number(name: str) -> int | None:
 
 
 class Run:
-    """Consecutive live entries of one term whose records stand in one segment."""
+    """A range of consecutive live entries that have the same term and are stored in the same segment."""
 
     __slots__ = ("first", "last", "segment", "size_bytes", "term")
 
@@ -173,7 +174,11 @@ class Run:
         self.size_bytes = size_bytes
 
     def keep(self, first: int, last: int) -> None:
-        """Narrow to what lies within; bytes are shared out evenly, they only steer when to carry forward."""
+        """Shrink the run to the range from `first` to `last`.
+
+        The size is reduced proportionally. An estimate is enough, because it only decides when to carry entries
+        forward.
+        """
         count = self.last - self.first + 1
         self.first = max(self.first, first)
         self.last = min(self.last, last)
@@ -181,9 +186,9 @@ class Run:
 
 
 class GroupLog:
-    """What the journal remembers of one group.
+    """The journal's bookkeeping for one group: its term, its vote and the locations of its live entries.
 
-    Invariants: `runs` are contiguous, ascending, and cover exactly (released, last]; `released` never falls.
+    Invariants: `runs` are contiguous, ascending and cover exactly (released, last]. `released` never decreases.
     """
 
     __slots__ = ("_open", "last", "released", "runs", "term", "voted_for")
@@ -193,7 +198,7 @@ class GroupLog:
         self.voted_for: int | None = None
         self.released = 0
         self.last = 0
-        """0 until the first entry or start."""
+        """The last index of the log, or 0 before the first ENTRY or START record."""
         self.runs: list[Run] = []
         self._open: Run | None = None
         """The run that the next entry may extend."""
@@ -214,7 +219,7 @@ class GroupLog:
         return next((run.term for run in reversed(self.runs) if run.first <= index <= run.last), None)
 
     def truncate(self, from_index: int) -> None:
-        assert self.released < from_index, "released entries are committed"
+        assert self.released < from_index, "released entries are committed and must not be truncated"
         self._narrow(self.released + 1, from_index - 1)
         self.last = min(self.last, from_index - 1)
 
@@ -241,12 +246,12 @@ class GroupLog:
         self._open = None
 
     def stands_in(self, segment: int, index: int, term: int) -> bool:
-        """Whether the newest record of entry `index` in `segment` is the one that this log needs."""
+        """Return whether the live copy of the entry at `index` has this term and is stored in `segment`."""
         run = next((run for run in self.runs if run.first <= index <= run.last), None)
         return run is not None and run.segment == segment and run.term == term
 
     def carry(self, index: int, segment: int, size_bytes: int) -> None:
-        """Entry `index` has been written again, in `segment`."""
+        """Record that the entry at `index` has been copied to `segment`."""
         at = next(at for at, run in enumerate(self.runs) if run.first <= index <= run.last)
         old = self.runs[at]
         before = self.runs[at - 1] if at and old.first == index else None
@@ -268,7 +273,7 @@ class GroupLog:
         self.runs[at : at + 1] = pieces
 
     def put_in_front(self, records: Iterable[tuple[int, int, int, int]]) -> None:
-        """(index, term, segment, bytes) of entries that stand before the first run."""
+        """Insert entries, given as (index, term, segment, bytes), before the first run."""
         behind, last = self.runs, self.last
         self.runs, self._open = [], None
         for record in records:

@@ -1,7 +1,7 @@
-"""Snapshots of one group's state as files: complete and verified, or nothing.
+"""The snapshot files of a group. A snapshot is used only if it is complete and verified.
 
-A file is written under a temporary name, synced, and renamed when it is whole. docs/internals/journal-format.md has its
-form.
+Each file is written under a temporary name, synced, and then renamed. docs/internals/journal-format.md specifies the
+format.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from .disk import TEMPORARY_SUFFIX, AppendFile, Disk, DiskError, ReadFile
 
 MAGIC: Final = b"HFSNAP01"
 _HEADER: Final = struct.Struct("<8sIQQ")
-"""Magic with version, group, index, term; a CRC-32 of these follows."""
+"""The file header: magic bytes with the format version, group, index and term. A CRC-32 of the header follows it."""
 _CRC: Final = struct.Struct("<I")
 _CHUNK: Final = struct.Struct("<II")
-"""Length and CRC-32 of length and data; the length `_END` ends the chunks."""
+"""The chunk header: the length, and a CRC-32 of length and data. A length of `_END` follows the last chunk."""
 _END: Final = 0xFFFFFFFF
 _BEGIN_BYTES: Final = _HEADER.size + _CRC.size
 _END_BYTES: Final = _CHUNK.size + _CRC.size
@@ -27,14 +27,14 @@ _END_BYTES: Final = _CHUNK.size + _CRC.size
 CHUNK_BYTES_MAX: Final = 64 << 20
 _BUFFER_BYTES: Final = 256 << 10
 _SYNC_EVERY_BYTES: Final = 1 << 20
-"""Synced piece by piece, so that the last sync, and a journal on the same disk, never waits for a whole snapshot."""
+"""The number of bytes between syncs, so that neither the final sync nor the journal waits for a whole snapshot."""
 _READ_BYTES: Final = 1 << 20
 
 _NAME: Final = re.compile(r"snapshot-(\d+)-([0-9a-f]{16})\.snap")
 
 
 class SnapshotDamaged(Exception):
-    """A snapshot file is not what was written; it changed nothing."""
+    """A snapshot file is corrupt or incomplete. The replica's state was not changed."""
 
 
 def _name(group: int, index: int) -> str:
@@ -42,7 +42,8 @@ def _name(group: int, index: int) -> str:
 
 
 class Snapshot:
-    """A verified snapshot: the state after entry `index` of `term`. Stays readable when a newer one replaces it."""
+    """A verified snapshot of the state after the entry (index, term). It stays readable after a newer one replaces
+    it."""
 
     def __init__(self, disk: Disk, file: ReadFile, name: str, index: int, term: int, crc: int) -> None:
         self._disk = disk
@@ -51,32 +52,32 @@ class Snapshot:
         self.index = index
         self.term = term
         self.crc: Final = crc
-        """Over the whole file but its last four bytes, which hold it."""
+        """The CRC-32 of the whole file, except for the last four bytes, which store it."""
 
     @property
     def size(self) -> int:
-        """Bytes of the file."""
+        """The file size in bytes."""
         return self._file.size
 
     def read(self, offset: int, length: int) -> bytes:
-        """Bytes of the file as they are, for sending it on."""
+        """Read raw bytes of the file, to send them to a follower."""
         return self._file.read(offset, length)
 
     def chunks(self) -> Iterator[bytes]:
-        """The chunks as they were written. Raises SnapshotDamaged if the file has changed since."""
+        """Iterate over the state machine's chunks. Raise SnapshotDamaged if the file has been corrupted."""
         return _chunks(self._file, self._name)
 
     def renamed(self, name: str) -> Snapshot:
         return Snapshot(self._disk, self._file, name, self.index, self.term, self.crc)
 
     def discard(self) -> None:
-        """It cannot be used after all: remove it."""
+        """Delete the snapshot file, because the state machine could not load it."""
         self._disk.remove(self._name)
         self._disk.sync_directory()
 
 
 class _Reader:
-    """Reads a file from front to end in large pieces."""
+    """A buffered sequential reader for a file."""
 
     def __init__(self, file: ReadFile) -> None:
         self._file = file
@@ -101,45 +102,45 @@ def _chunks(file: ReadFile, name: str) -> Iterator[bytes]:
     while True:
         head = reader.take(_CHUNK.size)
         if len(head) < _CHUNK.size:
-            raise SnapshotDamaged(f"{name}: ends within a chunk")
+            raise SnapshotDamaged(f"{name}: the file ends in the middle of a chunk")
         length, crc = _CHUNK.unpack(head)
         if length == _END:
             break
         left -= _CHUNK.size + length
         if left < 0 or length > CHUNK_BYTES_MAX:
-            raise SnapshotDamaged(f"{name}: a chunk reaches beyond the end")
+            raise SnapshotDamaged(f"{name}: a chunk extends beyond the end of the file")
         data = reader.take(length)
         if len(data) != length or zlib.crc32(data, zlib.crc32(head[:4])) != crc:
-            raise SnapshotDamaged(f"{name}: a chunk of {length} bytes has changed")
+            raise SnapshotDamaged(f"{name}: a chunk of {length} bytes has a wrong checksum")
         yield data
     if left != 0:
-        raise SnapshotDamaged(f"{name}: bytes left over behind the last chunk")
+        raise SnapshotDamaged(f"{name}: unexpected data after the last chunk")
 
 
 def _verify(file: ReadFile, name: str) -> tuple[int, int, int, int]:
-    """Group, index, term and CRC of a snapshot that is whole. Raises SnapshotDamaged."""
+    """Verify a snapshot file and return its group, index, term and CRC. Raise SnapshotDamaged if it is invalid."""
     if file.size < _BEGIN_BYTES + _END_BYTES:
-        raise SnapshotDamaged(f"{name}: {file.size} bytes are too few for a snapshot")
+        raise SnapshotDamaged(f"{name}: the file is too short for a snapshot ({file.size} bytes)")
     begin = file.read(0, _BEGIN_BYTES)
     header = begin[: _HEADER.size]
     if begin[_HEADER.size :] != _CRC.pack(zlib.crc32(header)) or header[:6] != MAGIC[:6]:
-        raise SnapshotDamaged(f"{name}: not a snapshot, or its beginning has changed")
+        raise SnapshotDamaged(f"{name}: not a snapshot, or its header is corrupt")
     if header[:8] != MAGIC:
-        raise SnapshotDamaged(f"{name}: written by another release ({header[:8]!r}, this one reads {MAGIC!r})")
+        raise SnapshotDamaged(f"{name}: written by another release ({header[:8]!r}, this release reads {MAGIC!r})")
     _, group, index, term = _HEADER.unpack(header)
     crc = 0
     body_bytes = file.size - _CRC.size
     for offset in range(0, body_bytes, _READ_BYTES):
         crc = zlib.crc32(file.read(offset, min(_READ_BYTES, body_bytes - offset)), crc)
     if file.read(body_bytes, _CRC.size) != _CRC.pack(crc):
-        raise SnapshotDamaged(f"{name}: its checksum is wrong")
+        raise SnapshotDamaged(f"{name}: the file checksum is wrong")
     for _ in _chunks(file, name):
         pass
     return group, index, term, crc
 
 
 class _Draft:
-    """A file under a temporary name."""
+    """A snapshot file that is still being written under a temporary name."""
 
     def __init__(self, disk: Disk, name: str) -> None:
         self.disk = disk
@@ -175,7 +176,7 @@ class _Draft:
         self._buffered_bytes = 0
 
     def seal(self) -> None:
-        """Everything is on the disk, still under the temporary name."""
+        """Write and sync all remaining data, and close the file. It keeps its temporary name."""
         self._write_out()
         assert self._file is not None
         try:
@@ -191,7 +192,7 @@ class _Draft:
         self._file = None
 
     def abort(self) -> None:
-        """May be repeated, and called after `publish` without effect."""
+        """Delete the temporary file. This has no effect if the draft was already aborted or published."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -199,7 +200,7 @@ class _Draft:
 
 
 class SnapshotWriter:
-    """Writes one snapshot of this replica's own state. Raises DiskFull, DiskError, and is then aborted."""
+    """Writes a snapshot of this replica's own state. After DiskFull or DiskError, the snapshot is aborted."""
 
     def __init__(self, store: SnapshotStore, draft: _Draft, index: int, term: int) -> None:
         self._store = store
@@ -210,15 +211,15 @@ class SnapshotWriter:
         draft.write(header + _CRC.pack(zlib.crc32(header)))
 
     def write(self, chunk: bytes) -> None:
-        """At most 64 MiB. Raises ValueError beyond: a state machine cuts its rows smaller than that."""
+        """Append a chunk. Raise ValueError if it exceeds 64 MiB; a state machine must export smaller chunks."""
         if len(chunk) > CHUNK_BYTES_MAX:
-            raise ValueError(f"a chunk of a snapshot has at most {CHUNK_BYTES_MAX} bytes, this one {len(chunk)}")
+            raise ValueError(f"a snapshot chunk must be at most {CHUNK_BYTES_MAX} bytes, got {len(chunk)}")
         length = len(chunk).to_bytes(4, "little")
         self._draft.write(length + _CRC.pack(zlib.crc32(chunk, zlib.crc32(length))))
         self._draft.write(chunk)
 
     def finish(self) -> Snapshot:
-        """Make it count, and remove older ones."""
+        """Complete the file, make it durable under its final name, and delete older snapshots."""
         draft = self._draft
         draft.write(_CHUNK.pack(_END, zlib.crc32(_CRC.pack(_END))))
         crc = draft.crc
@@ -233,7 +234,7 @@ class SnapshotWriter:
 
 
 class SnapshotReceiver:
-    """Writes a snapshot that comes from a leader, as raw bytes from the beginning on."""
+    """Writes a snapshot that is received from the leader as sequential raw bytes."""
 
     def __init__(self, store: SnapshotStore, draft: _Draft, announced: tuple[int, int, int, int]) -> None:
         self._store = store
@@ -244,15 +245,17 @@ class SnapshotReceiver:
         self._draft.write(data)
 
     def finish(self) -> Snapshot:
-        """Raises SnapshotDamaged unless it is whole and the one that was announced; then nothing is left of it.
+        """Verify and publish the snapshot. If it is corrupt or not the announced one, delete it and raise
+        SnapshotDamaged.
 
-        Older ones stay until `SnapshotStore.remove_older`, in case its content is of no use: see `Snapshot.discard`.
+        Older snapshots are kept until `SnapshotStore.remove_older` is called, in case the state machine cannot load
+        this one (see `Snapshot.discard`).
         """
         self._draft.seal()
         try:
             arrived = self._store.verify(self._draft.temporary)
             if (arrived.index, arrived.term, arrived.size, arrived.crc) != self._announced:
-                raise SnapshotDamaged(f"{self._draft.name}: not the one that was announced")
+                raise SnapshotDamaged(f"{self._draft.name}: does not match the snapshot that was announced")
         except SnapshotDamaged:
             self._draft.abort()
             raise
@@ -264,7 +267,7 @@ class SnapshotReceiver:
 
 
 class SnapshotStore:
-    """The snapshots of one group in a directory that other groups may share."""
+    """The snapshots of one group. Several groups may share a directory."""
 
     def __init__(self, disk: Disk, group: int) -> None:
         self._disk = disk
@@ -274,33 +277,33 @@ class SnapshotStore:
                 disk.remove(name)
 
     def begin(self, index: int, term: int) -> SnapshotWriter:
-        """One writer at a time; it may be used in another thread."""
+        """Start a new snapshot. Only one writer may exist at a time, but it may be used from another thread."""
         return SnapshotWriter(self, _Draft(self._disk, _name(self.group, index)), index, term)
 
     def receive(self, index: int, term: int, size: int, crc: int) -> SnapshotReceiver:
-        """`size` and `crc` are those of the leader's Snapshot."""
+        """Start receiving a snapshot from the leader, which has announced its `size` and `crc`."""
         return SnapshotReceiver(self, _Draft(self._disk, _name(self.group, index)), (index, term, size, crc))
 
     def latest(self) -> Snapshot | None:
-        """The newest that verifies. Raises SnapshotDamaged when there are snapshots and none does."""
+        """Return the newest valid snapshot, or None. Raise SnapshotDamaged if snapshots exist but none is valid."""
         damage: SnapshotDamaged | None = None
         for index, name in sorted(self._files(), reverse=True):
             try:
                 snapshot = self.verify(name)
                 if snapshot.index != index:
-                    raise SnapshotDamaged(f"{name}: reaches to {snapshot.index}; it was renamed")
+                    raise SnapshotDamaged(f"{name}: ends at index {snapshot.index}, so the file was renamed")
             except SnapshotDamaged as error:
                 damage = damage or error
             else:
                 return snapshot
         if damage is not None:
             raise SnapshotDamaged(
-                f"{damage}; there is no other one: replace this node as one whose disk was lost"
+                f"{damage}; no other snapshot is valid: replace this node as if its disk had been lost"
             ) from damage
         return None
 
     def verify(self, name: str) -> Snapshot:
-        """Read a file from end to end. Raises SnapshotDamaged."""
+        """Read and verify a whole snapshot file. Raise SnapshotDamaged if it is invalid."""
         file = self._disk.open(name)
         group, index, term, crc = _verify(file, name)
         if group != self.group:

@@ -103,9 +103,9 @@ def test_members_of_many_groups_spread_over_the_nodes() -> None:
     ("addresses", "groups", "replicas", "words"),
     [
         (ADDRESSES, 2, 2, "1, 3 or 5"),
-        (ADDRESSES, 2, 5, "need as many nodes"),
-        (ADDRESSES, 0, 3, "groups is 1"),
-        ([ADDRESSES[0]] * 3, 2, 3, "address of its own"),
+        (ADDRESSES, 2, 5, "need at least 5 nodes"),
+        (ADDRESSES, 0, 3, "groups must be between 1"),
+        ([ADDRESSES[0]] * 3, 2, 3, "different address"),
     ],
 )
 def test_impossible_numbers_are_refused(addresses: list[str], groups: int, replicas: int, words: str) -> None:
@@ -159,22 +159,22 @@ def tenant(number: int, *keys: list[object]) -> list[object]:
         ("nodes", [[1, "nonsense", "a"]], "not HOST:PORT"),
         ("nodes", [[1, "127.0.0.1:0", "a"]], "1 to 65535"),
         ("nodes", [[1, "127.0.0.1:65536", "a"]], "1 to 65535"),
-        ("groups", [[0, [1]], [1, [1, 2, 4]]], "not all nodes"),
-        ("groups", [[0, [1]], [1, []]], "not all nodes"),
+        ("groups", [[0, [1]], [1, [1, 2, 4]]], "must be existing nodes"),
+        ("groups", [[0, [1]], [1, []]], "must be existing nodes"),
         ("groups", [[0, [1]], [1, [1, 1, 2]]], "member of group 1 appears twice"),
         ("groups", [[1, [1]], [2, [1]]], "the meta group"),
-        ("groups", [[0, [1]], [1, [1]]], r"slots belong to \[2\]"),
+        ("groups", [[0, [1]], [1, [1]]], r"lock groups, got groups \[2\]"),
         ("groups", [[0, [1]], [1, [1]], [1, [2]]], "group appears twice"),
-        ("groups", [[0, [1]], [1, [1]], [4097, [1]]], "to 4096"),
-        ("slots", "AAAA", "has 3 bytes, not 8192"),
-        ("slots", base64.b64encode(bytes(2 * SLOTS)).decode(), r"slots belong to \[0\]"),
-        ("tenants", [tenant(1, KEY)], "no operator"),
-        ("tenants", [tenant(0)], "no operator with a key"),
-        ("tenants", [tenant(0, KEY), tenant(-1)], "impossible number"),
+        ("groups", [[0, [1]], [1, [1]], [4097, [1]]], "between 0 and 4096"),
+        ("slots", "AAAA", "must have 8192 bytes, got 3"),
+        ("slots", base64.b64encode(bytes(2 * SLOTS)).decode(), r"lock groups, got groups \[0\]"),
+        ("tenants", [tenant(1, KEY)], "operator tenant is missing"),
+        ("tenants", [tenant(0)], "has no API key"),
+        ("tenants", [tenant(0, KEY), tenant(-1)], "invalid number"),
         ("tenants", [tenant(0, KEY), tenant(0)], "tenant appears twice"),
         ("tenants", [tenant(0, KEY), tenant(1, KEY)], "key appears twice"),
-        ("tenants", [tenant(0, [*KEY[:5], "AAAA", 0])], "impossible number or key"),
-        ("tenants", [tenant(0, [*KEY[:4], "AAAA", *KEY[5:]])], "impossible number or key"),
+        ("tenants", [tenant(0, [*KEY[:5], "AAAA", 0])], "invalid number or API key"),
+        ("tenants", [tenant(0, [*KEY[:4], "AAAA", *KEY[5:]])], "invalid number or API key"),
         ("replaced", {"9": "new"}, "replaced"),
     ],
 )
@@ -196,7 +196,7 @@ def test_every_formation_that_can_be_made_can_be_read(tmp_path: Path) -> None:
 def test_a_damaged_identity_says_so(tmp_path: Path) -> None:
     _, paths = formed(tmp_path)
     (paths[0] / IDENTITY_FILE).write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(FormationError, match="identity: it is no text"):
+    with pytest.raises(FormationError, match="identity: it is not valid UTF-8"):
         load_directory(RealDisk(paths[0]))
 
 
@@ -245,7 +245,7 @@ def test_a_formation_of_another_version_is_not_called_damaged(tmp_path: Path) ->
     _, paths = formed(tmp_path)
     for version in (2, 5):
         (paths[0] / FORMATION_FILE).write_text(json.dumps({"version": version, "replaced": []}))
-        with pytest.raises(FormationError, match=f"is of version {version}; this release reads 3 and 4"):
+        with pytest.raises(FormationError, match=f"has version {version}; this release reads versions 3 and 4"):
             load_directory(RealDisk(paths[0]))
 
 
@@ -347,7 +347,7 @@ def test_a_full_disk_says_so(doing: Callable[[Disk], None], tmp_path: Path, monk
 def test_a_replacement_needs_every_survivor_of_one_cluster(tmp_path: Path) -> None:
     _, paths = formed(tmp_path / "one")
     _, others = formed(tmp_path / "two")
-    with pytest.raises(FormationError, match="have to be nodes"):
+    with pytest.raises(FormationError, match="must be those of the surviving nodes"):
         replace_node(2, [paths[0]], tmp_path / "new")
     with pytest.raises(FormationError, match="different clusters"):
         replace_node(2, [paths[0], others[2]], tmp_path / "new")

@@ -34,12 +34,12 @@ def disk_of(*records: tuple[bytes, int]) -> SimDisk:
 def test_what_was_released_is_not_undone() -> None:
     entries = [(ENTRY, index) for index in (1, 2, 3)]
     assert Recovery(disk_of(*entries, (RELEASE, 2), (TRUNCATE, 3))).recovered()[1].released == 2
-    with pytest.raises(JournalDamaged, match=r"byte \d+: group 1: 2 was committed and is undone"):
+    with pytest.raises(JournalDamaged, match=r"byte \d+: group 1: committed entry 2 is truncated"):
         Recovery(disk_of(*entries, (RELEASE, 2), (TRUNCATE, 2)))
 
 
 def test_an_entry_that_leaves_a_gap_is_refused() -> None:
-    with pytest.raises(JournalDamaged, match="3 follows 1"):
+    with pytest.raises(JournalDamaged, match="entry 3 follows entry 1"):
         Recovery(disk_of((ENTRY, 1), (ENTRY, 3)))
 
 

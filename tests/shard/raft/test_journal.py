@@ -233,7 +233,7 @@ def test_a_changed_byte_is_refused_or_cut_but_never_read(position: float, mask: 
         _, recovered = Journal.open(disk, segment_bytes=1024)
         assert indices(recovered) == list(range(1, 31 if rests else 30))
     else:
-        with pytest.raises(JournalDamaged, match="do not copy an older directory back") as error:
+        with pytest.raises(JournalDamaged, match="do not restore an older copy") as error:
             Journal.open(disk, segment_bytes=1024)
         assert name == error.value.file or len(disk.read(name)) > at
         assert at - 2000 < error.value.offset <= at or error.value.file != name
@@ -245,7 +245,7 @@ def test_damage_names_file_and_place() -> None:
     name = segments(disk)[-1]
     at = disk.read(name).index(b"payload 3")
     disk.rot(name, at)
-    with pytest.raises(JournalDamaged, match=f"{name}, byte {at - files.HEADER_BYTES}: record 4 is damaged") as error:
+    with pytest.raises(JournalDamaged, match=f"{name}, byte {at - files.HEADER_BYTES}: record 4 was synced") as error:
         Journal.open(disk)
     assert (error.value.file, error.value.offset) == (name, at - files.HEADER_BYTES)
 
@@ -320,7 +320,7 @@ def test_what_is_missing_in_front_of_zeros_shows_in_the_next_segment() -> None:
     for offset, byte in enumerate(disk.read(first)[start:], start):
         if byte:
             disk.rot(first, offset, byte)
-    with pytest.raises(JournalDamaged, match="was synced once"):
+    with pytest.raises(JournalDamaged, match="was synced but is now damaged or missing"):
         Journal.open(disk)
 
 
@@ -349,7 +349,7 @@ def test_a_segment_of_another_release_is_refused_as_such() -> None:
     disk = SimDisk()
     with mock.patch.object(files, "_VERSION", 2):
         written(disk)
-    with pytest.raises(DiskError, match="journal version 2 is not the 1 that this release reads"):
+    with pytest.raises(DiskError, match="journal version 2 is not supported; this release reads version 1"):
         Journal.open(disk)
 
 

@@ -323,6 +323,6 @@ def test_what_leaves_the_log_while_a_follower_is_asked_is_sent_as_a_snapshot() -
 
 def test_an_older_snapshot_than_the_one_that_entries_were_let_go_for_refuses_to_start() -> None:
     journal, _ = Journal.open(SimDisk())
-    with pytest.raises(LogDamaged, match="dropped for a snapshot"):
+    with pytest.raises(LogDamaged, match="up to 50 were compacted"):
         Log(1, journal, RecoveredGroup(term=1, released=50), (10, 1))
     assert Log(1, journal, RecoveredGroup(term=1, released=50), (50, 1)).first_index == 50

@@ -84,7 +84,7 @@ def test_a_chunk_that_no_reader_would_take_is_not_written(monkeypatch: pytest.Mo
     monkeypatch.setattr("holdfast_shard.raft.snapshots.CHUNK_BYTES_MAX", 3)
     writer = SnapshotStore(SimDisk(), 1).begin(7, 3)
     writer.write(b"abc")
-    with pytest.raises(ValueError, match="at most 3 bytes, this one 4"):
+    with pytest.raises(ValueError, match="at most 3 bytes, got 4"):
         writer.write(b"abcd")
 
 
@@ -112,7 +112,7 @@ def test_any_changed_byte_is_seen_and_with_no_other_snapshot_refused(position: f
     disk = SimDisk()
     size = taken(disk, chunks=(bytes(60), bytes(20))).size
     disk.rot(disk.names()[0], int(position * size), mask)
-    with pytest.raises(SnapshotDamaged, match="there is no other one: replace this node"):
+    with pytest.raises(SnapshotDamaged, match="no other snapshot is valid: replace this node"):
         SnapshotStore(disk, 1).latest()
 
 
@@ -155,7 +155,7 @@ def test_a_file_that_changes_while_it_is_read_is_noticed() -> None:
     disk = SimDisk()
     snapshot = taken(disk, chunks=(bytes(60), bytes(60)))
     disk.rot(disk.names()[0], 60)
-    with pytest.raises(SnapshotDamaged, match="has changed"):
+    with pytest.raises(SnapshotDamaged, match="has a wrong checksum"):
         list(snapshot.chunks())
 
 

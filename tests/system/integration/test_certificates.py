@@ -121,7 +121,7 @@ def test_a_certificate_for_another_name_is_refused_whatever_else_its_owner_knows
     context = dialling(secured.directory / "tls", name, secured.authority)
     told = refusal(first_answer(secured, 1, context, hello(secured, role, node)))
     assert "a certificate for" in told.message
-    assert f"is not that of a {role}" in told.message
+    assert f"is not valid for a {role}" in told.message
 
 
 def test_a_node_that_is_no_member_is_refused(secured: LocalCluster, tmp_path: Path) -> None:
