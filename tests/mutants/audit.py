@@ -46,7 +46,7 @@ MUTANTS = tuple(
         _BUGS[row.name],
         row.name,
         row.disable,
-        (Selection((f"tests/shard/raft/test_regressions.py::test_promise[{row.name}]",)),),
+        (Selection((f"tests/shard/raft/test_regressions.py::test_defect_scenario_passes_with_fix[{row.name}]",)),),
     )
     for row in ROWS
     if row.disable is not None

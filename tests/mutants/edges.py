@@ -28,7 +28,7 @@ _FRONT = Selection(("tests/router/sdk/test_handshake.py",))
 _LINKS = Selection(("tests/servers/test_links.py",))
 _DIRECTORY = Selection(("tests/router/meta/test_directory.py",))
 _NODES = Selection(
-    ("tests/shard/node/test_processes.py::test_bad_callers_are_refused_with_the_reason_and_do_no_harm",), children=True
+    ("tests/shard/node/test_processes.py::test_invalid_handshakes_are_rejected_and_node_keeps_serving",), children=True
 )
 
 

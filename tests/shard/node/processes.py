@@ -1,4 +1,4 @@
-"""Node processes and a caller that speaks their frames, for tests that want nothing in between."""
+"""Helpers that start node processes and talk to them directly, without a router."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Refused(Exception):
 
 
 class Caller:
-    """One connection to a node, as a router would open it."""
+    """A connection to a node that behaves like a router's."""
 
     opened: ClassVar[list[Caller]] = []
 
@@ -104,11 +104,11 @@ class Caller:
             caller.connection.abort()
             await caller.closed.wait()
         cls.opened.clear()
-        # Transports close in the turn after.
+        # Transports close in the next event loop iteration.
         await asyncio.sleep(0)
 
     async def hello(self, formation: dict[str, Any], **fields: Any) -> tuple[int, bytes]:
-        """Kind and body of the first message that comes back."""
+        """Send a HELLO and return the kind and body of the first response."""
         known = {"key": formation["secret"], "cluster": formation["cluster"], "levels": KNOWN}
         values = {"role": Role.ROUTER, **known, **fields}
         self.connection.send(Msg.HELLO, 0, 0, encode(Hello(values.pop("version", PROTOCOL_VERSION), **values)))
@@ -116,7 +116,7 @@ class Caller:
         return kind, body
 
     async def refused(self, formation: dict[str, Any], **fields: Any) -> int:
-        """The code that such a HELLO is refused with."""
+        """Send a HELLO that must be rejected, and return the error code."""
         kind, body = await self.hello(formation, **fields)
         assert kind == Msg.REFUSED
         return decode_refusal(body).code
@@ -126,7 +126,7 @@ class Caller:
             return await self.messages.get()
 
     async def ask(self, kind: int, group: int, body: bytes) -> Any:
-        """The answer to one request: ``list[Answers]``, or the map of a status. Raises :class:`Refused`."""
+        """Send a request and return its ``list[Answers]`` or status map. Raise :class:`Refused` if it is rejected."""
         self._request += 1
         self.connection.send(kind, group, self._request, body)
         while True:
@@ -139,7 +139,7 @@ class Caller:
 
 
 async def until_leads(formation: dict[str, Any], addresses: list[str], group: int = 1) -> Caller:
-    """A caller of the node that leads ``group`` and serves."""
+    """Wait until ``group`` has a ready leader, and return a connection to that node."""
     async with asyncio.timeout(20):
         while True:
             for address in addresses:

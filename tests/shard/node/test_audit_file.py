@@ -1,4 +1,4 @@
-"""``audit.jsonl`` has every record that was applied, each once, whatever was cut off its end."""
+"""Tests that ``audit.jsonl`` contains each applied audit record exactly once, even after a crash truncates it."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def lines(directory: Path) -> list[dict[str, Any]]:
 
 
 def followed(directory: Path, audit: Audit) -> list[int]:
-    """As a node does that starts, applies this, and stops."""
+    """Simulate a node that starts, writes ``audit`` to the file and stops. Return the file's sequence numbers."""
     file = AuditFile(RealDisk(directory))
     file.follow(audit)
     file.follow(audit)
     return [line["seq"] for line in lines(directory)]
 
 
-def test_each_record_is_there_once_over_restarts(tmp_path: Path) -> None:
+def test_each_record_is_written_once_across_restarts(tmp_path: Path) -> None:
     assert followed(tmp_path, audit_of(3)) == [1, 2, 3]
     assert followed(tmp_path, audit_of(3)) == [1, 2, 3]
     assert followed(tmp_path, audit_of(5)) == [1, 2, 3, 4, 5]
@@ -46,7 +46,7 @@ def test_each_record_is_there_once_over_restarts(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
-def test_a_renamed_file_is_followed_by_a_new_one(tmp_path: Path) -> None:
+def test_new_file_is_started_after_rename(tmp_path: Path) -> None:
     file = AuditFile(RealDisk(tmp_path))
     file.follow(audit_of(2))
     (tmp_path / AUDIT_FILE).rename(tmp_path / f"{AUDIT_FILE}.1")
@@ -54,36 +54,36 @@ def test_a_renamed_file_is_followed_by_a_new_one(tmp_path: Path) -> None:
     assert [line["seq"] for line in lines(tmp_path)] == [3]
     (tmp_path / AUDIT_FILE).rename(tmp_path / f"{AUDIT_FILE}-20260801")
     (tmp_path / f"{AUDIT_FILE}.2.gz").write_bytes(b"\x1f\x8b\n")
-    assert followed(tmp_path, audit_of(5)) == [4, 5], "also if the node was started meanwhile"
+    assert followed(tmp_path, audit_of(5)) == [4, 5], "rotation must also work across a restart"
 
 
-def test_nothing_to_write_makes_no_file(tmp_path: Path) -> None:
+def test_empty_audit_log_creates_no_file(tmp_path: Path) -> None:
     AuditFile(RealDisk(tmp_path)).follow(Audit(NEWEST))
     assert not (tmp_path / AUDIT_FILE).exists()
 
 
 @pytest.mark.parametrize("cut", [1, 20, 200, 10_000])
-def test_what_a_crash_cut_off_is_written_again(tmp_path: Path, cut: int) -> None:
+def test_records_lost_in_crash_are_written_again(tmp_path: Path, cut: int) -> None:
     followed(tmp_path, audit_of(5))
     path = tmp_path / AUDIT_FILE
     path.write_bytes(path.read_bytes()[: -min(cut, path.stat().st_size)])
     assert followed(tmp_path, audit_of(6)) == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_tail_that_is_no_line_is_cut(tmp_path: Path) -> None:
+def test_invalid_trailing_data_is_truncated(tmp_path: Path) -> None:
     followed(tmp_path, audit_of(2))
     with (tmp_path / AUDIT_FILE).open("ab") as file:
         file.write(b"\0" * 100 + b"\n" + b'{"seq": "x"}\n' + b"\xff")
     assert followed(tmp_path, audit_of(3)) == [1, 2, 3]
 
 
-def test_a_long_file_is_read_from_its_end_alone(tmp_path: Path) -> None:
+def test_file_longer_than_tail_window_is_continued(tmp_path: Path) -> None:
     count = 2 * TAIL_BYTES // 1_000
     assert followed(tmp_path, audit_of(count, "t" * 1_000)) == list(range(1, count + 1))
     assert followed(tmp_path, audit_of(count + 1, "t" * 1_000)) == list(range(1, count + 2))
 
 
-def test_what_the_state_has_forgotten_is_said_to_be_missing(tmp_path: Path) -> None:
+def test_records_dropped_from_state_are_reported_missing(tmp_path: Path) -> None:
     followed(tmp_path, audit_of(2))
     seqs = followed(tmp_path, audit_of(AUDIT_TAIL_MAX + 10))
     assert seqs[:4] == [1, 2, 10, 11]
@@ -91,8 +91,8 @@ def test_what_the_state_has_forgotten_is_said_to_be_missing(tmp_path: Path) -> N
     assert seqs[-1] == AUDIT_TAIL_MAX + 10
 
 
-def test_what_is_missing_in_between_is_said(tmp_path: Path) -> None:
-    """One tenant did so much that its own first records are gone, those of others are there."""
+def test_gaps_between_records_are_reported_missing(tmp_path: Path) -> None:
+    """One tenant has so many records that its oldest were dropped, while another tenant's older record remains."""
     audit = Audit(NEWEST)
     for at in range(AUDIT_TAIL_MAX + 4):
         tenant = 2 if at == 1 else 1

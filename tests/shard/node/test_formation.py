@@ -1,4 +1,4 @@
-"""Forming a cluster, refusing what is not ours, replacing a lost disk."""
+"""Tests for forming a cluster, rejecting foreign or damaged data directories, and replacing a lost disk."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def formed(tmp_path: Path, groups: int = 2) -> tuple[Formation, list[Path]]:
     return formation, paths
 
 
-def test_every_directory_knows_the_cluster_and_its_own_node(tmp_path: Path) -> None:
+def test_each_directory_stores_formation_and_node_identity(tmp_path: Path) -> None:
     formation, paths = formed(tmp_path)
     for number, path in enumerate(paths, start=1):
         loaded, record = load_directory(RealDisk(path))
@@ -58,7 +58,7 @@ def test_every_directory_knows_the_cluster_and_its_own_node(tmp_path: Path) -> N
         assert (path / FORMATION_FILE).stat().st_mode & 0o077 == 0
 
 
-def test_the_first_keys_are_kept_as_salted_hashes_alone() -> None:
+def test_initial_api_keys_are_stored_only_as_salted_hashes() -> None:
     formation, api_key, operator_key = new_formation(ADDRESSES, 2, 3, 1_234)
     operator, tenant = formation.tenants
     assert (operator.number, operator.id, tenant.number, tenant.id) == (0, "operator", 1, "default")
@@ -72,7 +72,7 @@ def test_the_first_keys_are_kept_as_salted_hashes_alone() -> None:
     assert tenant.keys[0].salt != operator.keys[0].salt
 
 
-def test_every_slot_has_a_group_and_groups_share_alike() -> None:
+def test_new_formation_gives_groups_similar_slot_counts() -> None:
     formation, *_ = new_formation(ADDRESSES, 4, 3, 0)
     table = unpack_slots(formation.slots)
     for group in range(1, 5):
@@ -80,20 +80,20 @@ def test_every_slot_has_a_group_and_groups_share_alike() -> None:
 
 
 @pytest.mark.parametrize("groups", [1, 2, 3, 5, 16, 60])
-def test_slots_are_spread_evenly_over_the_groups(groups: int) -> None:
+def test_slot_counts_of_groups_differ_by_at_most_one(groups: int) -> None:
     owned = Counter(place_slots(range(1, groups + 1)))
     assert len(owned) == groups
     assert max(owned.values()) - min(owned.values()) <= 1
 
 
 @pytest.mark.parametrize("groups", [4, 16])
-def test_adding_a_group_moves_little_beside_its_share(groups: int) -> None:
+def test_adding_group_moves_few_more_slots_than_its_share(groups: int) -> None:
     before, after = place_slots(range(1, groups + 1)), place_slots(range(1, groups + 2))
     moved = sum(old != new for old, new in zip(before, after, strict=True))
     assert moved < 1.25 * SLOTS / (groups + 1)
 
 
-def test_members_of_many_groups_spread_over_the_nodes() -> None:
+def test_replicas_are_spread_evenly_over_nodes() -> None:
     formation, *_ = new_formation([f"127.0.0.1:{port}" for port in range(7001, 7006)], 5, 3, 0)
     for node in range(1, 6):
         assert sum(1 for group in formation.members_of(node) if group) == 3
@@ -108,18 +108,18 @@ def test_members_of_many_groups_spread_over_the_nodes() -> None:
         ([ADDRESSES[0]] * 3, 2, 3, "different address"),
     ],
 )
-def test_impossible_numbers_are_refused(addresses: list[str], groups: int, replicas: int, words: str) -> None:
+def test_invalid_cluster_parameters_are_rejected(addresses: list[str], groups: int, replicas: int, words: str) -> None:
     with pytest.raises(FormationError, match=words):
         new_formation(addresses, groups, replicas, 0)
 
 
-def test_a_directory_is_made_once(tmp_path: Path) -> None:
+def test_existing_data_directory_is_not_overwritten(tmp_path: Path) -> None:
     formation, paths = formed(tmp_path)
     with pytest.raises(FormationError, match="not empty"):
         write_directory(formation, 1, paths[0])
 
 
-def test_a_directory_of_another_cluster_is_refused(tmp_path: Path) -> None:
+def test_directory_from_another_cluster_is_rejected(tmp_path: Path) -> None:
     _, paths = formed(tmp_path / "one")
     _, others = formed(tmp_path / "two")
     (paths[0] / IDENTITY_FILE).write_bytes((others[0] / IDENTITY_FILE).read_bytes())
@@ -128,7 +128,7 @@ def test_a_directory_of_another_cluster_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b'{"version": 3}', b"\xff\xfe"])
-def test_a_damaged_formation_says_so(tmp_path: Path, damage: bytes) -> None:
+def test_damaged_formation_file_raises_formation_error(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / FORMATION_FILE).write_bytes(damage)
     with pytest.raises(FormationError, match="not a formation file"):
         read_formation(tmp_path / FORMATION_FILE)
@@ -178,7 +178,7 @@ def tenant(number: int, *keys: list[object]) -> list[object]:
         ("replaced", {"9": "new"}, "replaced"),
     ],
 )
-def test_a_formation_whose_parts_do_not_fit_is_refused(tmp_path: Path, field: str, value: object, words: str) -> None:
+def test_inconsistent_formation_is_rejected(tmp_path: Path, field: str, value: object, words: str) -> None:
     formation, *_ = new_formation(ADDRESSES, 2, 3, 0)
     (tmp_path / FORMATION_FILE).write_bytes(msgspec.json.encode({**records(formation), field: value}))
     with pytest.raises(FormationError, match=words) as caught:
@@ -186,21 +186,21 @@ def test_a_formation_whose_parts_do_not_fit_is_refused(tmp_path: Path, field: st
     assert "restore it from another node's copy" in str(caught.value)
 
 
-def test_every_formation_that_can_be_made_can_be_read(tmp_path: Path) -> None:
+def test_formation_round_trips_through_file(tmp_path: Path) -> None:
     for nodes, groups, replicas in ((1, 1, 1), (2, 3, 1), (5, 64, 5)):
         formation, *_ = new_formation([f"[::1]:{port}" for port in range(7001, 7001 + nodes)], groups, replicas, 0)
         write_formation(formation, tmp_path / FORMATION_FILE)
         assert read_formation(tmp_path / FORMATION_FILE) == formation
 
 
-def test_a_damaged_identity_says_so(tmp_path: Path) -> None:
+def test_damaged_identity_file_raises_formation_error(tmp_path: Path) -> None:
     _, paths = formed(tmp_path)
     (paths[0] / IDENTITY_FILE).write_bytes(b"\xff\xfe\x00")
     with pytest.raises(FormationError, match="identity: it is not valid UTF-8"):
         load_directory(RealDisk(paths[0]))
 
 
-def test_a_directory_that_lost_its_journal_is_refused(tmp_path: Path) -> None:
+def test_directory_with_lost_journal_is_rejected(tmp_path: Path) -> None:
     formation, paths = formed(tmp_path)
     require_journal(RealDisk(paths[0]), formation, 1, has_journal=False)
     note_journal(RealDisk(paths[0]))
@@ -210,7 +210,7 @@ def test_a_directory_that_lost_its_journal_is_refused(tmp_path: Path) -> None:
     assert (paths[0] / BEGUN_FILE).exists()
 
 
-def test_a_replaced_node_has_a_new_identity_everywhere_and_the_old_disk_is_refused(tmp_path: Path) -> None:
+def test_replacing_node_updates_its_identity_and_rejects_old_disk(tmp_path: Path) -> None:
     _, paths = formed(tmp_path)
     lost, survivors, new = paths[1], [paths[0], paths[2]], tmp_path / "new"
     identity = replace_node(2, survivors, new)
@@ -222,7 +222,7 @@ def test_a_replaced_node_has_a_new_identity_everywhere_and_the_old_disk_is_refus
         load_directory(RealDisk(lost))
 
 
-def test_a_replacement_that_lost_its_mark_is_refused(tmp_path: Path) -> None:
+def test_replacement_directory_without_fresh_marker_is_rejected(tmp_path: Path) -> None:
     _, paths = formed(tmp_path)
     new = tmp_path / "new"
     replace_node(2, [paths[0], paths[2]], new)
@@ -241,7 +241,7 @@ def test_a_replacement_that_lost_its_mark_is_refused(tmp_path: Path) -> None:
     require_journal(RealDisk(new), formation, 2, has_journal=True)
 
 
-def test_a_formation_of_another_version_is_not_called_damaged(tmp_path: Path) -> None:
+def test_unsupported_formation_version_is_reported_as_version_error(tmp_path: Path) -> None:
     _, paths = formed(tmp_path)
     for version in (2, 5):
         (paths[0] / FORMATION_FILE).write_text(json.dumps({"version": version, "replaced": []}))
@@ -249,8 +249,8 @@ def test_a_formation_of_another_version_is_not_called_damaged(tmp_path: Path) ->
             load_directory(RealDisk(paths[0]))
 
 
-def test_the_meta_group_begins_alike_before_and_after_a_replacement(tmp_path: Path) -> None:
-    """Found by the simulator: who had a snapshot and who began anew had different nodes' identities in their rows."""
+def test_replacing_node_leaves_meta_group_genesis_unchanged(tmp_path: Path) -> None:
+    """Otherwise a replica that starts from a snapshot and one that starts empty would store different identities."""
     formation, paths = formed(tmp_path)
     replace_node(2, [paths[0], paths[2]], tmp_path / "new")
     after, record = load_directory(RealDisk(tmp_path / "new"))
@@ -258,7 +258,7 @@ def test_the_meta_group_begins_alike_before_and_after_a_replacement(tmp_path: Pa
     assert record.identity != formation.node(2).identity
 
 
-def test_a_node_replaced_twice_and_another_are_all_remembered(tmp_path: Path) -> None:
+def test_formation_records_all_replaced_nodes(tmp_path: Path) -> None:
     _, paths = formed(tmp_path)
     replace_node(2, [paths[0], paths[2]], tmp_path / "second")
     replace_node(3, [paths[0], tmp_path / "second"], tmp_path / "third")
@@ -267,7 +267,7 @@ def test_a_node_replaced_twice_and_another_are_all_remembered(tmp_path: Path) ->
 
 
 class Directories:
-    """What of real directories is certain to survive a power loss: the names of each as of its last sync."""
+    """Records the file names in each directory at its last sync. Only these are certain to survive a power loss."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kept: dict[Path, set[str]] = {}
@@ -284,7 +284,7 @@ class Directories:
         monkeypatch.setattr(os, "fsync", remember)
 
 
-def test_what_is_written_survives_a_power_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_created_directories_and_markers_survive_power_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directories = Directories(monkeypatch)
     _, paths = formed(tmp_path / "a" / "b")
     new = tmp_path / "new"
@@ -299,16 +299,14 @@ def test_what_is_written_survives_a_power_loss(tmp_path: Path, monkeypatch: pyte
     assert FRESH_FILE not in directories.kept[new]
 
 
-def test_a_replaced_formation_is_synced_under_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replacing_node_syncs_surviving_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _, paths = formed(tmp_path)
     directories = Directories(monkeypatch)
     replace_node(2, [paths[0], paths[2]], tmp_path / "new")
     assert {paths[0], paths[2]} <= directories.kept.keys()
 
 
-def test_no_moment_of_a_replacement_leaves_a_directory_that_may_vote(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_fresh_marker_is_durable_before_identity_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _, paths = formed(tmp_path)
     directories = Directories(monkeypatch)
     new = tmp_path / "new"
@@ -322,7 +320,7 @@ def test_no_moment_of_a_replacement_leaves_a_directory_that_may_vote(
     assert (new / IDENTITY_FILE).exists()
 
 
-def test_a_write_that_comes_short_is_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_formation_is_written_completely_despite_short_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     formation, *_ = new_formation(ADDRESSES, 2, 3, 0)
     write = os.write
     monkeypatch.setattr(os, "write", lambda fd, data: write(fd, data[:100]))
@@ -331,7 +329,9 @@ def test_a_write_that_comes_short_is_finished(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("doing", [note_journal, note_caught_up])
-def test_a_full_disk_says_so(doing: Callable[[Disk], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_updating_marker_on_full_disk_raises_disk_full(
+    doing: Callable[[Disk], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     formation, *_ = new_formation(ADDRESSES, 2, 3, 0)
     write_directory(formation, 1, tmp_path, fresh=True)
 
@@ -344,7 +344,7 @@ def test_a_full_disk_says_so(doing: Callable[[Disk], None], tmp_path: Path, monk
         doing(RealDisk(tmp_path))
 
 
-def test_a_replacement_needs_every_survivor_of_one_cluster(tmp_path: Path) -> None:
+def test_replacing_node_requires_all_survivors_of_same_cluster(tmp_path: Path) -> None:
     _, paths = formed(tmp_path / "one")
     _, others = formed(tmp_path / "two")
     with pytest.raises(FormationError, match="must be those of the surviving nodes"):

@@ -1,4 +1,4 @@
-"""Frames as routers send them, and what is left of one when patience has ended for some of its sections."""
+"""Tests for decoding group requests from routers and for dropping the batches whose deadlines have passed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def numbered(count: int) -> list[bytes]:
     return [frame(tenant, section(tenant, 1, [Op(Kind.KEEPALIVE, 1)]))[1:] for tenant in range(1, count + 1)]
 
 
-def test_a_frame_is_written_as_it_came_while_somebody_waits_for_all_of_it() -> None:
+def test_request_is_unchanged_before_its_first_deadline() -> None:
     came = sent([20, 0, 10], numbered(3), now=5.0)
     assert came.awaited(5.0099) is came
     assert sections_of(came.body) == numbered(3)
@@ -40,7 +40,7 @@ def test_a_frame_is_written_as_it_came_while_somebody_waits_for_all_of_it() -> N
     assert everlasting.awaited(1e9) is everlasting
 
 
-def test_what_nobody_waits_for_is_left_out_and_named() -> None:
+def test_expired_batches_are_dropped_and_get_empty_results() -> None:
     first, second, third = numbered(3)
     came = sent([20, 0, 10], [first, second, third], now=5.0)
     less = came.awaited(5.01)
@@ -57,9 +57,7 @@ def test_what_nobody_waits_for_is_left_out_and_named() -> None:
 
 
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=8), st.lists(st.integers(0, 60), max_size=4))
-def test_whenever_it_is_looked_at_what_is_left_is_what_somebody_waits_for(
-    patience: list[int], looks: list[int]
-) -> None:
+def test_only_unexpired_batches_remain_at_any_time(patience: list[int], looks: list[int]) -> None:
     sections = numbered(len(patience))
     came = sent(patience, sections)
     for at_ms in sorted(looks):
@@ -85,12 +83,12 @@ def test_whenever_it_is_looked_at_what_is_left_is_what_somebody_waits_for(
         (encode([[], [msgspec.Raw(ONE)] * (BATCHES_PER_GROUP_REQUEST_MAX + 1)]), TooLarge),
     ],
 )
-def test_what_is_no_frame_is_refused(body: bytes, error: type[Exception]) -> None:
+def test_malformed_or_oversized_group_request_is_rejected(body: bytes, error: type[Exception]) -> None:
     with pytest.raises(error):
         read_group_request("r", 1, body, 0.0)
 
 
-def test_the_largest_frame_is_read() -> None:
+def test_request_with_maximum_batch_count_is_accepted() -> None:
     came = sent([60_000] * BATCHES_PER_GROUP_REQUEST_MAX, [ONE] * BATCHES_PER_GROUP_REQUEST_MAX)
     assert len(sections_of(came.awaited(59.0).body)) == BATCHES_PER_GROUP_REQUEST_MAX
     assert came.awaited(60.0).is_void

@@ -1,4 +1,4 @@
-"""A node whose groups are to go to a newer level."""
+"""Tests for raising the level of a node's groups during an upgrade."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast_shard.raft.disk import TEMPORARY_SUFFIX
 from tests.shard.node.processes import Caller, NodeProcess, free_addresses
 
 
-async def test_a_disk_that_takes_nothing_refuses_an_upgrade_and_says_why(tmp_path: Path) -> None:
+async def test_upgrade_is_rejected_with_reason_when_disk_write_fails(tmp_path: Path) -> None:
     formation, *_ = new_formation(free_addresses(1), 1, 1, 0)
     formation = msgspec.structs.replace(formation, version=VERSION_OF_LEVEL_1, first_level=1, requires=1)
     write_directory(formation, 1, tmp_path / "node")
@@ -44,7 +44,7 @@ async def test_a_disk_that_takes_nothing_refuses_an_upgrade_and_says_why(tmp_pat
         assert node.stop() == 0
 
 
-async def test_routers_hear_of_a_groups_new_level(tmp_path: Path) -> None:
+async def test_routers_are_notified_of_new_group_level(tmp_path: Path) -> None:
     formation, *_ = new_formation(free_addresses(1), 1, 1, 0)
     write_directory(msgspec.structs.replace(formation, first_level=NEWEST - 1), 1, tmp_path / "node")
     node = NodeProcess(tmp_path / "node")

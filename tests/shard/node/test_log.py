@@ -1,4 +1,4 @@
-"""What a node's log says of leaders and of its disk."""
+"""Tests for a node's log messages about leadership and slow disks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def from_info(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
 
-async def test_elections_and_groups_that_stay_without_a_leader(
+async def test_leader_changes_and_leaderless_groups_are_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(leadership, "LEADERLESS_S", 0.01)
@@ -32,7 +32,7 @@ async def test_elections_and_groups_that_stay_without_a_leader(
     log.changed(None, elected)
     log.changed(elected, alone)
     log.changed(alone, other)
-    assert caplog.messages == [ELECTED, NO_LONGER], "an election that ends soon is no more than that"
+    assert caplog.messages == [ELECTED, NO_LONGER], "a short election must not log a warning"
     log.changed(other, alone)
     while NONE not in caplog.messages:
         await asyncio.sleep(0.01)
@@ -41,7 +41,7 @@ async def test_elections_and_groups_that_stay_without_a_leader(
     log.close()
 
 
-async def test_a_group_that_never_had_a_leader(
+async def test_group_that_never_elects_leader_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(leadership, "LEADERLESS_S", 0.01)
@@ -50,7 +50,7 @@ async def test_a_group_that_never_had_a_leader(
         await asyncio.sleep(0.01)
 
 
-def test_a_slow_disk_is_told_once_in_a_while(
+def test_slow_sync_warnings_are_rate_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(disk, "SLOW_SYNC_S", -1.0)

@@ -1,4 +1,4 @@
-"""The metrics of nodes, read over HTTP from real ones as Prometheus does."""
+"""Tests that scrape the metrics of real node processes over HTTP, as Prometheus does."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ REGISTER = frame(1, section(0, 0, [Op(Kind.REGISTER)]))
 LOCAL = ("--metrics", "127.0.0.1:0")
 
 Page = dict[tuple[str, str], float]
-"""By name and group; of other labels the last one counts."""
+"""The sample values by (metric name, group). If samples differ only in other labels, the last one wins."""
 
 
 def formed(root: Path, nodes: int) -> tuple[list[str], dict[str, Any]]:
@@ -65,7 +65,7 @@ def total(pages: list[Page], name: str) -> float:
     return sum(page[f"holdfast_group_{name}", "1"] for page in pages)
 
 
-async def test_a_stopped_leader_shows_in_the_metrics_of_the_others(tmp_path: Path) -> None:
+async def test_metrics_of_remaining_nodes_show_leader_shutdown(tmp_path: Path) -> None:
     addresses, formation = formed(tmp_path, 3)
     with running(tmp_path, 3, *LOCAL) as nodes:
         leader = await until_leads(formation, addresses)
@@ -91,7 +91,7 @@ async def test_a_stopped_leader_shows_in_the_metrics_of_the_others(tmp_path: Pat
         assert total(pages, "leader_changes_total") > changes
 
 
-async def test_with_tls_callers_need_a_certificate_of_the_cluster(tmp_path: Path) -> None:
+async def test_metrics_over_tls_require_cluster_certificate(tmp_path: Path) -> None:
     _, formation = formed(tmp_path, 1)
     tls = tmp_path / "tls"
     make_certificates(tls, formation["cluster"], [1])

@@ -1,4 +1,4 @@
-"""Links from a node to its peers: whom it takes part with."""
+"""Tests for the connections that a node opens to its peers."""
 
 from __future__ import annotations
 
@@ -18,10 +18,8 @@ from holdfast_shard.node.peers import Peers
 
 
 @pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (KNOWN, True)])
-async def test_a_peer_takes_part_only_when_it_knows_the_level_of_the_cluster(
-    levels: tuple[int, int], welcome: bool
-) -> None:
-    """Also one that does not call but is called, as a directory of before the upgrade run by an older release."""
+async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[int, int], welcome: bool) -> None:
+    """This also applies to outgoing connections, such as to an older release that runs on pre-upgrade data."""
     formation = new_formation([f"127.0.0.1:{port}" for port in (1, 2, 3)], 1, 3, 0).formation
     came: asyncio.Queue[str] = asyncio.Queue()
 

@@ -1,4 +1,4 @@
-"""Real node processes: they keep what they acknowledged, and say why when they cannot serve."""
+"""Tests that real node processes keep acknowledged data and report why they cannot serve."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster.stop()
 
 
-async def test_an_acknowledged_grant_survives_leader_and_cluster_and_a_retry_gets_the_same_answer(
+async def test_grant_survives_leader_and_cluster_crash_and_retry_returns_same_result(
     cluster: Cluster,
 ) -> None:
     caller = await cluster.leader()
@@ -95,7 +95,7 @@ async def test_an_acknowledged_grant_survives_leader_and_cluster_and_a_retry_get
     assert busy.statuses == bytes([Status.BUSY])
 
 
-async def test_a_lost_disk_is_replaced_and_the_replacement_catches_up(cluster: Cluster) -> None:
+async def test_replacement_for_lost_disk_catches_up(cluster: Cluster) -> None:
     caller = await cluster.leader()
     client = (await operate(caller, REGISTER)).tokens[0]
     acquire = frame(1, section(client, 1, [Op(Kind.ACQUIRE, 1, "a", ttl=600_000)]))
@@ -126,7 +126,7 @@ async def test_a_lost_disk_is_replaced_and_the_replacement_catches_up(cluster: C
     assert (old.returncode, "was replaced" in old.stderr) == (3, True)
 
 
-async def test_bad_callers_are_refused_with_the_reason_and_do_no_harm(cluster: Cluster) -> None:
+async def test_invalid_handshakes_are_rejected_and_node_keeps_serving(cluster: Cluster) -> None:
     leader = await cluster.leader()
     node = cluster.addresses[0]
     wrong: list[tuple[dict[str, Any], Code]] = [
@@ -179,7 +179,7 @@ async def test_bad_callers_are_refused_with_the_reason_and_do_no_harm(cluster: C
     assert (await operate(leader, REGISTER)).statuses == bytes([Status.OK])
 
 
-async def test_a_router_or_peer_that_falls_silent_is_forgotten_and_one_that_answers_is_kept(cluster: Cluster) -> None:
+async def test_silent_router_or_peer_is_disconnected_and_responsive_one_is_kept(cluster: Cluster) -> None:
     answering = Caller()
     await answering.dial(cluster.addresses[0])
     await answering.hello(cluster.formation)
@@ -195,7 +195,7 @@ async def test_a_router_or_peer_that_falls_silent_is_forgotten_and_one_that_answ
                 while await reader.read(1 << 16):
                     pass
         except ConnectionError:
-            pass  # what it was told and did not take makes the end a reset
+            pass  # unread data turns the close into a connection reset
         writer.close()
         return asyncio.get_running_loop().time() - began
 
@@ -209,7 +209,7 @@ async def test_a_router_or_peer_that_falls_silent_is_forgotten_and_one_that_answ
     assert not answering.closed.is_set()
 
 
-async def test_bad_frames_are_refused_and_the_connection_is_kept(cluster: Cluster) -> None:
+async def test_invalid_group_request_is_rejected_without_closing_connection(cluster: Cluster) -> None:
     caller = await cluster.leader()
     for body, code in [
         (b"\xc1", Code.BAD_MESSAGE),
@@ -225,7 +225,7 @@ async def test_bad_frames_are_refused_and_the_connection_is_kept(cluster: Cluste
     assert (await operate(caller, REGISTER)).statuses == bytes([Status.OK])
 
 
-def test_a_node_says_why_it_cannot_start(cluster: Cluster, tmp_path: Path) -> None:
+def test_startup_failures_report_cause_and_exit_code(cluster: Cluster, tmp_path: Path) -> None:
     directory = cluster.root / "node-1"
     in_use = run("node", "--data", str(directory))
     assert (in_use.returncode, "in use" in in_use.stderr) == (3, True)
@@ -255,13 +255,13 @@ def test_a_node_says_why_it_cannot_start(cluster: Cluster, tmp_path: Path) -> No
         ("a..b:7001", "cannot listen on a..b:7001"),
     ],
 )
-def test_where_nobody_can_listen_is_a_wrong_argument(listen: str, words: str, tmp_path: Path) -> None:
+def test_invalid_listen_address_is_usage_error(listen: str, words: str, tmp_path: Path) -> None:
     run("form", "--nodes", free_addresses(1)[0], "--replicas", "1", "--out", str(tmp_path))
     wrong = run("node", "--data", str(tmp_path / "node-1"), "--listen", listen)
     assert (wrong.returncode, words in wrong.stderr, "Traceback" in wrong.stderr) == (2, True, False), wrong.stderr
 
 
-def test_a_damaged_directory_is_one_sentence_and_its_code(tmp_path: Path) -> None:
+def test_damaged_directory_exits_with_one_line_message(tmp_path: Path) -> None:
     run("form", "--nodes", free_addresses(1)[0], "--replicas", "1", "--out", str(tmp_path))
     directory = tmp_path / "node-1"
     for name, damage in (("formation.json", b'{"slots": ""}'), ("identity", b"\xff\xfe\x00")):
@@ -273,7 +273,7 @@ def test_a_damaged_directory_is_one_sentence_and_its_code(tmp_path: Path) -> Non
         (directory / name).write_bytes(before)
 
 
-def test_a_directory_that_cannot_be_written_ends_with_the_code_of_a_failed_disk(tmp_path: Path) -> None:
+def test_unwritable_directory_exits_with_disk_error_code(tmp_path: Path) -> None:
     formed = run("form", "--nodes", free_addresses(1)[0], "--replicas", "1", "--out", str(tmp_path))
     assert formed.returncode == 0
     (tmp_path / "node-1" / f"{BEGUN_FILE}.tmp").mkdir()
@@ -281,7 +281,7 @@ def test_a_directory_that_cannot_be_written_ends_with_the_code_of_a_failed_disk(
     assert (failed.returncode, "Traceback" in failed.stderr) == (4, False), failed.stderr
 
 
-def test_a_flipped_byte_of_what_was_acknowledged_refuses_to_start(cluster: Cluster) -> None:
+def test_node_with_corrupt_journal_refuses_to_start(cluster: Cluster) -> None:
     cluster.nodes.pop(1).stop()
     (journal,) = sorted((cluster.root / "node-1").glob("journal-*"))[:1]
     data = bytearray(journal.read_bytes())
@@ -291,7 +291,7 @@ def test_a_flipped_byte_of_what_was_acknowledged_refuses_to_start(cluster: Clust
     assert (damaged.returncode, "damaged" in damaged.stderr) == (3, True)
 
 
-async def test_a_resting_node_marks_its_journal_and_leads_on(cluster: Cluster) -> None:
+async def test_idle_node_writes_sync_record_and_keeps_leadership(cluster: Cluster) -> None:
     for group in (0, 1):
         caller = await until_leads(cluster.formation, cluster.addresses, group)
     before = await caller.ask(Msg.STATUS, 0, b"")
@@ -303,7 +303,7 @@ async def test_a_resting_node_marks_its_journal_and_leads_on(cluster: Cluster) -
     async with asyncio.timeout(10):
         while last_kinds() != {MARK}:
             await asyncio.sleep(0.05)
-    # Longer than a leader goes on that hears nothing of its own disk.
+    # Wait longer than the time after which a leader with an unsynced write steps down.
     await asyncio.sleep(1.2)
     await operate(caller, REGISTER)
     after = await caller.ask(Msg.STATUS, 0, b"")
@@ -313,7 +313,7 @@ async def test_a_resting_node_marks_its_journal_and_leads_on(cluster: Cluster) -
     assert last_kinds() == {MARK}
 
 
-async def test_a_node_that_moved_is_found_by_its_announcement(cluster: Cluster) -> None:
+async def test_node_announces_its_new_address_to_routers(cluster: Cluster) -> None:
     await cluster.leader()
     cluster.nodes.pop(3).stop()
     (address,) = free_addresses(1)
@@ -328,7 +328,7 @@ async def test_a_node_that_moved_is_found_by_its_announcement(cluster: Cluster) 
 
 
 async def until_meta(cluster: Cluster, node: int, address: str) -> MetaRecord:
-    """What node 1 tells routers, once it says that ``node`` is at ``address``."""
+    """Wait until node 1 reports ``address`` for ``node``, and return its meta record."""
     caller = Caller()
     async with asyncio.timeout(20):
         await caller.dial(cluster.nodes[1].address)
@@ -352,14 +352,14 @@ def restart(cluster: Cluster, number: int, *extra: str) -> None:
 
 @pytest.fixture
 def two(tmp_path: Path) -> Iterator[Cluster]:
-    """Node 1 has the meta group, node 2 has no replica of it."""
+    """A cluster of two nodes in which only node 1 has a replica of the meta group."""
     cluster = Cluster(tmp_path / "cluster", nodes=2, replicas=1)
     yield cluster
     cluster.stop()
 
 
-async def test_a_client_that_comes_back_to_an_earlier_router_is_told_each_thing_once(two: Cluster) -> None:
-    """The router that it used in between is gone."""
+async def test_client_returning_to_earlier_router_receives_each_event_once(two: Cluster) -> None:
+    """The router that the client used in between has disconnected."""
 
     async def acquire(caller: Caller, client: int, seq: int, name: str) -> int:
         op = Op(Kind.ACQUIRE, seq, name, ttl=60_000, wait=60_000)
@@ -385,7 +385,7 @@ async def test_a_client_that_comes_back_to_an_earlier_router_is_told_each_thing_
 
 
 @pytest.mark.parametrize("number", [1, 2])
-async def test_a_node_that_comes_back_to_its_place_takes_its_announcement_back(two: Cluster, number: int) -> None:
+async def test_node_returning_to_original_address_announces_it_again(two: Cluster, number: int) -> None:
     (elsewhere,) = free_addresses(1)
     restart(two, number, "--listen", elsewhere)
     moved = await until_meta(two, number, elsewhere)
@@ -395,10 +395,10 @@ async def test_a_node_that_comes_back_to_its_place_takes_its_announcement_back(t
     restart(two, number)
     assert (await until_meta(two, number, two.addresses[number - 1])).version == 3
     restart(two, number, "--listen", elsewhere)
-    assert (await until_meta(two, number, elsewhere)).version == 4, "what is known is announced at no cost"
+    assert (await until_meta(two, number, elsewhere)).version == 4, "repeating an address must not add a version"
 
 
-async def test_what_is_advertised_is_kept_as_given(two: Cluster) -> None:
+async def test_advertised_address_is_announced_without_resolving_it(two: Cluster) -> None:
     port = int(free_addresses(1)[0].rpartition(":")[2])
     restart(two, 1, "--plaintext", "--listen", f"0.0.0.0:{port}", "--advertise", f"node-1.example:{port}")
     assert two.nodes[1].address == f"0.0.0.0:{port}"
@@ -425,11 +425,11 @@ async def test_what_is_advertised_is_kept_as_given(two: Cluster) -> None:
         ["--advertise", "node-1.example"],
     ],
 )
-def test_an_address_that_nobody_can_connect_to_is_not_announced(arguments: list[str], tmp_path: Path) -> None:
+def test_unreachable_advertised_address_is_rejected(arguments: list[str], tmp_path: Path) -> None:
     refused = run("node", "--data", str(tmp_path / "missing"), *arguments)
     assert (refused.returncode, "HOST:PORT" in refused.stderr, "--advertise" in refused.stderr) == (2, True, True)
 
 
-def test_a_cluster_is_not_formed_of_addresses_that_nobody_can_connect_to(tmp_path: Path) -> None:
+def test_form_rejects_wildcard_node_address(tmp_path: Path) -> None:
     refused = run("form", "--nodes", "0.0.0.0:7001", "--replicas", "1", "--out", str(tmp_path))
     assert (refused.returncode, "got the wildcard" in refused.stderr) == (2, True)

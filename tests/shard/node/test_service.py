@@ -1,4 +1,4 @@
-"""What a leader does for one group, with a log that the test applies by hand."""
+"""Tests for `GroupService` with a fake leader whose log entries the tests commit explicitly."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.shard.machine.driver import GENESIS, Op, frame, section
 
 
 class Leader:
-    """A replica that leads, and the log it appends to."""
+    """A fake leader replica with an in-memory log."""
 
     def __init__(self, level: int = NEWEST) -> None:
         self.ready = True
@@ -89,7 +89,7 @@ class Leader:
 REGISTER = frame(1, section(0, 0, [Op(Kind.REGISTER)]))
 
 
-def test_frames_that_come_while_entries_are_under_way_leave_together() -> None:
+def test_requests_arriving_while_entries_are_in_flight_share_one_entry() -> None:
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -106,7 +106,7 @@ def test_frames_that_come_while_entries_are_under_way_leave_together() -> None:
     assert len(set(numbers)) == len(numbers)
 
 
-def test_an_entry_stays_within_its_bound() -> None:
+def test_entry_does_not_exceed_size_limit() -> None:
     leader = Leader()
     for _ in range(5):
         leader.service.write(GroupRequest("r", 1, bytes(1 << 20)))
@@ -114,7 +114,7 @@ def test_an_entry_stays_within_its_bound() -> None:
     assert [len(payload) <= ENTRY_BYTES_MAX + 100 for _, _, payload in leader.log] == [True, True]
 
 
-def test_more_than_the_bound_of_waiting_frames_is_refused_with_a_time() -> None:
+def test_full_queue_rejects_request_with_retry_delay() -> None:
     leader = Leader()
     for _ in range(PENDING_BYTES_MAX >> 20):
         leader.service.write(GroupRequest("r", 1, bytes(1 << 20)))
@@ -124,7 +124,7 @@ def test_more_than_the_bound_of_waiting_frames_is_refused_with_a_time() -> None:
     assert (reply.refusal.code, reply.refusal.retry_after_ms > 0) == (Code.OVERLOADED, True)
 
 
-def test_a_follower_refuses_and_names_the_leader() -> None:
+def test_follower_rejects_requests_and_names_leader() -> None:
     leader = Leader()
     leader.ready, leader.leader = False, 3
     leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -133,7 +133,7 @@ def test_a_follower_refuses_and_names_the_leader() -> None:
     assert leader.codes() == [Code.NOT_LEADER] * 2
 
 
-def test_losing_office_refuses_what_was_not_proposed_and_waits_for_what_was() -> None:
+def test_stepping_down_rejects_queued_requests_but_not_proposed_ones() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
     leader.service.turn(0.0)
@@ -146,7 +146,7 @@ def test_losing_office_refuses_what_was_not_proposed_and_waits_for_what_was() ->
     assert reply.answers is not None
 
 
-def test_an_index_lost_to_another_term_is_a_certain_refusal() -> None:
+def test_proposal_overwritten_by_later_term_is_rejected() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
     leader.service.turn(0.0)
@@ -155,7 +155,7 @@ def test_an_index_lost_to_another_term_is_a_certain_refusal() -> None:
     assert leader.codes() == [Code.NOT_LEADER]
 
 
-def test_an_entry_under_another_term_than_its_stamp_is_a_certain_refusal() -> None:
+def test_entry_refused_by_state_machine_is_rejected_as_not_leader() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
     leader.service.turn(0.0)
@@ -163,7 +163,7 @@ def test_an_entry_under_another_term_than_its_stamp_is_a_certain_refusal() -> No
     assert leader.codes() == [Code.NOT_LEADER]
 
 
-def test_what_a_snapshot_covered_is_unknown_and_never_called_rejected() -> None:
+def test_proposal_covered_by_installed_snapshot_has_unknown_outcome() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
     leader.service.turn(0.0)
@@ -173,7 +173,7 @@ def test_what_a_snapshot_covered_is_unknown_and_never_called_rejected() -> None:
     assert leader.codes() == [Code.OUTCOME_UNKNOWN]
 
 
-def test_a_read_is_answered_by_the_next_entry_proposed_after_it_came() -> None:
+def test_read_waits_for_entry_proposed_after_its_arrival() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
     leader.service.turn(0.0)
@@ -187,7 +187,7 @@ def test_a_read_is_answered_by_the_next_entry_proposed_after_it_came() -> None:
     assert [reply.request for reply in leader.service.replies] == [1, 2]
 
 
-def test_reads_that_look_at_much_are_spread_over_turns() -> None:
+def test_large_reads_are_spread_over_several_turns() -> None:
     leader = Leader()
     much = frame(1, section(0, 0, [Op(Kind.LIST, 0, "none/")] * 100))
     for number in range(3):
@@ -199,7 +199,7 @@ def test_reads_that_look_at_much_are_spread_over_turns() -> None:
         assert len(leader.service.replies) == turns
 
 
-def test_a_read_that_fails_harms_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_read_returns_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Leader()
 
     def broken(body: bytes, budget: ReadBudget) -> bytes:
@@ -213,7 +213,7 @@ def test_a_read_that_fails_harms_nobody(monkeypatch: pytest.MonkeyPatch) -> None
     assert leader.codes() == [Code.UNAVAILABLE]
 
 
-def test_a_read_of_a_leader_that_lost_office_is_refused() -> None:
+def test_pending_read_is_rejected_after_leader_steps_down() -> None:
     leader = Leader()
     leader.service.read(GroupRequest("r", 1, frame(1, section(0, 0, [Op(Kind.GET, 0, "a")]))))
     leader.service.turn(0.0)
@@ -222,7 +222,7 @@ def test_a_read_of_a_leader_that_lost_office_is_refused() -> None:
     assert leader.codes() == [Code.NOT_LEADER]
 
 
-def test_time_alone_makes_an_entry_when_something_runs_out_and_none_before() -> None:
+def test_leader_proposes_entry_when_lease_expires_and_not_earlier() -> None:
     leader = Leader()
     acquire = section(2, 1, [Op(Kind.ACQUIRE, 1, "a", ttl=1000, options=Options(metadata=b"x"))])
     leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -243,8 +243,8 @@ def test_time_alone_makes_an_entry_when_something_runs_out_and_none_before() -> 
     assert [event.kind for event in leader.service.events] == [EventKind.LOST]
 
 
-def test_the_stopwatch_is_read_when_the_entry_is_closed() -> None:
-    """An operation that joins a waiting frame must not get a deadline that counts from before it was sent."""
+def test_entry_time_is_read_when_entry_is_proposed() -> None:
+    """An operation that joins a queued entry must not get a deadline that starts before the operation was sent."""
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -261,11 +261,11 @@ def test_the_stopwatch_is_read_when_the_entry_is_closed() -> None:
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
-def test_the_first_entry_of_an_office_lifts_the_counters_from_level_2_on(level: int) -> None:
+def test_first_entry_of_term_carries_stamp_from_level_2(level: int) -> None:
     leader = Leader(level)
 
     def stamps() -> list[int | None]:
-        """Of the next two entries."""
+        """Commit two more entries and return their stamps."""
         for _ in range(2):
             leader.service.write(GroupRequest("r", 1, REGISTER))
             leader.service.turn(0.0)
@@ -281,7 +281,7 @@ def test_the_first_entry_of_an_office_lifts_the_counters_from_level_2_on(level: 
     assert stamps() == expected
 
 
-def test_what_one_entry_could_not_free_makes_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expiry_backlog_triggers_further_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 1)
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -299,7 +299,7 @@ def test_what_one_entry_could_not_free_makes_the_next(monkeypatch: pytest.Monkey
     assert [event.kind for event in leader.service.events] == [EventKind.LOST] * 5
 
 
-def test_a_caller_that_is_gone_has_nothing_proposed_any_more() -> None:
+def test_requests_of_disconnected_caller_are_not_proposed() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("gone", 1, REGISTER))
     leader.service.write(GroupRequest("here", 2, REGISTER))
@@ -316,12 +316,12 @@ def impatient(request: int, *time_left_ms: int, arrived: float = 0.0) -> GroupRe
 
 
 def told(leader: Leader) -> dict[int, list[bool]]:
-    """By request: of each section whether it was carried out."""
+    """Return, for each request, whether each of its batches was executed."""
     taken, leader.service.replies = leader.service.replies, []
     return {reply.request: [bytes(raw) != DROPPED for raw in decode_raw_list(reply.answers or b"")] for reply in taken}
 
 
-def test_what_nobody_waits_for_any_more_is_not_proposed() -> None:
+def test_batches_past_their_deadline_are_not_proposed() -> None:
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -337,7 +337,7 @@ def test_what_nobody_waits_for_any_more_is_not_proposed() -> None:
     assert leader.machine.counts()["clients"] == ENTRIES_IN_FLIGHT_MAX + 3
 
 
-def test_when_nobody_waits_for_anything_there_is_no_entry() -> None:
+def test_no_entry_is_proposed_when_all_requests_have_expired() -> None:
     leader = Leader()
     leader.service.write(impatient(1, 100))
     leader.service.read(impatient(2, 100))
@@ -351,7 +351,7 @@ def test_when_nobody_waits_for_anything_there_is_no_entry() -> None:
     assert told(leader) == {3: [True]}
 
 
-def test_a_read_that_waits_for_its_turn_is_looked_at_again() -> None:
+def test_read_that_expires_before_being_served_is_dropped() -> None:
     leader = Leader()
     look = frame(1, section(0, 0, [Op(Kind.GET, 0, "a")]))
     leader.service.read(read_group_request("r", 1, encode(GroupRequestBody([100], msgspec.Raw(look))), 0.0)[0])
@@ -361,7 +361,7 @@ def test_a_read_that_waits_for_its_turn_is_looked_at_again() -> None:
     assert told(leader) == {1: [False]}
 
 
-def test_what_waits_while_the_window_has_room_makes_the_next_turn_due() -> None:
+def test_queued_request_makes_turn_due_only_when_it_can_proceed() -> None:
     leader = Leader()
     assert leader.due_at(0.0) == inf
     leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -369,30 +369,30 @@ def test_what_waits_while_the_window_has_room_makes_the_next_turn_due() -> None:
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.turn(0.0)
         leader.service.write(GroupRequest("r", 1, REGISTER))
-    assert leader.due_at(0.0) == inf, "only an applied entry makes room"
+    assert leader.due_at(0.0) == inf, "the limit on entries in flight is reached"
     leader.ready = False
-    assert leader.due_at(0.0) == 0.0, "to be refused"
+    assert leader.due_at(0.0) == 0.0, "the queued request must be rejected now"
 
 
-def test_a_leader_that_hands_over_refuses_at_once_and_does_not_spin() -> None:
+def test_leadership_transfer_rejects_writes_without_busy_loop() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("a", 1, REGISTER))
     leader.service.turn(0.0)
     leader.commit()
     leader.codes()
     due = leader.service.due_in_ms(1e9)
-    assert due == 0, "the client's row has run out, so an entry is due"
+    assert due == 0, "the client has expired, so an entry is due"
     leader.handing_over = True
     leader.service.write(GroupRequest("a", 2, REGISTER))
     assert leader.codes() == [Code.NOT_LEADER]
     leader.service.turn(1e9)
-    assert leader.due_at(1e9) == inf, "found by the simulator: it ran round and round until it was over"
+    assert leader.due_at(1e9) == inf, "the loop must not spin during the transfer"
     leader.handing_over = False
     assert leader.due_at(1e9) == 1e9
 
 
-def test_a_look_at_a_delegated_hold_recalls_it() -> None:
-    """It changes the state, so it takes an entry."""
+def test_reading_delegated_hold_recalls_it() -> None:
+    """A recall changes the state, so it needs a log entry of its own."""
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
     leader.service.turn(0.0)

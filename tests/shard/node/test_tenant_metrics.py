@@ -1,4 +1,4 @@
-"""A node's metrics of tenants count the terms that it leads, and no others."""
+"""Tests that a node's tenant metrics count only the terms in which it is the leader."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.shard.node.test_service import Leader
 
 
 class Node:
-    """It leads the odd terms."""
+    """A fake node that is the leader in odd terms."""
 
     def __init__(self) -> None:
         self.leader = Leader()
@@ -46,7 +46,7 @@ async def node() -> AsyncIterator[Node]:
     node.instruments.close()
 
 
-async def test_only_its_own_terms_count_even_between_two_scrapes(node: Node) -> None:
+async def test_only_led_terms_are_counted_when_leader_changes_between_scrapes(node: Node) -> None:
     for grants in (1, 2, 4, 8):
         for _ in range(grants):
             node.grant()
@@ -56,7 +56,7 @@ async def test_only_its_own_terms_count_even_between_two_scrapes(node: Node) -> 
     assert await node.scrape("lock_seconds_total") == {"one": 2 * 15}
 
 
-async def test_tenants_beyond_the_limit_share_a_label(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tenants_beyond_limit_share_one_label(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tenant_metrics, "TENANTS_LABELLED_MAX", 1)
     for tenant in node.ids:
         node.grant(tenant)
@@ -65,7 +65,7 @@ async def test_tenants_beyond_the_limit_share_a_label(node: Node, monkeypatch: p
     assert await node.scrape() == {"(other)": 2}
 
 
-async def test_a_hand_over_counts_from_the_arrival_of_the_release(node: Node) -> None:
+async def test_handover_time_starts_at_arrival_of_release(node: Node) -> None:
     holder, leader = node.group.client(), node.leader
     token = holder.op(Kind.ACQUIRE, "a").token
     node.group.client().op(Kind.ACQUIRE, "a", wait=5000)

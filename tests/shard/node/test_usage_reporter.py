@@ -1,4 +1,4 @@
-"""What a leader tells of its tenants' use: differences, soon where a share was too small, and all to a new listener."""
+"""Tests for the quota usage reports that a group's leader sends to the balancer."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.shard.machine.driver import ALL_SLOTS, Cluster, Op, frame, section
 
 
 class Leader:
-    """As much of a replica as counts here."""
+    """A fake replica with only the attributes that the reporter reads."""
 
     def __init__(self) -> None:
         self.ready = True
@@ -47,12 +47,12 @@ class Reporting:
         return self.heard
 
     def allot(self, version: int, held: int) -> None:
-        """To the second tenant."""
+        """Set the quota share of tenant 2."""
         op = Op(Kind.ALLOT, options=Options(quota_share=QuotaShare(2, version, held, 9, 9)))
         self.cluster.entry(frame(0, section(0, 0, [op])))
 
     async def scan(self) -> list[Usage]:
-        """What is said at the next look at all tenants, which is now."""
+        """Run a scan of all tenants now, and return the reported usage."""
         self.reporter._arm(0.0)
         for _ in range(3):
             await asyncio.sleep(0)
@@ -83,17 +83,17 @@ def use(tenant: int, held: int, wanted: int = 0, version: int = 1) -> Usage:
     return Usage(tenant, version, (held, 0, 0), (wanted, 0, 0))
 
 
-async def test_a_new_listener_hears_everything_and_then_what_has_changed(reporting: Reporting) -> None:
+async def test_new_balancer_gets_full_report_and_then_only_changes(reporting: Reporting) -> None:
     assert await reporting.begin() == [use(1, 0), use(2, 0)]
     assert await reporting.scan() == []
     reporting.cluster.client().acquire("a")
-    assert reporting.look() == [], "that can wait for the next scan"
+    assert reporting.look() == [], "an ordinary change waits for the next scan"
     assert await reporting.scan() == [use(1, 1)]
     assert await reporting.begin() == [use(1, 1), use(2, 0)]
 
 
-async def test_a_small_part_of_a_large_share_is_not_told_of(reporting: Reporting) -> None:
-    """Else every scan of a busy group would be an entry in the meta group's log."""
+async def test_small_change_within_large_share_is_not_reported(reporting: Reporting) -> None:
+    """Otherwise every scan of a busy group would add an entry to the meta group's log."""
     reporting.allot(2, 64)
     client = reporting.cluster.client(tenant=2)
     assert use(2, 0, version=2) in await reporting.begin()
@@ -110,28 +110,28 @@ async def test_a_small_part_of_a_large_share_is_not_told_of(reporting: Reporting
     reporting.allot(3, 40)
     assert await reporting.scan() == [use(2, 49, version=3)]
     client.release("many-0", tokens[0])
-    assert await reporting.scan() == [use(2, 48, version=3)], "what is beyond the share is told to the last"
+    assert await reporting.scan() == [use(2, 48, version=3)], "usage above the share is reported exactly"
 
 
-async def test_a_share_that_was_too_small_is_told_of_at_once_and_for_a_second(reporting: Reporting) -> None:
+async def test_exhausted_share_is_reported_promptly_and_demand_expires(reporting: Reporting) -> None:
     await reporting.begin()
     client = reporting.cluster.client()
     statuses = [client.acquire(name).status for name in "abcd"]
     assert statuses[2:] == [Status.QUOTA_HELD] * 2
-    assert reporting.look(0.0) == [], "no two reports follow each other closer than that"
+    assert reporting.look(0.0) == [], "reports are at least PROMPT_S apart"
     assert reporting.look() == [use(1, 2, wanted=2)]
     assert await reporting.scan() == []
     reporting.now += WANTED_S
     assert await reporting.scan() == [use(1, 2)]
 
 
-async def test_another_quota_share_is_confirmed_at_once(reporting: Reporting) -> None:
+async def test_new_quota_share_is_confirmed_promptly(reporting: Reporting) -> None:
     await reporting.begin()
     reporting.allot(2, 5)
     assert reporting.look() == [use(2, 0, version=2)]
 
 
-async def test_a_tenant_that_is_gone_is_confirmed_and_forgotten(reporting: Reporting) -> None:
+async def test_deleted_tenant_is_confirmed_and_then_forgotten(reporting: Reporting) -> None:
     await reporting.begin()
     client = reporting.cluster.client(2)
     client.acquire("a", ttl=1000)
@@ -147,7 +147,7 @@ async def test_a_tenant_that_is_gone_is_confirmed_and_forgotten(reporting: Repor
     assert await reporting.begin() == [use(1, 0)]
 
 
-async def test_only_a_leader_that_serves_knows_and_another_office_tells_all(reporting: Reporting) -> None:
+async def test_only_ready_leader_reports_and_new_term_sends_full_report(reporting: Reporting) -> None:
     await reporting.begin()
     client = reporting.cluster.client()
     for name in "abc":
@@ -156,10 +156,10 @@ async def test_only_a_leader_that_serves_knows_and_another_office_tells_all(repo
     assert reporting.look() == []
     assert await reporting.scan() == []
     reporting.replica.ready, reporting.replica.term = True, 3
-    assert await reporting.scan() == [use(1, 2), use(2, 0)], "what an earlier leader refused is none of its wishes"
+    assert await reporting.scan() == [use(1, 2), use(2, 0)], "rejections from an earlier term are not demand"
 
 
-async def test_nobody_listens_any_more_and_somebody_does_again(reporting: Reporting) -> None:
+async def test_reporting_pauses_without_balancer_and_resumes_on_reconnect(reporting: Reporting) -> None:
     await reporting.begin()
     reporting.heard = False
     client = reporting.cluster.client()

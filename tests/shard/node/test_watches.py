@@ -1,4 +1,4 @@
-"""What a leader tells watchers: the latest look, to those who asked and listen, for as long as it leads."""
+"""Tests for the notices that a leader sends to the watchers of lock names and prefixes."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def scene() -> Scene:
     return Scene()
 
 
-def test_a_watch_begins_fresh_and_then_tells_the_latest_of_its_own_names(scene: Scene) -> None:
+def test_watch_starts_fresh_and_reports_latest_state_of_matching_names(scene: Scene) -> None:
     scene.ask("one", 1, "a")
     scene.ask("one", 2, "jobs/", prefix=True)
     scene.ask("two", 1, "jobs/7")
@@ -65,7 +65,7 @@ def test_a_watch_begins_fresh_and_then_tells_the_latest_of_its_own_names(scene: 
     assert scene.take() == []
 
 
-def test_tenants_never_hear_of_each_other(scene: Scene) -> None:
+def test_watch_does_not_report_locks_of_other_tenants(scene: Scene) -> None:
     scene.ask("one", 1, "a", tenant=2)
     scene.ask("one", 2, "", prefix=True, tenant=2)
     scene.told()
@@ -75,7 +75,7 @@ def test_tenants_never_hear_of_each_other(scene: Scene) -> None:
     assert scene.told() == {("one", 1): (False, ["a"]), ("one", 2): (False, ["a"])}
 
 
-def test_nothing_is_observed_unless_somebody_watches(scene: Scene) -> None:
+def test_state_machine_is_observed_only_while_watches_exist(scene: Scene) -> None:
     assert not scene.observed()
     scene.ask("one", 1, "a")
     scene.ask("two", 1, "b", prefix=True)
@@ -86,7 +86,7 @@ def test_nothing_is_observed_unless_somebody_watches(scene: Scene) -> None:
     assert (scene.observed(), scene.watches.busy) == (False, False)
 
 
-def test_watches_end_with_the_office_and_others_are_refused(scene: Scene) -> None:
+def test_watches_end_with_leadership_and_follower_rejects_new_ones(scene: Scene) -> None:
     scene.ask("one", 1, "a")
     scene.told()
     scene.lock("a")
@@ -101,7 +101,7 @@ def test_watches_end_with_the_office_and_others_are_refused(scene: Scene) -> Non
     assert [notice.caller for notice in scene.take(TERM + 1)] == ["two"]
 
 
-def test_who_does_not_listen_is_told_afterwards_to_read_again(scene: Scene) -> None:
+def test_watcher_that_stopped_reading_is_told_to_reread(scene: Scene) -> None:
     scene.ask("one", 1, "a")
     scene.told()
     scene.deaf = {"one"}
@@ -111,7 +111,7 @@ def test_who_does_not_listen_is_told_afterwards_to_read_again(scene: Scene) -> N
     assert scene.told() == {("one", 1): (True, [])}
 
 
-def test_more_changes_than_are_remembered_tell_all_to_read_again(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_buffer_overflow_tells_watchers_to_reread(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WATCHED_CHANGES_MAX", 3)
     scene.ask("one", 1, "", prefix=True)
     scene.told()
@@ -122,7 +122,7 @@ def test_more_changes_than_are_remembered_tell_all_to_read_again(scene: Scene, m
     assert sorted(names) == ["n3", "n4"]
 
 
-def test_a_group_has_a_bounded_number_of_watches(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watches_beyond_group_limit_are_rejected(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WATCHES_PER_GROUP_MAX", 2)
     for request in (1, 2, 3):
         scene.ask("one", request, "a")
@@ -133,9 +133,7 @@ def test_a_group_has_a_bounded_number_of_watches(scene: Scene, monkeypatch: pyte
     assert scene.told() == {("one", 3): (True, [])}
 
 
-def test_one_turn_looks_at_a_bounded_number_of_rows_and_the_rest_is_told_next(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_changes_beyond_read_budget_are_reported_in_later_turns(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_shard.machine.base.READ_ROWS_PER_GROUP_REQUEST_MAX", 4)
     scene.ask("one", 1, "", prefix=True)
     scene.told()
@@ -150,7 +148,7 @@ def test_one_turn_looks_at_a_bounded_number_of_rows_and_the_rest_is_told_next(
     assert turns > 1
 
 
-def test_a_delegated_hold_is_shown_as_such_until_its_client_says_who_has_it(scene: Scene) -> None:
+def test_hold_is_reported_as_delegated_until_settled(scene: Scene) -> None:
     scene.ask("one", 1, "a")
     scene.told()
     token = scene.client.op(Kind.ACQUIRE, "a", token=SDK_HELD + 16).token

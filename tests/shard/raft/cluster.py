@@ -1,6 +1,6 @@
-"""A simulated network of hosts: one clock, one queue of events, the real engine and journal on simulated disks.
+"""A simulated Raft cluster: the real engine and journal, on simulated disks, with one clock and one event queue.
 
-Checks on every step that no two leaders share a term and that all replicas apply the same entries.
+Every step checks that each term has at most one leader and that all replicas apply the same entries.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ TURNS_MAX = 400_000
 
 
 class Recorder:
-    """A state machine that remembers what was applied."""
+    """A state machine that records the entries that it applies."""
 
     def __init__(self) -> None:
         self.rows: list[tuple[int, int, bytes | None]] = []
@@ -62,7 +62,7 @@ class Node:
         self.alive = False
         self.paused = False
         self.sync_delay_s = 0.0
-        """0 syncs within the turn; inf never."""
+        """The duration of a sync. With 0 it completes within the turn, and with inf it never completes."""
         self.syncing_until: float | None = None
         self.machines: dict[int, Recorder] = {}
         self.applied: list[tuple[int, Applied]] = []
@@ -71,7 +71,7 @@ class Node:
 
 
 class Cluster:
-    """`groups` maps a group to its members' numbers. Times are seconds of the simulation."""
+    """A simulated cluster. `groups` maps each group to its members' node numbers. Times are in simulated seconds."""
 
     def __init__(
         self,
@@ -93,9 +93,9 @@ class Cluster:
         self.groups = groups or {1: list(range(1, size + 1))}
         self.nodes = {number: Node(number) for number in sorted({n for ns in self.groups.values() for n in ns})}
         self.cut: set[tuple[int, int]] = set()
-        """Directed pairs whose messages are lost without anyone noticing."""
+        """The (source, target) pairs whose messages are dropped silently."""
         self.filter: Callable[[int, int, bytes], bool] | None = None
-        """Drops a message when it returns False."""
+        """A predicate over (source, target, message). Messages for which it returns False are dropped."""
         self._events: list[tuple[float, int, int, int, bytes]] = []
         self._number = itertools.count()
         self._fifo: dict[tuple[int, int], float] = {}
@@ -136,7 +136,7 @@ class Cluster:
         return node
 
     def crash(self, number: int, *, power: bool = True, loud: bool = True) -> None:
-        """Stop a node at once; with `power` its unsynced writes are at risk, with `loud` its connections break."""
+        """Crash a node. With `power`, unsynced writes may be lost. With `loud`, its peers see the disconnect."""
         node = self.nodes[number]
         node.alive = False
         if power:
@@ -164,7 +164,7 @@ class Cluster:
                     self.nodes[a].host.disconnected(b, self.now)
 
     def isolate(self, number: int, *, inbound: bool = True, outbound: bool = True) -> None:
-        """Silently."""
+        """Drop a node's messages silently, without closing its connections."""
         for other in self.nodes:
             if other != number:
                 if inbound:
@@ -173,7 +173,7 @@ class Cluster:
                     self.cut.add((number, other))
 
     def partition(self, number: int) -> None:
-        """Loudly, both ways."""
+        """Close all connections of a node, so that both sides notice."""
         for other in self.nodes:
             if other != number:
                 self.disconnect(number, other)
@@ -237,9 +237,9 @@ class Cluster:
         return sorted(due)
 
     def turn(self, node: Node) -> None:
-        """One turn of a node's loop, as the node process makes it."""
+        """Run one turn of a node, as its engine loop would."""
         self.turns += 1
-        assert self.turns < TURNS_MAX, "the cluster spins"
+        assert self.turns < TURNS_MAX, "the cluster is stuck in a busy loop"
         node.host.step(self.now)
         self._sync(node)
         node.host.step(self.now)
@@ -292,7 +292,7 @@ class Cluster:
     # Groups.
 
     def leader(self, group: int = 1) -> Node | None:
-        """The ready leader of the highest term."""
+        """Return the ready leader with the highest term, if there is one."""
         found = [
             node
             for node in self.alive()
@@ -316,14 +316,14 @@ class Cluster:
             return None
 
     def put(self, payload: bytes, group: int = 1, limit_s: float = 10.0) -> Proposal:
-        """Propose and wait until the leader has applied it."""
+        """Propose `payload` and run until it has been applied."""
         leader = self.elect(group)
         proposal = leader.host.propose(group, payload, self.now)
         self.run_until(lambda: self.history[group].get(proposal.index) == (proposal.term, payload), limit_s)
         return proposal
 
     def settle(self, group: int = 1, limit_s: float = 20.0) -> None:
-        """Until all live replicas have applied the same."""
+        """Run until all live replicas have applied the whole log."""
 
         def same() -> bool:
             replicas = [node.host.replicas[group] for node in self.alive() if group in node.host.replicas]

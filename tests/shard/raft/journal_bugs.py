@@ -1,4 +1,4 @@
-"""Bugs of the journal, and of the disk below it, that its random schedules must find."""
+"""Seeded bugs in the journal and the simulated disk. The journal's random schedules must detect each of them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Apply = Callable[[pytest.MonkeyPatch], None]
 
 
 class _Anything:
-    """A checksum equal to every other."""
+    """A fake checksum that compares equal to any value."""
 
     __hash__ = None  # type: ignore[assignment]
 

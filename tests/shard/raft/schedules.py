@@ -1,4 +1,4 @@
-"""Random runs of a cluster: one seed, one schedule of proposals and faults."""
+"""Random runs of a simulated cluster. Each seed determines one schedule of proposals and faults."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ SMALL = ReplicaConfig(
 
 
 class Schedule:
-    """Drives `cluster` through `steps` random steps, remembers what was acknowledged, and checks that it stays."""
+    """Runs random steps on a cluster, records the acknowledged entries, and checks that none of them is lost."""
 
     def __init__(self, seed: int, *, size: int = 3, groups: dict[int, list[int]] | None = None) -> None:
         self.rng = random.Random(seed)
         self.cluster = Cluster(size, groups=groups, seed=seed, config=SMALL)
         self.pending: list[tuple[int, int, int, int, bytes]] = []
-        """(node, group, index, term, payload)"""
+        """The unacknowledged proposals, as (node, group, index, term, payload)."""
         self.acknowledged: list[tuple[int, int, int, bytes]] = []
-        """(group, index, term, payload)"""
+        """The acknowledged proposals, as (group, index, term, payload)."""
         self.count = 0
 
     def run(self, steps: int) -> None:
@@ -91,7 +91,7 @@ class Schedule:
                 leader.host.transfer(group, self.rng.choice(peers), self.cluster.now)
 
     def collect(self) -> None:
-        """A proposal is acknowledged when its own node has applied its index in its term."""
+        """Mark a proposal as acknowledged once the proposing node has applied its index with its term."""
         done = {
             (node.number, group, applied.index, applied.term)
             for node in self.cluster.nodes.values()

@@ -1,4 +1,4 @@
-"""Journals of whole records that no journal would write together: refused with file and byte, and nothing is read."""
+"""Tests that recovery rejects a journal whose records have valid checksums but contradict each other."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.simulation.disk import SimDisk
 
 
 def disk_of(*records: tuple[bytes, int]) -> SimDisk:
-    """One segment of a journal: (kind, index) of each record of group 1."""
+    """Return a disk with one journal segment that has a record of group 1 for each (kind, index)."""
     content = b""
     checkpoint = encode_checkpoint([])
     for number, (kind, index) in enumerate([(SEGMENT, 0), *records], start=1):
@@ -31,18 +31,18 @@ def disk_of(*records: tuple[bytes, int]) -> SimDisk:
     return disk
 
 
-def test_what_was_released_is_not_undone() -> None:
+def test_truncation_of_released_entry_is_rejected() -> None:
     entries = [(ENTRY, index) for index in (1, 2, 3)]
     assert Recovery(disk_of(*entries, (RELEASE, 2), (TRUNCATE, 3))).recovered()[1].released == 2
     with pytest.raises(JournalDamaged, match=r"byte \d+: group 1: committed entry 2 is truncated"):
         Recovery(disk_of(*entries, (RELEASE, 2), (TRUNCATE, 2)))
 
 
-def test_an_entry_that_leaves_a_gap_is_refused() -> None:
+def test_gap_between_entries_is_rejected() -> None:
     with pytest.raises(JournalDamaged, match="entry 3 follows entry 1"):
         Recovery(disk_of((ENTRY, 1), (ENTRY, 3)))
 
 
-def test_a_record_of_a_kind_not_known_is_of_another_release() -> None:
+def test_unknown_record_kind_is_attributed_to_another_release() -> None:
     with pytest.raises(DiskError, match="another release"):
         Recovery(disk_of((b"HFR?", 1)))

@@ -1,4 +1,4 @@
-"""The real directory and the simulated one behave alike; the simulated one forgets what was not synced."""
+"""Tests that the real and the simulated disk behave alike, and that a simulated crash loses unsynced data."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def put(disk: Disk, name: str, data: bytes) -> None:
     file.close()
 
 
-def test_appends_continue_where_the_file_ends(disk: Disk) -> None:
+def test_append_continues_at_end_of_file(disk: Disk) -> None:
     put(disk, "a", b"one")
     file = disk.append("a")
     assert file.size == 3
@@ -37,7 +37,7 @@ def test_appends_continue_where_the_file_ends(disk: Disk) -> None:
     assert disk.read("a") == b"one two three"
 
 
-def test_more_buffers_than_one_call_takes(disk: Disk) -> None:
+def test_write_all_handles_more_buffers_than_one_system_call_accepts(disk: Disk) -> None:
     file = disk.append("a")
     buffers = [b"%d," % number for number in range(5_000)]
     file.write_all(buffers)
@@ -46,7 +46,7 @@ def test_more_buffers_than_one_call_takes(disk: Disk) -> None:
     file.close()
 
 
-def test_reading_by_place(disk: Disk) -> None:
+def test_open_file_is_read_by_offset_even_after_removal(disk: Disk) -> None:
     put(disk, "a", b"0123456789")
     file = disk.open("a")
     assert (file.size, file.read(3, 4), file.read(8, 100), file.read(20, 5)) == (10, b"3456", b"89", b"")
@@ -55,7 +55,7 @@ def test_reading_by_place(disk: Disk) -> None:
     file.close()
 
 
-def test_names(disk: Disk) -> None:
+def test_names_reflect_renames_and_removals(disk: Disk) -> None:
     for name in ("b", "a", "c"):
         put(disk, name, name.encode())
     disk.rename("c", "a")
@@ -65,7 +65,7 @@ def test_names(disk: Disk) -> None:
     assert (disk.read("a"), disk.exists("a"), disk.exists("b")) == (b"c", True, False)
 
 
-def test_replacing_a_file_whole(disk: Disk) -> None:
+def test_write_atomic_replaces_file_and_stale_temporary(disk: Disk) -> None:
     disk.write_atomic("a", b"first")
     put(disk, "a.tmp", b"left behind by a crash")
     disk.write_atomic("a", b"second")
@@ -73,14 +73,14 @@ def test_replacing_a_file_whole(disk: Disk) -> None:
     assert disk.read("a") == b"second"
 
 
-def test_truncating(disk: Disk) -> None:
+def test_append_after_truncate_continues_at_new_end(disk: Disk) -> None:
     put(disk, "a", b"0123456789")
     disk.truncate("a", 4)
     put(disk, "a", b"x")
     assert disk.read("a") == b"0123x"
 
 
-def test_missing_names(disk: Disk) -> None:
+def test_missing_file_raises_file_not_found(disk: Disk) -> None:
     calls: list[Callable[[str], object]] = [disk.read, disk.open, disk.remove]
     for call in calls:
         with pytest.raises(FileNotFoundError):
@@ -91,10 +91,10 @@ def test_missing_names(disk: Disk) -> None:
         disk.truncate("nothing", 0)
 
 
-# The real one.
+# The real disk.
 
 
-def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
+def test_directory_locked_by_another_user_is_rejected(tmp_path: Path) -> None:
     first, second = RealDisk(tmp_path), RealDisk(tmp_path)
     first.lock()
     first.lock()
@@ -105,8 +105,8 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", LOCK_FILE])
-def test_either_lock_keeps_a_node_out(tmp_path: Path, name: str) -> None:
-    """The first release locks the directory alone; another machine that has the volume by NFS sees the file's alone."""
+def test_lock_on_directory_or_lock_file_blocks_node(tmp_path: Path, name: str) -> None:
+    """The first release locks only the directory, and another machine on NFS sees only the lock on the file."""
     (tmp_path / LOCK_FILE).touch()
     other = os.open(tmp_path / name, os.O_RDONLY)
     fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -116,7 +116,7 @@ def test_either_lock_keeps_a_node_out(tmp_path: Path, name: str) -> None:
     RealDisk(tmp_path).lock()
 
 
-def test_macos_syncs_the_drive_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_uses_full_fsync_on_macos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
     monkeypatch.setattr(disk_module, "_FULL_SYNC", 51)
     monkeypatch.setattr(fcntl, "fcntl", lambda _fd, command: synced.append(command))
@@ -124,7 +124,7 @@ def test_macos_syncs_the_drive_too(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert synced == [51]
 
 
-def test_a_full_disk_has_its_own_error() -> None:
+def test_write_to_full_disk_raises_disk_full() -> None:
     file = RealDisk("/dev").append("full")
     for buffers in ([b"x"], [b"x", b"y"]):
         with pytest.raises(DiskFull, match="disk full: cannot write /dev/full: No space left on device; free space"):
@@ -134,31 +134,31 @@ def test_a_full_disk_has_its_own_error() -> None:
     file.close()
 
 
-def test_a_path_that_is_no_directory(tmp_path: Path) -> None:
+def test_path_that_is_not_directory_raises_disk_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for path in (tmp_path / "file", tmp_path / "file" / "data"):
         with pytest.raises(DiskError, match="cannot use directory"):
             RealDisk(path)
 
 
-def test_other_trouble_says_what_and_where(tmp_path: Path) -> None:
+def test_open_error_names_operation_and_path(tmp_path: Path) -> None:
     (tmp_path / "name").mkdir()
     with pytest.raises(DiskError, match=f"cannot open {tmp_path}/name: Is a directory"):
         RealDisk(tmp_path).append("name")
 
 
-def test_files_are_private(tmp_path: Path) -> None:
+def test_files_are_accessible_only_to_owner(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path / "data")
     put(disk, "a", b"x")
     assert os.stat(tmp_path / "data").st_mode & 0o077 == 0
     assert os.stat(tmp_path / "data" / "a").st_mode & 0o077 == 0
 
 
-# The simulated one.
+# The simulated disk.
 
 
 def outcomes(size: int, synced: int) -> set[bytes]:
-    """What 200 crashes leave of a file of `size` bytes."""
+    """Return the distinct contents that 200 crashes leave in a file of `size` bytes, of which `synced` were synced."""
     left = set()
     for seed in range(200):
         disk = SimDisk()
@@ -172,12 +172,12 @@ def outcomes(size: int, synced: int) -> set[bytes]:
     return left
 
 
-def test_a_crash_keeps_what_was_synced() -> None:
+def test_simulated_crash_keeps_synced_data() -> None:
     assert outcomes(5_000, 5_000) == {b"x" * 5_000}
     assert all(data.startswith(b"x" * 3_000) for data in outcomes(5 * SECTOR_BYTES, 3_000))
 
 
-def test_a_crash_keeps_any_sectors_of_the_rest() -> None:
+def test_simulated_crash_keeps_random_subset_of_unsynced_sectors() -> None:
     left = outcomes(4 * SECTOR_BYTES, 0)
     whole = [data for data in left if len(data) == 4 * SECTOR_BYTES]
     shapes = {tuple(data[at] == ord("y") for at in range(0, len(data), SECTOR_BYTES)) for data in whole}
@@ -185,7 +185,7 @@ def test_a_crash_keeps_any_sectors_of_the_rest() -> None:
     assert len({len(data) for data in left}) > 20, "and many lengths"
 
 
-def test_a_crash_forgets_names_in_the_order_they_changed() -> None:
+def test_simulated_crash_keeps_prefix_of_unsynced_directory_changes() -> None:
     left = set()
     for seed in range(50):
         disk = SimDisk()
@@ -198,7 +198,7 @@ def test_a_crash_forgets_names_in_the_order_they_changed() -> None:
     assert left == {("a",), ("a", "b"), ("b", "c")}
 
 
-def test_a_failed_sync_is_not_mended_by_the_next() -> None:
+def test_data_of_failed_sync_can_be_lost_despite_later_sync() -> None:
     lost = 0
     for seed in range(20):
         disk = SimDisk(seed=seed)
@@ -215,7 +215,7 @@ def test_a_failed_sync_is_not_mended_by_the_next() -> None:
     assert lost > 0
 
 
-def test_a_file_of_before_the_crash_is_not_written_after_it() -> None:
+def test_file_opened_before_simulated_crash_cannot_be_written() -> None:
     disk = SimDisk()
     file = disk.append("a")
     disk.sync_directory()
@@ -224,7 +224,7 @@ def test_a_file_of_before_the_crash_is_not_written_after_it() -> None:
         file.write(b"x")
 
 
-def test_the_simulated_directory_has_one_user_until_it_crashes() -> None:
+def test_simulated_directory_lock_is_released_by_crash() -> None:
     disk = SimDisk()
     disk.lock()
     with pytest.raises(DirectoryInUse):

@@ -1,4 +1,4 @@
-"""Who leads, when that changes, and what it never costs."""
+"""Tests for leader election, failover, leadership transfer and the leader's lease stopwatch."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def others(cluster: Cluster, node: Node) -> list[Node]:
 
 
 @pytest.mark.parametrize("size", [1, 3, 5])
-def test_one_leader_is_elected_soon_after_the_start(size: int) -> None:
+def test_one_leader_is_elected_soon_after_start(size: int) -> None:
     cluster = Cluster(size)
     leader = cluster.elect(limit_s=1.0)
     cluster.run(3.0)
@@ -28,17 +28,17 @@ def test_one_leader_is_elected_soon_after_the_start(size: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_dead_leader_is_replaced_within_three_tenths_of_a_second(seed: int) -> None:
+def test_crashed_leader_is_replaced_before_election_timeout(seed: int) -> None:
     cluster = Cluster(3, seed=seed)
     leader = cluster.elect()
     cluster.put(b"x")
     cluster.crash(leader.number)
-    # Two that ask at the same moment split the vote now and then; that must stay rare and cheap.
+    # Two simultaneous candidates occasionally split the vote. That must be rare and resolved quickly.
     cluster.elect(limit_s=0.6)
     cluster.put(b"y")
 
 
-def test_fail_over_is_fast_in_the_median() -> None:
+def test_median_failover_takes_under_100_ms() -> None:
     gaps = []
     for seed in range(30):
         cluster = Cluster(3, seed=seed)
@@ -53,7 +53,7 @@ def test_fail_over_is_fast_in_the_median() -> None:
 
 
 @pytest.mark.parametrize(("inbound", "outbound"), [(True, True), (True, False), (False, True)])
-def test_a_cut_link_moves_leadership_within_a_second_and_a_half(inbound: bool, outbound: bool) -> None:
+def test_isolated_leader_is_replaced_within_1500_ms(inbound: bool, outbound: bool) -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     cluster.put(b"x")
@@ -67,7 +67,7 @@ def test_a_cut_link_moves_leadership_within_a_second_and_a_half(inbound: bool, o
     assert cluster.machine(old.number).payloads() == [b"x", b"y"]
 
 
-def test_a_stopped_leader_is_replaced_and_comes_back_as_a_follower() -> None:
+def test_paused_leader_is_replaced_and_returns_as_follower() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     cluster.put(b"x")
@@ -80,7 +80,7 @@ def test_a_stopped_leader_is_replaced_and_comes_back_as_a_follower() -> None:
     cluster.settle()
 
 
-def test_no_majority_no_leader_and_no_growing_terms() -> None:
+def test_leader_without_quorum_steps_down_and_term_stays_constant() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     for node in others(cluster, leader):
@@ -94,7 +94,7 @@ def test_no_majority_no_leader_and_no_growing_terms() -> None:
         leader.host.propose(1, b"x", cluster.now)
 
 
-def test_a_replica_with_a_shorter_log_is_not_elected() -> None:
+def test_replica_with_shorter_log_is_not_elected() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     behind, ahead = others(cluster, leader)
@@ -106,12 +106,12 @@ def test_a_replica_with_a_shorter_log_is_not_elected() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_replica_that_still_applies_much_lets_another_be_elected(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_with_apply_backlog_lets_another_win_election(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(3, seed=seed)
     leader = cluster.elect()
     behind, abreast = others(cluster, leader)
     monkeypatch.setattr(replica_of(behind).durability, "appliable", lambda commit: 1)
-    behind.sync_delay_s = cluster.config.apply_budget_s  # what applying takes of each of its turns
+    behind.sync_delay_s = cluster.config.apply_budget_s  # models the time spent applying entries in each turn
     for n in range(LAGGING_ENTRIES + 10):
         cluster.put(b"%d" % n)
     cluster.run_until(lambda: replica_of(behind).last_index == replica_of(leader).last_index)
@@ -119,7 +119,7 @@ def test_a_replica_that_still_applies_much_lets_another_be_elected(seed: int, mo
     assert cluster.elect(limit_s=0.6) is abreast
 
 
-def test_a_consent_that_nobody_asked_for_starts_no_election() -> None:
+def test_unsolicited_pre_vote_starts_no_election() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -132,7 +132,7 @@ def test_a_consent_that_nobody_asked_for_starts_no_election() -> None:
     assert replica.role is Role.FOLLOWER
 
 
-def test_leadership_is_handed_over_without_a_gap_in_the_log() -> None:
+def test_leadership_transfer_keeps_in_flight_entries() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     cluster.put(b"before")
@@ -147,7 +147,7 @@ def test_leadership_is_handed_over_without_a_gap_in_the_log() -> None:
     assert cluster.machine(1).payloads() == [b"before", b"under way", b"after"]
 
 
-def test_a_node_that_stops_hands_over_to_whoever_has_most() -> None:
+def test_hand_over_all_transfers_leadership_to_follower() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     behind, abreast = others(cluster, old)
@@ -160,7 +160,7 @@ def test_a_node_that_stops_hands_over_to_whoever_has_most() -> None:
     assert cluster.elect(limit_s=0.5) in (behind, abreast)
 
 
-def test_a_node_without_connected_peers_has_nobody_to_hand_over_to() -> None:
+def test_hand_over_all_does_nothing_without_connected_peers() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     for other in others(cluster, old):
@@ -169,7 +169,7 @@ def test_a_node_without_connected_peers_has_nobody_to_hand_over_to() -> None:
     assert not old.host.hand_over_all(cluster.now)
 
 
-def test_a_hand_over_to_a_dead_node_is_given_up() -> None:
+def test_transfer_to_crashed_node_is_abandoned() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     target = others(cluster, leader)[0]
@@ -180,7 +180,7 @@ def test_a_hand_over_to_a_dead_node_is_given_up() -> None:
     cluster.put(b"goes on")
 
 
-def test_transfer_is_refused_to_strangers_and_by_followers() -> None:
+def test_transfer_to_non_member_or_from_follower_is_rejected() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -190,7 +190,7 @@ def test_transfer_is_refused_to_strangers_and_by_followers() -> None:
         others(cluster, leader)[0].host.transfer(1, leader.number, cluster.now)
 
 
-def test_a_leader_is_ready_only_when_its_own_first_entry_is_applied() -> None:
+def test_leader_is_ready_only_after_applying_first_entry_of_its_term() -> None:
     cluster = Cluster(3)
     seen_unready = False
 
@@ -209,7 +209,7 @@ def test_a_leader_is_ready_only_when_its_own_first_entry_is_applied() -> None:
     assert seen_unready
 
 
-def test_the_stopwatch_starts_after_the_win_and_never_runs_ahead() -> None:
+def test_leader_stopwatch_follows_real_time_and_never_runs_ahead() -> None:
     cluster = Cluster(3)
     won: dict[int, float] = {}
     cluster.elect()
@@ -230,7 +230,7 @@ def test_the_stopwatch_starts_after_the_win_and_never_runs_ahead() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_stopwatch_counts_nothing_from_before_the_win(seed: int) -> None:
+def test_leader_stopwatch_excludes_time_before_election_win(seed: int) -> None:
     cluster = Cluster(3, seed=seed, delay_s=0.02)
     cluster.run_until(lambda: any(replica_of(node).role is Role.LEADER for node in cluster.alive()))
     won = cluster.now
@@ -240,7 +240,7 @@ def test_the_stopwatch_counts_nothing_from_before_the_win(seed: int) -> None:
         assert replica_of(leader).elapsed_ms(cluster.now) <= (cluster.now - won) * 1000
 
 
-def test_a_group_of_one_needs_nobody() -> None:
+def test_single_member_group_commits_and_restarts_without_peers() -> None:
     cluster = Cluster(1)
     cluster.elect(limit_s=0.01)
     cluster.put(b"x", limit_s=0.01)

@@ -1,4 +1,4 @@
-"""Input that is not what it should be, and runs that are the same twice."""
+"""Tests for the Raft host: invalid input and settings, determinism, and the cost of idle groups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.shard.raft.cluster import Cluster
 from tests.shard.raft.schedules import Schedule
 
 
-def test_any_bytes_are_dropped_and_counted() -> None:
+def test_corrupt_messages_are_dropped_and_counted() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     kept: list[bytes] = []
@@ -36,7 +36,7 @@ def test_any_bytes_are_dropped_and_counted() -> None:
     cluster.settle()
 
 
-def test_a_message_about_a_group_that_is_not_shared_is_dropped() -> None:
+def test_message_for_group_not_shared_with_sender_is_dropped() -> None:
     cluster = Cluster(groups={1: [1, 2], 2: [2, 3]})
     cluster.run(2.0)
     host = cluster.nodes[2].host
@@ -58,7 +58,7 @@ def test_a_message_about_a_group_that_is_not_shared_is_dropped() -> None:
     assert host.replicas[2].term < term
 
 
-def test_an_oversized_message_is_dropped_unread() -> None:
+def test_oversized_message_is_dropped() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     dropped = leader.host.dropped
@@ -66,7 +66,7 @@ def test_an_oversized_message_is_dropped_unread() -> None:
     assert leader.host.dropped == dropped + 1
 
 
-def test_negative_numbers_are_not_in_the_schema() -> None:
+def test_negative_numbers_fail_message_validation() -> None:
     with pytest.raises(msgspec.ValidationError):
         decode(msgspec.msgpack.encode([1, 1, -1, []]))
     assert decode(encode(Bundle(1, 2, 3, []))) == Bundle(1, 2, 3, [])
@@ -84,7 +84,7 @@ def test_negative_numbers_are_not_in_the_schema() -> None:
         ("apply_budget_s", 0.0),
     ],
 )
-def test_settings_that_cannot_work_are_named(setting: str, value: float) -> None:
+def test_validation_error_names_invalid_setting(setting: str, value: float) -> None:
     with pytest.raises(ValueError, match=setting):
         ReplicaConfig(**{setting: value}).validate()  # type: ignore[arg-type]
 
@@ -98,7 +98,7 @@ def trace() -> str:
     return digest.hexdigest()
 
 
-def test_one_seed_is_one_run_whatever_the_hash_seed() -> None:
+def test_run_is_deterministic_across_hash_seeds() -> None:
     expected = trace()
     for seed in ("0", "1", "4242"):
         environment = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -107,7 +107,7 @@ def test_one_seed_is_one_run_whatever_the_hash_seed() -> None:
         assert found.stdout.strip() == expected
 
 
-def test_an_idle_group_costs_little() -> None:
+def test_idle_group_needs_few_turns() -> None:
     cluster = Cluster(3)
     cluster.elect()
     cluster.run(3.0)
@@ -116,7 +116,7 @@ def test_an_idle_group_costs_little() -> None:
     assert cluster.turns - turns <= 10 * (20 + 10 + 10 + 20) * 1.5
 
 
-def test_answers_to_heartbeats_leave_with_the_next_heartbeat() -> None:
+def test_heartbeat_responses_are_sent_with_next_heartbeat() -> None:
     cluster = Cluster(groups={group: [1, 2, 3] for group in (1, 2, 3)})
     for group in (1, 2, 3):
         leader = cluster.elect(group)
@@ -131,7 +131,7 @@ def test_answers_to_heartbeats_leave_with_the_next_heartbeat() -> None:
     assert len(set(sent)) == 6
 
 
-def test_an_applied_entry_is_no_change_of_its_group() -> None:
+def test_applying_entry_does_not_mark_group_as_changed() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()

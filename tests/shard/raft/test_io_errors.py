@@ -1,4 +1,4 @@
-"""What the operating system refuses: each call of a disk says what failed and where, and the journal takes no more."""
+"""Tests that disk errors name the failed operation and path, and that the journal stops after such an error."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def fail(monkeypatch: pytest.MonkeyPatch) -> Fail:
 
 
 @pytest.mark.parametrize(("name", "what", "call"), CALLS)
-def test_an_error_says_what_failed_and_where(
+def test_disk_error_names_operation_and_path(
     tmp_path: Path, fail: Fail, name: str, what: str, call: Callable[[RealDisk, AppendFile], object]
 ) -> None:
     disk = RealDisk(tmp_path)
@@ -56,7 +56,7 @@ def test_an_error_says_what_failed_and_where(
     assert not isinstance(raised.value, DiskFull)
 
 
-def test_a_file_that_cannot_be_shortened_or_replaced(tmp_path: Path, fail: Fail) -> None:
+def test_failed_truncate_or_atomic_write_raises_disk_error(tmp_path: Path, fail: Fail) -> None:
     disk = RealDisk(tmp_path)
     disk.append("a").write(b"here")
     (tmp_path / "a.tmp").mkdir()
@@ -67,7 +67,7 @@ def test_a_file_that_cannot_be_shortened_or_replaced(tmp_path: Path, fail: Fail)
         disk.truncate("a", 1)
 
 
-def test_a_write_that_takes_only_a_part_goes_on_with_the_rest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def pwritev(descriptor: int, buffers: Sequence[bytes], offset: int) -> int:
         return real(descriptor, b"".join(buffers)[:5], offset)
 
@@ -83,7 +83,7 @@ def test_a_write_that_takes_only_a_part_goes_on_with_the_rest(tmp_path: Path, mo
     assert RealDisk(tmp_path).read("a") == b"0123456789"
 
 
-def test_zeros_are_written_ahead_until_the_file_is_trimmed(tmp_path: Path) -> None:
+def test_file_is_preallocated_with_zeros_until_trimmed(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     file = disk.append("a", ahead=True)
     sizes = set()
@@ -91,7 +91,7 @@ def test_zeros_are_written_ahead_until_the_file_is_trimmed(tmp_path: Path) -> No
         file.write_all([b"%03d" % at, bytes(997)])
         assert file.size == 1000 * (at + 1) <= disk.open("a").size
         sizes.add(disk.open("a").size)
-    assert len(sizes) < 10, "a sync seldom finds another size"
+    assert len(sizes) < 10, "the file size must rarely change between syncs"
     content = disk.read("a")
     assert [content[at * 1000 : at * 1000 + 3] for at in range(1000)] == [b"%03d" % at for at in range(1000)]
     assert not content[1_000_000:].strip(b"\0")
@@ -101,9 +101,7 @@ def test_zeros_are_written_ahead_until_the_file_is_trimmed(tmp_path: Path) -> No
     assert disk.read("a") == content[:1_000_000] + b"more"
 
 
-def test_where_there_is_no_room_ahead_only_what_is_needed_is_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_succeeds_when_preallocation_finds_disk_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def pwrite(descriptor: int, data: bytes, offset: int) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -119,7 +117,7 @@ def test_where_there_is_no_room_ahead_only_what_is_needed_is_written(
 
 
 def grown(disk: SimDisk, *, group: int = 2) -> Journal:
-    """One whose first segments are pinned by an idle group."""
+    """Return a journal whose first segment contains live entries of an idle group."""
     journal, _ = Journal.open(disk, segment_bytes=10_000)
     for index in range(1, 4):
         journal.append_entry(group, index, 1, b"idle %d" % index)
@@ -139,7 +137,7 @@ def busy(journal: Journal, first: int, count: int) -> None:
         journal.release(1, index - 1)
 
 
-def test_a_journal_that_cannot_be_written_again_at_the_start_is_not_opened() -> None:
+def test_open_fails_if_recovered_records_cannot_be_rewritten() -> None:
     disk = SimDisk()
     commit(grown(disk))
     disk.kill()
@@ -148,7 +146,7 @@ def test_a_journal_that_cannot_be_written_again_at_the_start_is_not_opened() -> 
         Journal.open(disk)
 
 
-def test_a_journal_that_cannot_begin_a_segment_takes_no_more() -> None:
+def test_journal_rejects_appends_after_write_failure() -> None:
     disk = SimDisk()
     journal = grown(disk)
     disk.failing = True
@@ -160,7 +158,7 @@ def test_a_journal_that_cannot_begin_a_segment_takes_no_more() -> None:
     journal.close()
 
 
-def test_damage_that_carrying_meets_stops_the_journal_and_is_not_carried() -> None:
+def test_corrupt_record_found_while_carrying_stops_journal() -> None:
     disk = SimDisk()
     journal = grown(disk)
     disk.rot(disk.names()[0], 180)
@@ -168,7 +166,7 @@ def test_damage_that_carrying_meets_stops_the_journal_and_is_not_carried() -> No
         busy(journal, 1, 2000)
 
 
-def test_a_segment_that_cannot_be_read_to_be_carried_stops_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_segment_found_while_carrying_stops_journal(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimDisk()
     journal = grown(disk)
 

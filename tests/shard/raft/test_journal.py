@@ -1,4 +1,4 @@
-"""The journal: what was synced is there again, in order; nothing is made up; damage is refused."""
+"""Tests that the journal recovers all synced records in order, invents none, and rejects damaged data."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ def written(disk: Disk, count: int = 10, **settings: int) -> Journal:
 
 
 def rest(journal: Journal) -> None:
-    """What a driver does when nothing was written for a while."""
+    """Write and sync a sync record, as the engine loop does when the journal is idle."""
     if journal.mark() > journal.durable:
         commit(journal)
 
 
-# What was acknowledged survives.
+# Acknowledged records survive.
 
 
 @dataclass(frozen=True)
@@ -61,12 +61,12 @@ class GroupModel:
     released: int = 0
     last: int = 0
     entries: tuple[Entry, ...] = ()
-    """Those above `released`."""
+    """The entries after `released`."""
 
 
 @dataclass
 class Model:
-    """What the journal should hold after each write number."""
+    """The expected contents of the journal after each write number."""
 
     groups: dict[int, GroupModel] = field(default_factory=dict)
     history: list[tuple[int, dict[int, GroupModel]]] = field(default_factory=list)
@@ -80,7 +80,7 @@ class Model:
 
 
 class Schedule:
-    """A random life of one journal: three groups, small segments, crashes and kills."""
+    """A random sequence of operations, crashes and kills on one journal with three groups and small segments."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -123,7 +123,7 @@ class Schedule:
         if old.entries:
             at = self.rng.randint(max(old.released + 1, old.last - 4), old.last)
             self.journal.append_truncate(group, at)
-            # Often in the same term, so that the same index and term come back with another payload.
+            # Often keep the term, so that the same index and term are reused with a different payload.
             term = old.term + self.rng.randint(0, 1)
             entries = old.entries[: at - old.last - 1 or None]
             self.became(group, replace(old, last=at - 1, entries=entries))
@@ -161,7 +161,7 @@ class Schedule:
         self.journal.mark()
 
     def sync_alone(self) -> None:
-        """As from another thread: what was appended meanwhile is not flushed yet."""
+        """Sync without flushing, as another thread would while new records are still buffered."""
         assert self.journal.sync() == self.journal.flushed
 
     def sync(self) -> None:
@@ -179,7 +179,7 @@ class Schedule:
         self.model.go_back_to(self.journal.appended)
         self.compare(recovered)
         if self.rng.random() < 0.5:
-            # What was read once is durable, even if the process before never synced it.
+            # Recovered records must be durable, even if the previous process never synced them.
             self.disk.crash(self.rng)
             self.journal, again = Journal.open(self.disk, segment_bytes=self.segment_bytes)
             self.compare(again)
@@ -196,13 +196,13 @@ class Schedule:
 
 @settings(max_examples=250, deadline=None)
 @given(seed=st.integers(0, 2**32), steps=st.integers(5, 250))
-def test_a_crash_at_any_point_loses_nothing_acknowledged_and_invents_nothing(seed: int, steps: int) -> None:
+def test_crash_at_any_point_loses_no_synced_record_and_invents_none(seed: int, steps: int) -> None:
     Schedule(seed).run(steps)
 
 
 @pytest.mark.seeds_bugs
 @pytest.mark.parametrize("name", BUGS)
-def test_the_schedules_catch(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_schedules_detect_seeded_journal_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def search() -> None:
         for seed in range(300):
             Schedule(seed).run(150)
@@ -212,12 +212,12 @@ def test_the_schedules_catch(name: str, monkeypatch: pytest.MonkeyPatch) -> None
         search()
 
 
-# Torn or damaged.
+# Torn writes and damage.
 
 
 @settings(max_examples=200, deadline=None)
 @given(position=st.floats(0, 1, exclude_max=True), mask=st.integers(1, 255), rests=st.booleans())
-def test_a_changed_byte_is_refused_or_cut_but_never_read(position: float, mask: int, rests: bool) -> None:
+def test_corrupt_byte_is_rejected_or_truncated_but_never_returned(position: float, mask: int, rests: bool) -> None:
     disk = SimDisk()
     journal = written(disk, 30, segment_bytes=1024)
     if rests:
@@ -229,7 +229,7 @@ def test_a_changed_byte_is_refused_or_cut_but_never_read(position: float, mask: 
     at -= sum(size for earlier, size in sizes.items() if earlier < name)
     disk.rot(name, at, mask)
     if last_record:
-        # The only record that none behind it calls synced. With a rest before, it is the mark: nothing is lost.
+        # Only the last record is not proven synced. After an idle period it is the sync record, so no entry is lost.
         _, recovered = Journal.open(disk, segment_bytes=1024)
         assert indices(recovered) == list(range(1, 31 if rests else 30))
     else:
@@ -239,7 +239,7 @@ def test_a_changed_byte_is_refused_or_cut_but_never_read(position: float, mask: 
         assert at - 2000 < error.value.offset <= at or error.value.file != name
 
 
-def test_damage_names_file_and_place() -> None:
+def test_damage_error_names_file_and_offset() -> None:
     disk = SimDisk()
     written(disk)
     name = segments(disk)[-1]
@@ -250,19 +250,19 @@ def test_damage_names_file_and_place() -> None:
     assert (error.value.file, error.value.offset) == (name, at - files.HEADER_BYTES)
 
 
-def test_at_rest_the_last_acknowledged_write_is_provably_synced() -> None:
+def test_corrupt_last_entry_is_detected_after_idle_sync_record() -> None:
     disk = SimDisk()
     journal = written(disk)
     rest(journal)
     syncs, size = disk.syncs, len(disk.read(segments(disk)[-1]))
     rest(journal)
-    assert (disk.syncs, len(disk.read(segments(disk)[-1]))) == (syncs, size), "one mark is enough"
+    assert (disk.syncs, len(disk.read(segments(disk)[-1]))) == (syncs, size), "one sync record is enough"
     disk.rot(segments(disk)[-1], disk.read(segments(disk)[-1]).index(b"payload 10"))
     with pytest.raises(JournalDamaged):
         Journal.open(disk)
 
 
-def test_a_torn_tail_is_cut_reported_and_written_over() -> None:
+def test_torn_tail_is_truncated_reported_and_overwritten() -> None:
     disk = SimDisk()
     journal = written(disk)
     end = len(disk.read(segments(disk)[-1]))
@@ -281,16 +281,16 @@ def test_a_torn_tail_is_cut_reported_and_written_over() -> None:
     assert recovered[1].entries[-1] == (11, 2, b"again")
 
 
-def test_zeros_written_ahead_are_no_torn_tail(tmp_path: Path) -> None:
+def test_preallocated_zeros_are_not_reported_as_torn_tail(tmp_path: Path) -> None:
     journal, _ = Journal.open(RealDisk(tmp_path), segment_bytes=10_000)
     for index in range(1, 31):
         journal.append_entry(1, index, 1, b"x" * 1000)
         commit(journal)
     sizes = {file.name: file.stat().st_size for file in sorted(tmp_path.iterdir())}
     *sealed, last = sizes
-    assert sizes[last] > 10_000, "the last has room"
-    assert all(sizes[name] <= 10_000 for name in sealed), "the others gave it back"
-    # As a killed process leaves it.
+    assert sizes[last] > 10_000, "the last segment is preallocated"
+    assert all(sizes[name] <= 10_000 for name in sealed), "sealed segments are trimmed"
+    # Reopen without closing, as after a kill.
     journal, recovered = Journal.open(RealDisk(tmp_path))
     assert journal.torn is None
     assert indices(recovered) == list(range(1, 31))
@@ -298,7 +298,7 @@ def test_zeros_written_ahead_are_no_torn_tail(tmp_path: Path) -> None:
     assert (tmp_path / last).stat().st_size <= 10_000
 
 
-def test_more_zeros_than_are_ever_written_ahead_are_a_torn_tail() -> None:
+def test_zeros_beyond_preallocation_limit_are_torn_tail() -> None:
     disk = SimDisk()
     written(disk)
     disk.append(segments(disk)[-1]).write(bytes(AHEAD_BYTES + 1))
@@ -308,8 +308,8 @@ def test_more_zeros_than_are_ever_written_ahead_are_a_torn_tail() -> None:
     assert journal.torn.size_bytes == AHEAD_BYTES + 1
 
 
-def test_what_is_missing_in_front_of_zeros_shows_in_the_next_segment() -> None:
-    """A segment that crashed untrimmed ends in zeros; so would one that lost its last record."""
+def test_zeroed_last_record_is_detected_by_next_segment() -> None:
+    """A segment that lost its last record ends in zeros, just like one that was not trimmed before a crash."""
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=2000)
     for index in range(1, 11):
@@ -324,7 +324,7 @@ def test_what_is_missing_in_front_of_zeros_shows_in_the_next_segment() -> None:
         Journal.open(disk)
 
 
-def test_bytes_that_a_client_chose_are_no_proof() -> None:
+def test_forged_record_inside_payload_is_ignored() -> None:
     disk = SimDisk()
     journal = written(disk)
     end = len(disk.read(segments(disk)[-1]))
@@ -337,7 +337,7 @@ def test_bytes_that_a_client_chose_are_no_proof() -> None:
 
 
 @pytest.mark.parametrize("lost", [0, 1, -2])
-def test_a_lost_segment_is_noticed(lost: int) -> None:
+def test_missing_segment_is_detected(lost: int) -> None:
     disk = SimDisk()
     written(disk, 100, segment_bytes=1024)
     disk.remove(segments(disk)[lost])
@@ -345,7 +345,7 @@ def test_a_lost_segment_is_noticed(lost: int) -> None:
         Journal.open(disk)
 
 
-def test_a_segment_of_another_release_is_refused_as_such() -> None:
+def test_unsupported_journal_version_is_reported_as_version_error() -> None:
     disk = SimDisk()
     with mock.patch.object(files, "_VERSION", 2):
         written(disk)
@@ -356,7 +356,7 @@ def test_a_segment_of_another_release_is_refused_as_such() -> None:
 # Votes, starts, releases.
 
 
-def test_terms_and_votes_come_back_when_their_segment_is_gone() -> None:
+def test_terms_and_votes_survive_deletion_of_their_segment() -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=1024)
     journal.append_vote(1, 7, 3)
@@ -372,7 +372,7 @@ def test_terms_and_votes_come_back_when_their_segment_is_gone() -> None:
 
 
 @pytest.mark.parametrize(("term", "kept"), [(1, [5]), (2, [])])
-def test_a_start_keeps_only_the_tail_that_belongs_to_the_snapshot(term: int, kept: list[int]) -> None:
+def test_start_record_keeps_later_entries_only_if_snapshot_term_matches(term: int, kept: list[int]) -> None:
     disk = SimDisk()
     journal = written(disk, 5)
     journal.append_start(1, 4, term)
@@ -385,7 +385,7 @@ def test_a_start_keeps_only_the_tail_that_belongs_to_the_snapshot(term: int, kep
     assert indices(Journal.open(disk)[1]) == [*kept, len(kept) + 5]
 
 
-def test_an_idle_group_pins_no_segments_and_keeps_its_entries() -> None:
+def test_entries_of_idle_group_are_carried_so_old_segments_are_deleted() -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=10_000)
     journal.append_vote(2, 5, 1)
@@ -411,7 +411,7 @@ def test_an_idle_group_pins_no_segments_and_keeps_its_entries() -> None:
 
 
 @pytest.mark.parametrize("busy_bytes", [500, 30_000, 150_000])
-def test_large_segments_are_carried_piece_by_piece(busy_bytes: int) -> None:
+def test_large_segments_are_carried_incrementally(busy_bytes: int) -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=300_000)
     kept = [(index, 1, Random(index).randbytes(10_000)) for index in range(1, 41)]
@@ -433,10 +433,10 @@ def test_large_segments_are_carried_piece_by_piece(busy_bytes: int) -> None:
     assert Journal.open(disk, segment_bytes=300_000)[1][2].entries == kept
 
 
-# Trouble.
+# Failures.
 
 
-def test_a_failed_sync_is_final() -> None:
+def test_failed_sync_makes_journal_unusable() -> None:
     disk = SimDisk()
     journal = written(disk)
     journal.append_entry(1, 11, 1, b"x")
@@ -451,10 +451,10 @@ def test_a_failed_sync_is_final() -> None:
     assert indices(Journal.open(disk)[1])[:10] == list(range(1, 11))
 
 
-def test_a_full_disk_says_so_and_loses_nothing_acknowledged() -> None:
+def test_full_disk_raises_journal_full_and_keeps_synced_entries() -> None:
     disk = SimDisk(capacity_bytes=5_000)
     journal = written(disk)
-    # Not zeros: cut short among zeros written ahead, such a payload would be whole, and might be kept.
+    # Use a non-zero payload. A partly written zero payload would look complete in the preallocated zeros.
     journal.append_entry(1, 11, 1, b"x" * 10_000)
     for call in (journal.flush, journal.sync):
         with pytest.raises(JournalFull, match="disk full") as error:
@@ -466,14 +466,14 @@ def test_a_full_disk_says_so_and_loses_nothing_acknowledged() -> None:
     assert indices(recovered) == list(range(1, 11))
 
 
-def test_a_closed_journal_is_not_used() -> None:
+def test_closed_journal_rejects_appends() -> None:
     journal = written(SimDisk())
     journal.close()
     with pytest.raises(JournalFailed, match="closed"):
         journal.append_vote(1, 2, None)
 
 
-def test_a_sync_does_not_acknowledge_what_was_flushed_while_it_ran(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_does_not_confirm_records_flushed_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimDisk()
     journal = written(disk)
     journal.append_entry(1, 11, 1, b"before")
@@ -489,7 +489,7 @@ def test_a_sync_does_not_acknowledge_what_was_flushed_while_it_ran(monkeypatch: 
     assert journal.sync() == journal.durable == before
 
 
-def test_a_sync_in_another_thread_acknowledges_only_what_was_flushed_before(tmp_path: Path) -> None:
+def test_concurrent_sync_confirms_records_in_order(tmp_path: Path) -> None:
     journal, _ = Journal.open(RealDisk(tmp_path), segment_bytes=50_000)
     finished = threading.Event()
     failures: list[str] = []
@@ -517,7 +517,7 @@ def test_a_sync_in_another_thread_acknowledges_only_what_was_flushed_before(tmp_
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_a_failed_sync_left_in_memory_only_is_written_again(seed: int) -> None:
+def test_records_left_in_page_cache_by_failed_sync_are_rewritten(seed: int) -> None:
     disk = SimDisk(seed=seed)
     journal, _ = Journal.open(disk, segment_bytes=1 << 14)
     journal.append_vote(1, 5, 1)
@@ -533,13 +533,13 @@ def test_what_a_failed_sync_left_in_memory_only_is_written_again(seed: int) -> N
     disk.kill()
     journal, recovered = Journal.open(disk, segment_bytes=1 << 14)
     claimed = recovered[1].entries
-    assert claimed[-1][0] == 11, "the system shows what it has in memory"
+    assert claimed[-1][0] == 11, "the page cache still has the unsynced entry"
     disk.crash(Random(seed))
     _, recovered = Journal.open(disk, segment_bytes=1 << 14)
     assert recovered[1].entries == claimed
 
 
-def test_a_mark_proves_the_last_record() -> None:
+def test_sync_record_makes_corruption_of_previous_record_detectable() -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk)
     journal.append_vote(1, 5, 1)
@@ -556,8 +556,8 @@ def test_a_mark_proves_the_last_record() -> None:
         Journal.open(disk)
 
 
-def test_megabytes_that_resemble_records_do_not_hold_up_the_start() -> None:
-    """At each look the CRC of all that follows would be taken: hours, for what one client may write."""
+def test_payload_full_of_fake_headers_does_not_stall_recovery() -> None:
+    """Computing a CRC for every fake header could take hours for the data that a single client can write."""
     data = b"\x01" * 3 + b"HFR\0" * (1 << 20)
     assert highest_mark(data, 0, 1, 1) == 0
     like = HEADER.pack(0, 1 << 16, 7, 6, 1, ENTRY, 1, 1)

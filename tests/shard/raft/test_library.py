@@ -1,4 +1,4 @@
-"""The engine rests on names inside PySyncObj 0.3.17. These tests fail when one of them is not what was audited."""
+"""Tests that the PySyncObj 0.3.17 internals on which the engine depends are still as they were audited."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ MODULES = {module.name: (PACKAGE / f"{module.name}.py").read_text() for module i
 LIBRARY = inspect.getsource(syncobj)
 
 
-def test_the_socket_module_is_as_it_was() -> None:
+def test_socket_inet_ntop_is_restored_after_library_import() -> None:
     assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
 
 
-def test_another_version_is_refused() -> None:
+def test_unsupported_library_version_is_rejected() -> None:
     engine.require_supported()
     for version in ("0.3.16", "0.3.18", "0.4.0"):
         with pytest.raises(UnsupportedEngine, match=version):
@@ -35,37 +35,37 @@ def test_another_version_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", [*engine.OVERRIDDEN, *engine.ANSWERED_BY_THE_LOG, *engine.USED_METHODS])
-def test_method_exists(name: str) -> None:
+def test_library_has_each_method_that_engine_uses(name: str) -> None:
     assert callable(getattr(SyncObj, name))
 
 
 @pytest.mark.parametrize("name", engine.USED_ATTRIBUTES)
-def test_attribute_is_set_by_the_constructor(name: str) -> None:
+def test_library_sets_each_attribute_that_engine_uses(name: str) -> None:
     node = Cluster(1).nodes[1].host.replicas[1].engine
     assert hasattr(node, name)
     assert "self." + name.removeprefix("_SyncObj") in inspect.getsource(SyncObj)
 
 
 @pytest.mark.parametrize("name", engine.GLOBALS)
-def test_global_is_read_at_run_time(name: str) -> None:
+def test_library_reads_replaced_globals_at_run_time(name: str) -> None:
     assert hasattr(syncobj, name)
     assert re.search(rf"\b{name}\(", LIBRARY)
 
 
 @pytest.mark.parametrize("name", [*engine.OVERRIDDEN, *engine.ANSWERED_BY_THE_LOG])
-def test_what_is_overridden_is_ours(name: str) -> None:
+def test_engine_defines_each_listed_override(name: str) -> None:
     assert name in vars(engine.Engine)
 
 
 @pytest.mark.parametrize("name", sorted(MODULES))
-def test_each_replacement_names_what_it_replaces(name: str) -> None:
+def test_names_listed_in_replaces_exist_in_library(name: str) -> None:
     module = importlib.import_module(f"holdfast_shard.raft.{name}")
     for replaced in getattr(module, "REPLACES", ()):
         plain = replaced.removeprefix("_SyncObj")
         assert hasattr(syncobj, plain) or plain in LIBRARY, f"{name} replaces {replaced}, which does not exist"
 
 
-def test_nothing_else_touches_a_mangled_name() -> None:
+def test_only_engine_uses_mangled_library_names() -> None:
     listed = {*engine.OVERRIDDEN, *engine.ANSWERED_BY_THE_LOG, *engine.USED_METHODS, *engine.USED_ATTRIBUTES}
     for name, source in MODULES.items():
         tree = ast.parse(source)
@@ -75,12 +75,12 @@ def test_nothing_else_touches_a_mangled_name() -> None:
         assert mangled <= (listed if name == "engine" else set()), name
 
 
-def test_only_the_engine_imports_the_library() -> None:
+def test_only_engine_imports_library() -> None:
     importers = {name for name, source in MODULES.items() if re.search(r"^(from|import) pysyncobj", source, re.M)}
     assert importers == {"engine"}
 
 
-def test_the_library_opens_nothing() -> None:
+def test_library_creates_no_poller_pipe_or_thread() -> None:
     replica = Cluster(1).nodes[1].host.replicas[1]
     assert isinstance(replica.engine._poller, engine._NoPoller)
     assert not hasattr(replica.engine, "_SyncObj__pipeNotifier")

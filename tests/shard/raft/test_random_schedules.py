@@ -1,4 +1,4 @@
-"""Random faults against random proposals: what was acknowledged stays, and every replica applies the same."""
+"""Tests with random proposals and faults: no acknowledged entry is lost, and all replicas apply the same entries."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from tests.shard.raft.schedules import Schedule
 SEEDS = 20
 LONG_SEEDS = 2000
 BLOCK = 20
-"""Of long seeds in one test: each test costs every run of pytest a millisecond, also where it is left out."""
+"""The number of seeds per long test. Each test case adds a millisecond to every pytest run, even if deselected."""
 
 
 @cache
 def reached_by(seed: int) -> tuple[int, int, int, int]:
-    """What a schedule of three nodes came to: entries acknowledged, leaders, snapshots installed and taken."""
+    """Run a three-node schedule. Return the counts of acknowledged entries, leaders, and installed and taken
+    snapshots."""
     schedule = Schedule(seed)
     schedule.run(120)
     replicas = [replica for node in schedule.cluster.alive() for replica in node.host.replicas.values()]
@@ -31,24 +32,24 @@ def reached_by(seed: int) -> tuple[int, int, int, int]:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_schedule_of_three(seed: int) -> None:
+def test_three_nodes_stay_consistent_under_random_faults(seed: int) -> None:
     reached_by(seed)
 
 
 @pytest.mark.parametrize("seed", range(10_000, 10_000 + SEEDS // 4))
-def test_schedule_of_five(seed: int) -> None:
+def test_five_nodes_stay_consistent_under_random_faults(seed: int) -> None:
     Schedule(seed, size=5).run(120)
 
 
 @pytest.mark.parametrize("seed", range(20_000, 20_000 + SEEDS // 4))
-def test_schedule_of_several_groups_on_four_nodes(seed: int) -> None:
+def test_overlapping_groups_stay_consistent_under_random_faults(seed: int) -> None:
     Schedule(seed, groups={1: [1, 2, 3], 2: [2, 3, 4], 3: [1, 3, 4], 4: [4]}).run(120)
 
 
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(100_000, 100_000 + LONG_SEEDS, BLOCK))
-def test_many_schedules(first: int) -> None:
+def test_cluster_stays_consistent_over_many_random_schedules(first: int) -> None:
     for seed in range(first, first + BLOCK):
         try:
             Schedule(seed, size=3 if seed % 3 else 5).run(150)
@@ -57,7 +58,7 @@ def test_many_schedules(first: int) -> None:
             raise
 
 
-def test_the_schedules_reach_what_they_are_meant_to_reach() -> None:
+def test_random_schedules_cover_commits_elections_and_snapshots() -> None:
     acknowledged, elections, installed, taken = map(sum, zip(*map(reached_by, range(15)), strict=True))
     assert acknowledged > 1000
     assert elections > 50
@@ -74,10 +75,10 @@ def test_the_schedules_reach_what_they_are_meant_to_reach() -> None:
     ],
     ids=["commits what was not matched", "votes before the vote is durable"],
 )
-def test_the_schedules_catch_a_mutant(
+def test_random_schedules_detect_seeded_raft_bug(
     owner: type, name: str, replacement: object, likely: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``likely`` is the first seed that found it when this was written."""
+    """``likely`` is a seed that is known to have detected the bug, and is tried first."""
     monkeypatch.setattr(owner, name, replacement)
     for seed in (likely, *range(300)):
         try:

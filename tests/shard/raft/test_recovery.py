@@ -1,4 +1,4 @@
-"""Restart from disk, snapshots, and catching up."""
+"""Tests for restarting from disk, taking snapshots, and catching up with the leader."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def others(cluster: Cluster, node: Node) -> list[Node]:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("power", [True, False])
-def test_all_nodes_killed_at_once_lose_nothing(seed: int, power: bool) -> None:
+def test_killing_all_nodes_at_once_loses_no_entry(seed: int, power: bool) -> None:
     cluster = Cluster(3, seed=seed)
     for n in range(20):
         cluster.put(b"%d" % n)
@@ -39,7 +39,7 @@ def test_all_nodes_killed_at_once_lose_nothing(seed: int, power: bool) -> None:
     assert cluster.machine(2).payloads() == [b"%d" % n for n in range(20)]
 
 
-def test_a_node_restarted_under_load_catches_up() -> None:
+def test_node_restarted_under_load_catches_up() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     other = others(cluster, leader)[0]
@@ -54,7 +54,7 @@ def test_a_node_restarted_under_load_catches_up() -> None:
     assert cluster.machine(other.number).payloads() == [b"%d" % n for n in range(60)]
 
 
-def test_the_log_is_compacted_under_load_and_its_memory_bounded() -> None:
+def test_compaction_bounds_log_memory_under_load() -> None:
     cluster = Cluster(3, config=SMALL)
     largest = 0
     for n in range(300):
@@ -71,7 +71,7 @@ def test_the_log_is_compacted_under_load_and_its_memory_bounded() -> None:
     assert len(cluster.machine(1).payloads()) == 300
 
 
-def test_a_laggard_catches_up_by_snapshot_under_load() -> None:
+def test_lagging_follower_catches_up_by_snapshot_under_load() -> None:
     cluster = Cluster(3, config=SMALL)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
@@ -87,14 +87,14 @@ def test_a_laggard_catches_up_by_snapshot_under_load() -> None:
     cluster.settle()
     assert late.host.replicas[1].snapshot_transfer.installed >= 1
     assert cluster.machine(late.number).rows == cluster.machine(leader.number).rows
-    # It stands on its own disk afterwards.
+    # The follower must now be able to restart from its own disk.
     cluster.crash(late.number)
     cluster.start(late.number)
     cluster.settle()
     assert cluster.machine(late.number).rows == cluster.machine(leader.number).rows
 
 
-def test_entries_of_another_history_do_not_stay_behind_an_installed_snapshot() -> None:
+def test_installing_snapshot_discards_conflicting_entries() -> None:
     cluster = Cluster(3, config=SMALL)
     deposed = cluster.elect()
     cluster.put(b"0")
@@ -113,7 +113,7 @@ def test_entries_of_another_history_do_not_stay_behind_an_installed_snapshot() -
     assert not [payload for payload in cluster.machine(deposed.number).payloads() if payload.startswith(b"lost")]
 
 
-def test_a_snapshot_transfer_goes_on_over_lost_chunks_and_reconnects() -> None:
+def test_snapshot_transfer_survives_lost_chunks_and_reconnects() -> None:
     cluster = Cluster(3, config=SMALL)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
@@ -132,7 +132,7 @@ def test_a_snapshot_transfer_goes_on_over_lost_chunks_and_reconnects() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_crash_at_any_point_of_an_installation_is_survived(seed: int) -> None:
+def test_follower_recovers_from_crash_during_snapshot_installation(seed: int) -> None:
     cluster = Cluster(3, seed=seed, config=SMALL)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
@@ -150,7 +150,7 @@ def test_a_crash_at_any_point_of_an_installation_is_survived(seed: int) -> None:
 
 
 class Fussy(Recorder):
-    """Takes no snapshot from outside while told so."""
+    """A state machine that rejects snapshots while `refusing` is set."""
 
     refusing = False
 
@@ -160,7 +160,7 @@ class Fussy(Recorder):
         super().restore(chunks)
 
 
-def test_a_snapshot_that_cannot_be_loaded_changes_nothing() -> None:
+def test_snapshot_that_fails_to_load_leaves_follower_unchanged() -> None:
     cluster = Cluster(3, config=SMALL)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
@@ -180,8 +180,8 @@ def test_a_snapshot_that_cannot_be_loaded_changes_nothing() -> None:
     assert cluster.machine(late.number).rows == cluster.machine(leader.number).rows
 
 
-def test_a_snapshot_under_way_is_given_up_when_another_is_installed() -> None:
-    """What it would show is no longer the state that the log goes on from."""
+def test_installing_snapshot_aborts_local_snapshot_job() -> None:
+    """The job would export a state from which the log no longer continues."""
     cluster = Cluster(3, config=SMALL)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
@@ -207,7 +207,7 @@ def test_a_snapshot_under_way_is_given_up_when_another_is_installed() -> None:
     assert cluster.machine(late.number).rows == cluster.machine(leader.number).rows
 
 
-def test_a_snapshot_shows_one_moment_while_entries_are_applied() -> None:
+def test_snapshot_is_consistent_while_entries_are_applied() -> None:
     cluster = Cluster(1, config=ReplicaConfig(snapshot_log_bytes=10_000))
     cluster.snapshot_jobs = False
     node = cluster.elect()
@@ -227,7 +227,7 @@ def test_a_snapshot_shows_one_moment_while_entries_are_applied() -> None:
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_a_crash_while_a_snapshot_is_written_loses_nothing(steps: int) -> None:
+def test_crash_while_writing_snapshot_loses_no_entry(steps: int) -> None:
     cluster = Cluster(1, config=ReplicaConfig(snapshot_log_bytes=10_000, kept_tail_bytes=1_000))
     cluster.snapshot_jobs = False
     node = cluster.elect()
@@ -246,7 +246,7 @@ def test_a_crash_while_a_snapshot_is_written_loses_nothing(steps: int) -> None:
     assert len(cluster.machine(1).payloads()) == count + 1
 
 
-def test_a_gap_between_snapshot_and_journal_refuses_to_start() -> None:
+def test_gap_between_snapshot_and_journal_prevents_start() -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk)
     journal.append_vote(1, 3, None)
@@ -269,7 +269,7 @@ def test_a_gap_between_snapshot_and_journal_refuses_to_start() -> None:
         )
 
 
-def test_a_term_and_a_vote_outlive_the_process() -> None:
+def test_term_and_vote_survive_restart() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -282,7 +282,7 @@ def test_a_term_and_a_vote_outlive_the_process() -> None:
         assert (node.host.replicas[1].term, node.host.replicas[1].log.voted_for) == votes[number]
 
 
-def test_an_apply_that_raises_stops_the_node_and_repeats_nothing() -> None:
+def test_exception_in_apply_halts_node_without_reapplying_entry() -> None:
     class Poisoned(Recorder):
         def apply(self, index: int, term: int, payload: bytes | None) -> object:
             super().apply(index, term, payload)
@@ -302,7 +302,7 @@ def test_an_apply_that_raises_stops_the_node_and_repeats_nothing() -> None:
     assert machine.payloads() == [b"poison"]
 
 
-def test_what_leaves_the_log_while_a_follower_is_asked_is_sent_as_a_snapshot() -> None:
+def test_entries_compacted_during_probe_are_sent_as_snapshot() -> None:
     cluster = Cluster(3, config=SMALL)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
@@ -321,7 +321,7 @@ def test_what_leaves_the_log_while_a_follower_is_asked_is_sent_as_a_snapshot() -
     assert late.host.replicas[1].snapshot_transfer.installed == 1
 
 
-def test_an_older_snapshot_than_the_one_that_entries_were_let_go_for_refuses_to_start() -> None:
+def test_snapshot_older_than_compacted_entries_prevents_start() -> None:
     journal, _ = Journal.open(SimDisk())
     with pytest.raises(LogDamaged, match="up to 50 were compacted"):
         Log(1, journal, RecoveredGroup(term=1, released=50), (10, 1))

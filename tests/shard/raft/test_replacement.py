@@ -1,4 +1,4 @@
-"""An empty disk in a lost one's place: it has no voice before it has caught up."""
+"""Tests that a replica whose lost disk was replaced with an empty one does not vote until it has caught up."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.simulation.disk import SimDisk
 
 
 def lost_with_an_entry_that_one_survivor_has() -> tuple[Cluster, Node, Node, Node]:
-    """(cluster, survivor with the entry, survivor without it, replaced): the latter two are up, the first is not."""
+    """Return (cluster, survivor with the entry, survivor without it, replaced node). The first survivor is down."""
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -25,7 +25,7 @@ def lost_with_an_entry_that_one_survivor_has() -> tuple[Cluster, Node, Node, Nod
     return cluster, leader, without, replaced
 
 
-def test_it_does_not_outvote_the_survivor_that_has_an_acknowledged_entry() -> None:
+def test_replacement_does_not_elect_survivor_missing_committed_entry() -> None:
     cluster, having, without, replaced = lost_with_an_entry_that_one_survivor_has()
     cluster.run(20.0)
     assert cluster.leader() is None
@@ -37,14 +37,14 @@ def test_it_does_not_outvote_the_survivor_that_has_an_acknowledged_entry() -> No
 
 
 @pytest.mark.seeds_bugs
-def test_without_the_rule_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_committed_entry_is_lost_if_replacement_votes_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Replica, "may_vote", property(lambda self: True))
     cluster, *_ = lost_with_an_entry_that_one_survivor_has()
     with pytest.raises(AssertionError, match="applied another entry"):
         cluster.run(20.0)
 
 
-def test_once_it_has_caught_up_it_votes_like_any_other() -> None:
+def test_replacement_votes_after_catching_up() -> None:
     cluster, having, without, replaced = lost_with_an_entry_that_one_survivor_has()
     cluster.start(having.number)
     cluster.elect()

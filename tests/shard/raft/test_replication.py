@@ -1,4 +1,4 @@
-"""Entries reach every replica once and in order, at a bounded price."""
+"""Tests that entries reach every replica exactly once and in order, with a bounded number of messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def others(cluster: Cluster, node: Node) -> list[Node]:
     return [other for other in cluster.nodes.values() if other is not node]
 
 
-def test_an_applied_entry_is_told_once_with_its_result() -> None:
+def test_applied_entry_is_reported_once_with_its_result() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     proposal = cluster.put(b"x")
@@ -28,7 +28,7 @@ def test_an_applied_entry_is_told_once_with_its_result() -> None:
     assert [a.noop for _, a in leader.applied[:1]] == [True]
 
 
-def test_a_command_costs_two_messages_per_follower() -> None:
+def test_entry_costs_two_messages_per_follower() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -50,7 +50,7 @@ def test_a_command_costs_two_messages_per_follower() -> None:
 
 @pytest.mark.parametrize("blocks", [1, 2, 3])
 @pytest.mark.parametrize("less", [0, 1, 2, 3, 16, 17, 18, 40])
-def test_entries_near_a_multiple_of_the_batch_size_replicate(blocks: int, less: int) -> None:
+def test_entries_near_multiple_of_append_size_replicate(blocks: int, less: int) -> None:
     cluster = Cluster(3, config=ReplicaConfig(append_bytes=1 << 16))
     cluster.put(bytes(blocks * (1 << 16) - less))
     cluster.put(b"after")
@@ -58,7 +58,7 @@ def test_entries_near_a_multiple_of_the_batch_size_replicate(blocks: int, less: 
     assert len(cluster.machine(3).payloads()) == 2
 
 
-def test_an_entry_larger_than_every_window_goes_alone() -> None:
+def test_entry_larger_than_flow_control_window_replicates() -> None:
     config = ReplicaConfig(append_bytes=1000, inflight_bytes=2000, entry_bytes_max=1 << 20)
     cluster = Cluster(3, config=config)
     leader = cluster.elect()
@@ -69,7 +69,7 @@ def test_an_entry_larger_than_every_window_goes_alone() -> None:
     cluster.settle()
 
 
-def test_a_follower_with_another_tail_is_brought_into_line() -> None:
+def test_conflicting_entries_of_follower_are_replaced() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     cluster.put(b"base")
@@ -91,10 +91,10 @@ def test_a_follower_with_another_tail_is_brought_into_line() -> None:
     cluster.heal()
     cluster.settle()
     assert cluster.machine(old.number).payloads() == [b"base", *(b"kept%d" % n for n in range(5))]
-    assert rejects <= 6, "agreement is found by terms, not entry by entry"
+    assert rejects <= 6, "probing must skip whole terms, not single entries"
 
 
-def test_lost_messages_on_a_standing_connection_are_sent_again() -> None:
+def test_appends_lost_on_open_connection_are_resent() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -110,7 +110,7 @@ def test_lost_messages_on_a_standing_connection_are_sent_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_loss_repetition_and_disorder_lose_nothing(seed: int) -> None:
+def test_entries_are_applied_once_in_order_despite_loss_and_duplication(seed: int) -> None:
     cluster = Cluster(3, seed=seed)
     cluster.elect()
     cluster.loss, cluster.repeat, cluster.jitter_s = 0.1, 0.3, 0.02
@@ -125,7 +125,7 @@ def test_loss_repetition_and_disorder_lose_nothing(seed: int) -> None:
     assert payloads == sorted(payloads, key=lambda p: 999 if p == b"end" else int(p))
 
 
-def test_one_heartbeat_per_pair_of_nodes_lists_all_groups() -> None:
+def test_one_heartbeat_per_node_pair_covers_all_groups() -> None:
     groups = {group: [1, 2, 3] for group in range(30)}
     cluster = Cluster(groups=groups)
     cluster.run_until(lambda: all(cluster.leader(group) for group in groups))
@@ -149,7 +149,7 @@ def test_one_heartbeat_per_pair_of_nodes_lists_all_groups() -> None:
     assert sum(len(beat.leads) for beat in beats) >= 30 * 2 * 9
 
 
-def test_an_acknowledgement_of_what_is_not_in_the_log_counts_for_nothing() -> None:
+def test_acknowledgement_beyond_end_of_log_is_ignored() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -163,7 +163,7 @@ def test_an_acknowledgement_of_what_is_not_in_the_log_counts_for_nothing() -> No
     assert replica.refused == 2
 
 
-def test_a_follower_that_lost_what_it_acknowledged_is_refused() -> None:
+def test_follower_that_lost_acknowledged_entries_is_marked_diverged() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.put(b"a")
@@ -186,8 +186,8 @@ def test_a_follower_that_lost_what_it_acknowledged_is_refused() -> None:
     cluster.put(b"the others go on")
 
 
-def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
-    """Raft, figure 8: only an entry of the leader's own term, on a majority, commits what is below it."""
+def test_entry_from_earlier_term_is_not_committed_by_counting_replicas() -> None:
+    """See figure 8 of the Raft paper: earlier entries commit only when a majority has one from the leader's term."""
     cluster = Cluster(3, config=ReplicaConfig(append_bytes=PROBE_BYTES, inflight_bytes=PROBE_BYTES))
     leader = cluster.elect()
     cluster.settle()
@@ -195,7 +195,7 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     cluster.crash(absent.number)
     cluster.crash(follower.number)
     for _ in range(3):
-        # So large that the new term's first entry travels in a message of its own.
+        # The entries are large enough that the new term's first entry is sent in a separate message.
         old = leader.host.propose(1, bytes(PROBE_BYTES), cluster.now)
     cluster.run(0.01)
     cluster.crash(leader.number)
@@ -203,7 +203,7 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     cluster.start(follower.number)
 
     def only_old_entries(source: int, target: int, message: bytes) -> bool:
-        """What the new term added is lost, once the follower could take it."""
+        """Drop the appends with entries of the new term that the follower could accept."""
         last = follower.host.replicas[1].last_index
         appends = [part for part in decode(message).messages if isinstance(part, Append)]
         fitting = [append for append in appends if append.previous_index <= last]

@@ -1,4 +1,4 @@
-"""Snapshot files: whole ones count; damaged, unfinished and unwanted ones never do."""
+"""Tests that complete snapshot files are used, and that damaged, unfinished or unexpected ones are not."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def found(disk: Disk, group: int = 1) -> Snapshot:
 
 @settings(deadline=None)
 @given(chunks=st.lists(st.binary(max_size=5_000), max_size=20), seed=st.integers(0, 2**32), huge=st.booleans())
-def test_a_finished_snapshot_survives_a_crash(chunks: list[bytes], seed: int, huge: bool) -> None:
+def test_finished_snapshot_survives_crash(chunks: list[bytes], seed: int, huge: bool) -> None:
     disk = SimDisk()
     if huge:
         chunks.append(bytes(3 << 20))
@@ -41,7 +41,7 @@ def test_a_finished_snapshot_survives_a_crash(chunks: list[bytes], seed: int, hu
 
 
 @given(seed=st.integers(0, 2**32), parts=st.integers(0, 12))
-def test_a_crash_at_any_point_leaves_the_old_or_the_new_one(seed: int, parts: int) -> None:
+def test_crash_while_writing_leaves_old_or_new_snapshot(seed: int, parts: int) -> None:
     disk = SimDisk()
     taken(disk, 7)
     writer = SnapshotStore(disk, 1).begin(9, 3)
@@ -53,15 +53,15 @@ def test_a_crash_at_any_point_leaves_the_old_or_the_new_one(seed: int, parts: in
     assert found(disk).index == (9 if parts > 10 else 7)
 
 
-def test_an_unfinished_one_is_removed_at_the_next_start() -> None:
+def test_unfinished_snapshot_is_removed_at_next_start() -> None:
     disk = SimDisk()
     SnapshotStore(disk, 1).begin(7, 3).write(b"half")
     SnapshotStore(disk, 2).begin(7, 3).write(b"half")
     assert SnapshotStore(disk, 1).latest() is None
-    assert len(disk.names()) == 1, "another group's draft is not this store's"
+    assert len(disk.names()) == 1, "another group's draft must be kept"
 
 
-def test_an_aborted_one_leaves_nothing() -> None:
+def test_aborted_snapshot_leaves_no_file() -> None:
     disk = SimDisk()
     writer = SnapshotStore(disk, 1).begin(7, 3)
     writer.write(b"half")
@@ -70,7 +70,7 @@ def test_an_aborted_one_leaves_nothing() -> None:
     assert disk.names() == []
 
 
-def test_a_draft_that_was_left_behind_is_written_anew() -> None:
+def test_leftover_draft_is_overwritten() -> None:
     disk = SimDisk()
     store = SnapshotStore(disk, 1)
     store.begin(7, 3).write(bytes(300_000))
@@ -80,7 +80,7 @@ def test_a_draft_that_was_left_behind_is_written_anew() -> None:
     assert len(disk.names()) == 1
 
 
-def test_a_chunk_that_no_reader_would_take_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_chunk_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_shard.raft.snapshots.CHUNK_BYTES_MAX", 3)
     writer = SnapshotStore(SimDisk(), 1).begin(7, 3)
     writer.write(b"abc")
@@ -88,7 +88,7 @@ def test_a_chunk_that_no_reader_would_take_is_not_written(monkeypatch: pytest.Mo
         writer.write(b"abcd")
 
 
-def test_a_newer_one_replaces_the_older_and_groups_do_not_meet() -> None:
+def test_new_snapshot_replaces_older_one_of_same_group_only() -> None:
     disk = SimDisk()
     taken(disk, 7)
     taken(disk, 3, group=11)
@@ -98,7 +98,7 @@ def test_a_newer_one_replaces_the_older_and_groups_do_not_meet() -> None:
     assert found(disk, 11).index == 3
 
 
-def test_one_that_is_being_sent_stays_readable_when_a_newer_one_replaces_it() -> None:
+def test_open_snapshot_stays_readable_after_being_replaced() -> None:
     disk = SimDisk()
     older = taken(disk, 7)
     raw = older.read(0, older.size)
@@ -108,7 +108,7 @@ def test_one_that_is_being_sent_stays_readable_when_a_newer_one_replaces_it() ->
 
 
 @given(position=st.floats(0, 1, exclude_max=True), mask=st.integers(1, 255))
-def test_any_changed_byte_is_seen_and_with_no_other_snapshot_refused(position: float, mask: int) -> None:
+def test_corrupt_byte_in_only_snapshot_raises_snapshot_damaged(position: float, mask: int) -> None:
     disk = SimDisk()
     size = taken(disk, chunks=(bytes(60), bytes(20))).size
     disk.rot(disk.names()[0], int(position * size), mask)
@@ -116,7 +116,7 @@ def test_any_changed_byte_is_seen_and_with_no_other_snapshot_refused(position: f
         SnapshotStore(disk, 1).latest()
 
 
-def test_a_damaged_newest_one_gives_way_to_an_older_that_is_still_there() -> None:
+def test_damaged_newest_snapshot_falls_back_to_older_one() -> None:
     disk = SimDisk()
     newer = taken(disk, 9)
     receiver = SnapshotStore(disk, 1).receive(7, 3, 1, 1)
@@ -132,7 +132,7 @@ def test_a_damaged_newest_one_gives_way_to_an_older_that_is_still_there() -> Non
 
 
 @pytest.mark.parametrize("cut", [1, 12, 50])
-def test_a_shortened_file_is_seen(cut: int) -> None:
+def test_truncated_snapshot_is_detected(cut: int) -> None:
     disk = SimDisk()
     snapshot = taken(disk, chunks=(bytes(60),))
     disk.truncate(disk.names()[0], snapshot.size - cut)
@@ -140,7 +140,7 @@ def test_a_shortened_file_is_seen(cut: int) -> None:
         SnapshotStore(disk, 1).latest()
 
 
-def test_a_renamed_file_is_seen() -> None:
+def test_renamed_snapshot_is_detected() -> None:
     disk = SimDisk()
     taken(disk, 7)
     disk.rename(disk.names()[0], disk.names()[0].replace("7.", "8."))
@@ -151,7 +151,7 @@ def test_a_renamed_file_is_seen() -> None:
         SnapshotStore(disk, 2).latest()
 
 
-def test_a_file_that_changes_while_it_is_read_is_noticed() -> None:
+def test_corruption_after_opening_is_detected_when_reading_chunks() -> None:
     disk = SimDisk()
     snapshot = taken(disk, chunks=(bytes(60), bytes(60)))
     disk.rot(disk.names()[0], 60)
@@ -159,10 +159,10 @@ def test_a_file_that_changes_while_it_is_read_is_noticed() -> None:
         list(snapshot.chunks())
 
 
-# From a leader.
+# Snapshots received from a leader.
 
 
-def test_a_received_one_counts_only_when_every_byte_is_right() -> None:
+def test_received_snapshot_is_accepted_only_if_intact() -> None:
     source, disk = SimDisk(), SimDisk()
     sent = taken(source)
     raw = sent.read(0, sent.size)
@@ -182,7 +182,7 @@ def test_a_received_one_counts_only_when_every_byte_is_right() -> None:
 
 
 @pytest.mark.parametrize(("index", "term", "group"), [(8, 3, 1), (7, 4, 1), (7, 3, 2)])
-def test_a_received_one_must_be_the_one_announced(index: int, term: int, group: int) -> None:
+def test_received_snapshot_must_match_announced_index_term_and_group(index: int, term: int, group: int) -> None:
     sent = taken(SimDisk())
     disk = SimDisk()
     receiver = SnapshotStore(disk, group).receive(index, term, sent.size, sent.crc)
@@ -192,7 +192,7 @@ def test_a_received_one_must_be_the_one_announced(index: int, term: int, group: 
     assert disk.names() == []
 
 
-def test_a_received_one_that_cannot_be_used_leaves_the_older_one() -> None:
+def test_discarding_received_snapshot_keeps_older_one() -> None:
     disk = SimDisk()
     taken(disk, 5)
     sent = taken(SimDisk(), 7)
@@ -210,10 +210,10 @@ def test_a_received_one_that_cannot_be_used_leaves_the_older_one() -> None:
     assert len(disk.names()) == 1
 
 
-# Trouble.
+# Failures.
 
 
-def test_a_full_disk_says_so_and_leaves_the_older_one() -> None:
+def test_full_disk_raises_disk_full_and_keeps_older_snapshot() -> None:
     disk = SimDisk(capacity_bytes=100_000)
     taken(disk, 5)
     writer = SnapshotStore(disk, 1).begin(7, 3)
@@ -221,10 +221,10 @@ def test_a_full_disk_says_so_and_leaves_the_older_one() -> None:
     with pytest.raises(DiskFull, match="disk full"):
         writer.finish()
     assert found(disk).index == 5
-    assert len(disk.names()) == 1, "what was written is removed, for it fills the disk"
+    assert len(disk.names()) == 1, "the partial file must be removed to free space"
 
 
-def test_a_failed_sync_makes_no_snapshot() -> None:
+def test_failed_sync_publishes_no_snapshot() -> None:
     disk = SimDisk()
     taken(disk, 5)
     writer = SnapshotStore(disk, 1).begin(7, 3)
@@ -234,9 +234,9 @@ def test_a_failed_sync_makes_no_snapshot() -> None:
     assert found(disk).index == 5
 
 
-def test_a_large_one_is_synced_piece_by_piece() -> None:
+def test_large_snapshot_is_synced_incrementally() -> None:
     disk = SimDisk()
     writer = SnapshotStore(disk, 1).begin(7, 3)
     for _ in range(20):
         writer.write(bytes(1 << 20))
-    assert disk.syncs >= 4, "the last sync must not find everything still to be written"
+    assert disk.syncs >= 4, "the final sync must not have to write the whole file"

@@ -1,4 +1,4 @@
-"""Followers that the majority does without get entries in batches, and take over when they are needed."""
+"""Tests that followers outside the fastest majority get entries in batches, and take over when they are needed."""
 
 from collections import Counter
 
@@ -13,7 +13,8 @@ ROUND_TRIP_S = 0.00101
 
 
 def busy(size=3):
-    """A cluster in the midst of a row of entries, its leader, and its followers from the fastest to the slowest."""
+    """Return a cluster that is committing a stream of entries, its leader, and its followers from fastest to
+    slowest."""
     cluster = Cluster(size)
     leader = cluster.elect()
     followers = [node for node in cluster.nodes.values() if node is not leader]
@@ -36,7 +37,7 @@ def commit_times(cluster, count):
 
 
 @pytest.mark.parametrize("size", [3, 4, 5])
-def test_only_a_majority_gets_each_entry_alone_and_no_commit_waits(size):
+def test_spare_followers_get_batches_without_delaying_commits(size):
     cluster, _, followers = busy(size)
     appends = Counter()
 
@@ -50,20 +51,20 @@ def test_only_a_majority_gets_each_entry_alone_and_no_commit_waits(size):
     assert all(9 <= appends[node.number] <= 11 for node in followers[size // 2 :])
 
 
-def test_a_spare_follower_gets_the_last_entries_in_time():
+def test_spare_follower_gets_last_entries_within_lag_limit():
     cluster, leader, (_, spare) = busy()
     cluster.run(LAG_S)
     assert spare.host.replicas[1].last_index == leader.host.replicas[1].last_index
 
 
-def test_after_a_pause_all_get_an_entry_at_once():
+def test_first_entry_after_idle_period_reaches_spare_follower_immediately():
     cluster, _, (_, spare) = busy()
     cluster.run(2 * LAG_S)
     assert cluster.put(b"y").index == spare.host.replicas[1].last_index
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_a_follower_that_falls_silent_delays_one_commit(size):
+def test_silent_follower_delays_only_one_commit(size):
     cluster, _, followers = busy(size)
     cluster.isolate(followers[0].number)
     first, *later = commit_times(cluster, 30)
@@ -71,25 +72,25 @@ def test_a_follower_that_falls_silent_delays_one_commit(size):
     assert max(later) <= ROUND_TRIP_S
 
 
-def test_a_follower_whose_connection_breaks_delays_none():
+def test_disconnected_follower_delays_no_commit():
     cluster, _, (fast, _) = busy()
     cluster.crash(fast.number)
     assert max(commit_times(cluster, 30)) <= ROUND_TRIP_S
 
 
-def test_a_follower_that_becomes_slow_becomes_the_spare_one():
+def test_follower_that_slows_down_becomes_spare():
     cluster, _, (fast, _) = busy()
     fast.sync_delay_s = 0.002
     assert max(commit_times(cluster, 40)[10:]) <= ROUND_TRIP_S
 
 
-def test_leadership_goes_to_a_spare_follower_without_its_lag():
+def test_leadership_transfer_to_spare_follower_is_not_delayed():
     cluster, leader, (_, spare) = busy()
     leader.host.transfer(1, spare.number, cluster.now)
     cluster.run_until(lambda: cluster.leader() is spare, 4 * ROUND_TRIP_S)
 
 
-def test_a_follower_with_a_backlog_does_not_wait_for_a_spare_one_to_be_elected(monkeypatch):
+def test_lagging_follower_campaigns_at_once_if_spare_follower_cannot_win(monkeypatch):
     cluster, leader, (fast, spare) = busy()
     monkeypatch.setattr(fast.host.replicas[1].durability, "appliable", lambda commit: 1)
     commit_times(cluster, LAGGING_ENTRIES + 4)
@@ -98,7 +99,7 @@ def test_a_follower_with_a_backlog_does_not_wait_for_a_spare_one_to_be_elected(m
     cluster.run_until(lambda: fast.host.replicas[1].engine.leading, TEST_CONFIG.broken_link_s + 3 * ROUND_TRIP_S)
 
 
-def test_what_a_spare_follower_lacks_survives_the_leader():
+def test_entries_missing_on_spare_follower_survive_leader_crash():
     cluster, leader, (_, spare) = busy()
     cluster.crash(leader.number)
     cluster.elect(limit_s=2 * TEST_CONFIG.broken_link_s)

@@ -1,4 +1,4 @@
-"""Messages that no correct member sends, or that come too late: nothing changes, and the group goes on."""
+"""Tests that late messages and messages that violate the protocol change no state and do not stop the group."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.shard.raft.schedules import SMALL
 
 
 class Talk:
-    """A settled cluster of three, in which anybody's messages can be made up."""
+    """A stable three-node cluster in which a test can inject messages from any node."""
 
     def __init__(self) -> None:
         self.cluster = Cluster(3, config=SMALL)
@@ -60,7 +60,8 @@ class Talk:
         self.cluster.turn(target)
 
     def go_on(self) -> None:
-        """Over new connections, for the numbers of the old ones are used up."""
+        """Check that the group still commits. Reconnect first, because injected messages used up the message
+        numbers."""
         for one, two in ((1, 2), (1, 3), (2, 3)):
             self.cluster.disconnect(one, two)
             self.cluster.connect(one, two)
@@ -84,7 +85,7 @@ def state(node: Node) -> tuple[object, ...]:
     return found.term, found.role, found.leader, found.last_index, found.log.commit_index, found.log.first_index
 
 
-def test_only_the_leader_resigns_and_hands_over(talk: Talk) -> None:
+def test_resigned_and_timeout_now_from_non_leader_are_ignored(talk: Talk) -> None:
     term = replica(talk.one).term
     before = state(talk.one)
     talk.say(talk.two, talk.one, Resigned(1, term), TimeoutNow(1, term))
@@ -94,7 +95,7 @@ def test_only_the_leader_resigns_and_hands_over(talk: Talk) -> None:
     assert state(talk.leader) == before
 
 
-def test_nobody_leads_beside_the_leader_of_a_term(talk: Talk) -> None:
+def test_leader_rejects_second_leader_in_same_term(talk: Talk) -> None:
     term, before, refused = replica(talk.leader).term, state(talk.leader), replica(talk.leader).refused
     last = replica(talk.leader).last_index
     chunk = SnapshotChunk(1, term, last + 9, term, 1, 1, 0, zlib.crc32(b"x"), b"x")
@@ -103,7 +104,7 @@ def test_nobody_leads_beside_the_leader_of_a_term(talk: Talk) -> None:
     assert replica(talk.leader).refused == refused + 3
 
 
-def test_entries_of_a_kind_not_known_are_not_taken(talk: Talk) -> None:
+def test_entries_of_unknown_type_are_rejected(talk: Talk) -> None:
     found, before = replica(talk.one), state(talk.one)
     refused = found.refused
     talk.say(talk.leader, talk.one, Append(1, found.term, found.last_index, found.term, 0, [(found.term, b"\x7fx")]))
@@ -111,9 +112,9 @@ def test_entries_of_a_kind_not_known_are_not_taken(talk: Talk) -> None:
     assert found.refused == refused + 1
 
 
-def test_an_append_from_before_the_log_begins_is_compared_from_where_it_begins(talk: Talk) -> None:
+def test_append_starting_in_compacted_log_is_matched_from_first_index(talk: Talk) -> None:
     found, before = replica(talk.one), state(talk.one)
-    assert found.log.first_index > 2, "the beginning has been let go"
+    assert found.log.first_index > 2, "the log must have been compacted"
     entries = [
         (term, payload)
         for payload, _, term in map(replica(talk.leader).log.entry, range(found.log.first_index, found.last_index + 1))
@@ -123,7 +124,7 @@ def test_an_append_from_before_the_log_begins_is_compared_from_where_it_begins(t
     assert state(talk.one) == before
 
 
-def test_answers_about_what_was_never_sent(talk: Talk) -> None:
+def test_responses_to_requests_never_sent_are_ignored(talk: Talk) -> None:
     found, before, refused = replica(talk.leader), state(talk.leader), replica(talk.leader).refused
     term, last = found.term, found.last_index
     talk.say(
@@ -135,7 +136,7 @@ def test_answers_about_what_was_never_sent(talk: Talk) -> None:
     assert found.refused >= refused + 2
 
 
-def test_a_late_piece_of_an_older_snapshot_replaces_nothing(talk: Talk) -> None:
+def test_late_chunk_of_old_snapshot_is_ignored(talk: Talk) -> None:
     found, before = replica(talk.one), state(talk.one)
     chunk = SnapshotChunk(1, found.term, found.log.commit_index, found.term, 3, 1, 0, zlib.crc32(b"x"), b"x")
     talk.say(talk.leader, talk.one, chunk)
@@ -143,7 +144,7 @@ def test_a_late_piece_of_an_older_snapshot_replaces_nothing(talk: Talk) -> None:
     assert found.snapshot_transfer.installed == 0
 
 
-def test_a_piece_of_a_snapshot_is_taken_once_whole_and_in_order(talk: Talk) -> None:
+def test_corrupt_duplicate_and_out_of_order_chunks_are_not_written(talk: Talk) -> None:
     found, before = replica(talk.one), state(talk.one)
     index = found.last_index + 100
 
@@ -155,11 +156,11 @@ def test_a_piece_of_a_snapshot_is_taken_once_whole_and_in_order(talk: Talk) -> N
     assert found.snapshot_transfer._incoming is not None
     assert found.snapshot_transfer._incoming.offset == 3
     talk.say(talk.leader, talk.one, chunk(3, b"defghij", zlib.crc32(b"defghij")))
-    assert found.snapshot_transfer.refused == 1, "its checksum as a whole was wrong"
+    assert found.snapshot_transfer.refused == 1, "the checksum of the whole file is wrong"
     assert state(talk.one) == before
 
 
-def test_a_snapshot_that_was_arriving_is_dropped_when_the_own_state_has_reached_it(talk: Talk) -> None:
+def test_incoming_snapshot_is_dropped_once_follower_has_applied_its_index(talk: Talk) -> None:
     found = replica(talk.one)
     index = found.last_index + 1
     talk.say(talk.leader, talk.one, SnapshotChunk(1, found.term, index, found.term, 9, 7, 0, zlib.crc32(b"a"), b"a"))
@@ -171,15 +172,15 @@ def test_a_snapshot_that_was_arriving_is_dropped_when_the_own_state_has_reached_
     assert found.snapshot_transfer._incoming is None
 
 
-def test_a_replica_that_is_behind_gets_no_vote_before_an_election(talk: Talk) -> None:
+def test_pre_vote_request_with_stale_log_does_not_reset_election_timer(talk: Talk) -> None:
     found = replica(talk.one)
     deadline = found.elections.deadline
     talk.say(talk.two, talk.one, AskPreVote(1, found.term, 1, 1))
     assert found.elections.deadline == deadline
 
 
-def test_a_proposal_that_fails_half_way_stops_the_host(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it wrote in part may be in the journal and not in the log: it must not go on from there."""
+def test_journal_failure_during_proposal_halts_host(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A partly written entry may be in the journal but not in the log, so the host must not continue."""
 
     def refuse(*_: object) -> int:
         raise JournalFailed("the journal failed: input/output error")
@@ -195,7 +196,7 @@ def test_a_proposal_that_fails_half_way_stops_the_host(talk: Talk, monkeypatch: 
     talk.cluster.start(talk.leader.number)
 
 
-def test_a_host_that_has_stopped_hands_over_nothing(talk: Talk) -> None:
+def test_halted_host_does_not_transfer_leadership(talk: Talk) -> None:
     host = talk.two.host
     host.halt()
     assert not host.hand_over_all(talk.cluster.now)

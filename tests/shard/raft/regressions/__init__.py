@@ -1,4 +1,4 @@
-"""The audit of PySyncObj turned against our engine, by topic; `ROWS` has them all."""
+"""Regression scenarios for the defects that the audit of PySyncObj found, by topic. `ROWS` lists them all."""
 
 from __future__ import annotations
 

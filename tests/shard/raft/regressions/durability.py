@@ -1,4 +1,4 @@
-"""Nothing counts before it is on the disk of whoever counts it."""
+"""Scenarios in which a vote, acknowledgement or commit must wait until the replica has synced it to disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who leads, and who must not."""
+"""Scenarios for elections, pre-vote and check-quorum."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Terms, connections, repetition, votes."""
+"""Scenarios for stale terms, replaced connections, duplicate messages and duplicate votes."""
 
 from __future__ import annotations
 
@@ -31,11 +31,12 @@ from tests.shard.raft.regressions.rows import (
     row,
 )
 
-# Terms, connections, repetition.
+# Terms, connections and duplicates.
 
 
 def _forget_terms(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An acknowledgement held for the disk is stamped with the term in which it leaves."""
+    """Seed a bug: an acknowledgement that waits for a sync gets the term in which it is sent, not the one it
+    matched."""
 
     def match(self: Durability, term: int, index: int) -> None:
         self._matched = max(self._matched, index)
@@ -56,7 +57,7 @@ def acknowledgement_dies_with_its_term() -> None:
         first.host.propose(GROUP, b"t1-%d" % n, cluster.now)
     cluster.run(0.003)
     assert replica(slow).durability.matched(replica(first).term) == base + 5
-    # A leader of a later term matches it only up to `base`; what it holds beyond is another's.
+    # The next term's leader matches this log only up to `base`. The later entries are from the old leader.
     term = replica(first).term + 1
     previous = replica(slow).log.entry(base)[2]
     replica(slow).receive(second.number, Append(GROUP, term, base, previous, 0, []), cluster.now)

@@ -1,4 +1,4 @@
-"""The log: what is committed, appended, truncated, sent and applied."""
+"""Scenarios for committing, appending, truncating, sending and applying log entries."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.shard.raft.regressions.rows import (
     without,
 )
 
-# S1: commit without matching.
+# Committing entries that were never matched.
 
 
 @row("commit only what was matched", patch(Follower, "committable", lambda self, term, commit: commit))
@@ -56,11 +56,11 @@ def heartbeat_commits_no_unmatched_tail() -> None:
     assert b"lost" not in cluster.machine(old.number).payloads()
 
 
-# S2: truncation.
+# Truncation.
 
 
 def _follower_ahead() -> tuple[Cluster, Node, Node]:
-    """A follower that holds five entries which it does not know to be committed."""
+    """Return a cluster, its leader, and a follower with five entries that it does not yet know to be committed."""
     cluster = Cluster(3)
     leader = cluster.elect()
     cluster.settle()
@@ -101,7 +101,7 @@ def committed_entries_are_never_truncated() -> None:
 
 
 def _next_moves_back(progress: replication.Progress, index: int) -> None:
-    """As the library does: an acknowledgement sets next to what it names."""
+    """Seed PySyncObj's bug: an acknowledgement resets the next index to just after the acknowledged one."""
     progress.match = max(progress.match, index)
     progress.next = index + 1
     progress.in_flight.clear()
@@ -184,7 +184,7 @@ def nothing_is_queued_for_another_term() -> None:
     last = replica(follower).last_index
     assert raises(NotLeader, lambda: follower.host.propose(GROUP, b"ghost", cluster.now))
     assert replica(follower).last_index == last
-    # A leader deposed before its turn has not appended under a later term either.
+    # A leader that was deposed before its next turn must not append in the later term either.
     replica(leader).receive(follower.number, RequestVote(GROUP, replica(leader).term + 1, 99, 99), cluster.now)
     assert raises(NotLeader, lambda: leader.host.propose(GROUP, b"ghost", cluster.now))
     cluster.run(5.0)

@@ -1,7 +1,7 @@
-"""One scenario per defect of the library, and how to disable what closes it.
+"""Helpers that pair each PySyncObj defect with a test scenario and with a patch that disables the fix.
 
-A scenario returns when the promise is kept and raises AssertionError when it is broken. A mutant disables one named
-method of ours; its scenario must then fail, or it would prove nothing.
+A scenario returns normally if the behaviour is correct and raises AssertionError otherwise. With the fix disabled, the
+scenario must fail; that shows that it really tests the fix.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ INFINITE = float("inf")
 
 @dataclass(frozen=True)
 class Row:
-    """`disable` patches what `scenario` is about; None where the defect has no counterpart that could be disabled."""
+    """One defect. `disable` removes the fix that `scenario` tests, and is None if the fix cannot be patched out."""
 
     name: str
     scenario: Callable[[], None]
@@ -72,12 +72,12 @@ def of_kind(message: bytes, kind: type) -> list[Any]:
 
 
 def without(kinds: tuple[type, ...], target: int) -> Callable[[int, int, bytes], bool]:
-    """A network that loses bundles with such messages to `target`."""
+    """Return a network filter that drops the bundles to `target` that contain any of these message types."""
     return lambda source, to, message: to != target or not any(type(part) in kinds for part in decode(message).messages)
 
 
 def resent(leader: Node, after: int, upto: int) -> Append:
-    """What the leader would send anew of its entries after index `after` up to index `upto`."""
+    """Build the Append with which the leader would resend its entries after index `after`, up to index `upto`."""
     log = replica(leader).log
     entries = [(log.entry(index)[2], log.entry(index)[0]) for index in range(after + 1, upto + 1)]
     return Append(GROUP, replica(leader).term, after, log.entry(after)[2], replica(leader).commit_index, entries)

@@ -1,4 +1,4 @@
-"""Snapshots: taken, sent, installed, restarted from."""
+"""Scenarios for taking, sending and installing snapshots, and for restarting from them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.shard.raft.schedules import SMALL
 
 
 def _laggard(seed: int = 3) -> tuple[Cluster, Node, Node]:
-    """A follower that is down while the leader's log moves on behind a snapshot."""
+    """Return a cluster, its leader, and a crashed follower whose missing entries the leader has compacted."""
     cluster = Cluster(3, seed=seed, config=SMALL)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
@@ -40,7 +40,7 @@ def _laggard(seed: int = 3) -> tuple[Cluster, Node, Node]:
 
 
 def _damage(message: bytes) -> bytes:
-    """Chunks whose own checksum is right and whose content is not."""
+    """Corrupt the snapshot chunks in a bundle, but keep their chunk checksums valid."""
     bundle = decode(message)
     parts: list[Any] = []
     for part in bundle.messages:
@@ -131,7 +131,7 @@ def older_snapshot_is_refused() -> None:
 
 
 def _cleared_unless_exact(self: Log, entries: list[Any], index: int, term: int) -> list[Any]:
-    """As the library does: a journal that keeps a tail behind the snapshot is cleared."""
+    """Seed PySyncObj's bug: discard the journal unless it starts exactly at the snapshot's index."""
     exact = bool(entries) and entries[0][1] == index
     return entries if exact else [(NO_OP, index, term)]
 
