@@ -124,7 +124,7 @@ _OPENED: WeakKeyDictionary[GroupService, float] = WeakKeyDictionary()
 _FORESEEN: WeakKeyDictionary[GroupService, Machine] = WeakKeyDictionary()
 
 
-_FRAME = Selection(("tests/shard/node/test_frame.py",))
+_FRAME = Selection(("tests/shard/node/test_group_request.py",))
 
 MUTANTS = (
     Mutant(

@@ -71,10 +71,10 @@ class EngineLoop:
         self._on_fatal = on_fatal
         self._scheduled = False
         self._stopped = False
-        self._rests_until = 0.0
+        self._idle_until = 0.0
         """The time at which a group service or the journal next needs a turn. The host has its own, in `wakeup`."""
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_at = inf
+        self._timer_at = inf
         """The time at which the timer fires. It is never later than the next turn is due, but often earlier."""
         self._synced_at = self._now()
         """The time of the last journal sync."""
@@ -136,7 +136,7 @@ class EngineLoop:
         for _ in range(TURNS_MAX):
             host.step(now)
             if host.applied:
-                self._hand_out(now)
+                self._deliver_applied(now)
             # Most groups are idle, and one comparison is enough to skip each of them.
             for service in self.services.values():
                 if service.due_at <= now:
@@ -156,7 +156,7 @@ class EngineLoop:
                 host.step(now)
                 if messages := host.take_messages():
                     self._on_messages(messages)
-            if not host.applied or not self._hand_out(now):
+            if not host.applied or not self._deliver_applied(now):
                 break
             now = self._now()
             if now - began > TURN_S:
@@ -166,9 +166,9 @@ class EngineLoop:
                 self._write_snapshot(job)
         changed = host.take_changed()
         self._on_progress(changed)
-        self._rest(changed, now)
+        self._schedule_next_turn(changed, now)
 
-    def _hand_out(self, now: float) -> bool:
+    def _deliver_applied(self, now: float) -> bool:
         """Pass the applied entries to their group services. Return whether any service now has more work."""
         more = False
         for group, entry in self.host.take_applied():
@@ -178,7 +178,7 @@ class EngineLoop:
                 self.host.changed.add(group)
         return more
 
-    def _rest(self, changed: set[int], now: float) -> None:
+    def _schedule_next_turn(self, changed: set[int], now: float) -> None:
         """Compute when the next turn is due, and set the timer."""
         at = inf if self.journal.marked else self._synced_at + MARK_AFTER_S
         for service in self.services.values():
@@ -188,7 +188,7 @@ class EngineLoop:
                 at = service.due_at
         for group in changed:
             self.services[group].due_at = at = 0.0
-        self._rests_until = at
+        self._idle_until = at
         self._arm(now)
 
     def _arm(self, now: float) -> None:
@@ -196,19 +196,19 @@ class EngineLoop:
 
         Most turns postpone the next one, and cancelling a timer would cost an extra event loop iteration.
         """
-        at = min(self.host.wakeup, self._rests_until)
+        at = min(self.host.wakeup, self._idle_until)
         if at <= now:
             self.wake()
-        elif at < self._rings_at:
+        elif at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._rings_at = at
-            self._timer = self._loop.call_later(max(at - now, TIMER_MIN_S), self._ring)
+            self._timer_at = at
+            self._timer = self._loop.call_later(max(at - now, TIMER_MIN_S), self._on_timer)
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         now = self._now()
-        self.recent_lateness.append(max(now - self._rings_at, 0.0))
-        self._timer, self._rings_at = None, inf
+        self.recent_lateness.append(max(now - self._timer_at, 0.0))
+        self._timer, self._timer_at = None, inf
         # Often the timer fires only to advance lease time, and no turn is needed.
         self.host.count_time(now)
         self._arm(now)

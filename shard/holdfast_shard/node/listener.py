@@ -187,7 +187,7 @@ class Listener:
             for service in self._services.values():
                 service.drop_caller(caller)
             for group in self._services:
-                self._forget_way(group, caller)
+                self._remove_routes(group, caller)
 
     # Messages.
 
@@ -259,14 +259,14 @@ class Listener:
     def _on_watch(self, caller: Caller, group: int, request: int, body: bytes) -> None:
         service = self._services.get(group)
         if service is None or service.watches is None:
-            self._no_watch(
+            self._refuse_watch(
                 caller, group, request, Code.NO_SUCH_GROUP, f"this node has no replica of lock group {group}"
             )
             return
         try:
             asked = decode_watch(body)
         except UNREADABLE as error:
-            self._no_watch(caller, group, request, Code.BAD_MESSAGE, f"invalid watch request: {error}")
+            self._refuse_watch(caller, group, request, Code.BAD_MESSAGE, f"invalid watch request: {error}")
             return
         service.watches.ask(caller, request, asked, service.leading_term)
         self._on_input()
@@ -283,7 +283,7 @@ class Listener:
             self._on_level(kind, group, level, told)
             self._on_input()
 
-    def _no_watch(self, caller: Caller, group: int, request: int, code: Code, text: str) -> None:
+    def _refuse_watch(self, caller: Caller, group: int, request: int, code: Code, text: str) -> None:
         """Reject a watch with WATCHED. A REFUSED could be mistaken for the response to a group request with that ID."""
         caller.connection.send(Msg.WATCHED, group, request, encode(Watched(False, [], Refusal(code, text))))
 
@@ -300,7 +300,7 @@ class Listener:
             if len(routes) > ROUTES_KEPT:
                 self._drop_forgotten(group)
 
-    def _forget_way(self, group: int, caller: Caller) -> None:
+    def _remove_routes(self, group: int, caller: Caller) -> None:
         """Remove the routes through a closed connection. Clients with a previous router fall back to that one."""
         routes, former = self._routes[group], self._former[group]
         for key in [key for key, via in former.items() if via is caller]:

@@ -193,11 +193,11 @@ class QuotaBalancer:
         now = self._now()
         self._propose(now)
         self._carry(now)
-        self._tell_ids()
+        self._send_tenant_ids()
         if self._usages or self._carried:
             self._wake(RETRY_S)
 
-    def _tell_ids(self) -> None:
+    def _send_tenant_ids(self) -> None:
         """Send the tenant IDs to the nodes outside the meta group, which need them as metric labels."""
         machine = self._machine
         if machine.level < COORDINATING:
@@ -225,7 +225,7 @@ class QuotaBalancer:
                 count += 1
         if by_group:
             reports = [Options(change=encode(Report(group, uses))) for group, uses in by_group.items()]
-            self._hand(META_GROUP, Kind.REPORT, reports)
+            self._send_to_leader(META_GROUP, Kind.REPORT, reports)
 
     def _carry(self, now: float) -> None:
         """Send each group the quota shares that its usage reports have not confirmed yet."""
@@ -241,7 +241,7 @@ class QuotaBalancer:
                     due.append(quota_share)
             for at in range(0, len(due), SHARES_PER_REQUEST_MAX):
                 part = due[at : at + SHARES_PER_REQUEST_MAX]
-                self._hand(group, Kind.ALLOT, [Options(quota_share=quota_share) for quota_share in part])
+                self._send_to_leader(group, Kind.ALLOT, [Options(quota_share=quota_share) for quota_share in part])
         self._carried = {key: sent for key, sent in self._carried.items() if key in unreported}
         if unreported:
             self._wake(RETRY_S)
@@ -257,7 +257,7 @@ class QuotaBalancer:
     def _reaches(self, group: int) -> bool:
         return self._leads_here(group) or self._leaders.get(group, (0, 0))[1] in self._links
 
-    def _hand(self, group: int, kind: Kind, options: Iterable[Options]) -> None:
+    def _send_to_leader(self, group: int, kind: Kind, options: Iterable[Options]) -> None:
         """Send operations to the group's leader. Ignore the response: the meta state machine will show the outcome."""
         body = _group_request(kind, list(options))
         if self._leads_here(group):
@@ -374,7 +374,7 @@ class _Group:
         self._term = 0
         """The term to which the reports in ``_told`` belong."""
         self._told: dict[int, Usage] = {}
-        self._wishes: dict[int, tuple[float, Amounts]] = {}
+        self._demand: dict[int, tuple[float, Amounts]] = {}
         """The unmet demand of each tenant, as (expiry time, additional amounts)."""
 
     def forget(self) -> None:
@@ -384,7 +384,7 @@ class _Group:
         """Forget all tenants except ``tenants``; the others have been deleted."""
         if len(self._told) > len(tenants):
             self._told = {number: self._told[number] for number in tenants if number in self._told}
-            self._wishes = {number: self._wishes[number] for number in tenants if number in self._wishes}
+            self._demand = {number: self._demand[number] for number in tenants if number in self._demand}
 
     def leads(self) -> bool:
         """Return whether this replica is a ready leader, and reset the report state in a new term.
@@ -397,7 +397,7 @@ class _Group:
             # Discard the earlier quota rejections, because the previous leader has already reported them.
             self._term = self._replica.term
             self._told.clear()
-            self._wishes.clear()
+            self._demand.clear()
             for number in self.machine.take_noteworthy():
                 self.machine.take_usage(number)
         return True
@@ -405,20 +405,20 @@ class _Group:
     def news(self, tenant: int, now: float) -> Usage | None:
         use = self.machine.take_usage(tenant)
         if use.wanted != NOTHING:
-            self._wishes[tenant] = (now + WANTED_S, use.wanted)
-        until, wanted = self._wishes.get(tenant, (now, NOTHING))
+            self._demand[tenant] = (now + WANTED_S, use.wanted)
+        until, wanted = self._demand.get(tenant, (now, NOTHING))
         if wanted != NOTHING and until <= now:
-            del self._wishes[tenant]
+            del self._demand[tenant]
             wanted = NOTHING
         use = Usage(tenant, use.version, use.used, wanted)
         told = self._told.get(tenant)
-        if told is not None and _says_the_same(told, use, self.machine.share_of(tenant)):
+        if told is not None and _is_minor_change(told, use, self.machine.share_of(tenant)):
             return None
         self._told[tenant] = use
         return use
 
 
-def _says_the_same(told: Usage, use: Usage, share: Amounts) -> bool:
+def _is_minor_change(told: Usage, use: Usage, share: Amounts) -> bool:
     """Return whether the usage has changed too little for the meta group to move any quota.
 
     Usage above a reduced share is always reported exactly, because it stays reserved for the group until it drops.

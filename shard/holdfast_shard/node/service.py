@@ -272,7 +272,7 @@ class GroupService:
             self.due_at = 0.0
             self.events += result.events
         if self._rising:
-            self._tell_risen()
+            self._confirm_level_changes()
         if proposed is not None and (proposed.term != entry.term or result.refused):
             # Another term has overwritten this index, so it is certain that this proposal had no effect and never will.
             for group_request in (*proposed.group_requests, *proposed.reads):
@@ -455,7 +455,7 @@ class GroupService:
         stamp = self._stamp()
         return Control(level, stamp) if level or stamp else None
 
-    def _tell_risen(self) -> None:
+    def _confirm_level_changes(self) -> None:
         done = [told for level, told in self._rising if level <= self.machine.level]
         self._rising = [entry for entry in self._rising if entry[0] > self.machine.level]
         for told in done:

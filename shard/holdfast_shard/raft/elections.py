@@ -63,8 +63,7 @@ class Elections:
         return self._config.election_min_s * self._rng.uniform(*bounds)
 
     def _timeout(self) -> float:
-        shortest = self._config.election_min_s
-        return shortest + (self._config.election_max_s - shortest) * self._rng.random()
+        return self._rng.uniform(self._config.election_min_s, self._config.election_max_s)
 
     def _retry(self) -> float:
         return self._part(BROKEN_RETRY if self._leader_lost else RETRY)

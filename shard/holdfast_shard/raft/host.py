@@ -21,13 +21,13 @@ from .messages import (
     Message,
     decode,
 )
-from .replica import Applier, Replica
+from .replica import REPLACES, Applier, Replica
 
 if TYPE_CHECKING:
     from .journal import Journal, RecoveredGroup
     from .snapshots import SnapshotStore
 
-__all__ = ["LEADING_TURN_S", "TURN_MAX_S", "Applier", "MultiRaftHost", "Replica"]
+__all__ = ["LEADING_TURN_S", "REPLACES", "TURN_MAX_S", "Applier", "MultiRaftHost", "Replica"]
 
 TURN_MAX_S: Final = 0.1
 """The most lease time that one turn of the loop can consume, so that a stall or a clock jump does not expire leases."""
@@ -230,11 +230,11 @@ class MultiRaftHost:
             return False
         leading = False
         for replica in self.replicas.values():
-            heirs = [peer for peer in replica.peers if self._links[peer].established]
-            if replica.engine.leading and heirs:
+            successors = [peer for peer in replica.peers if self._links[peer].established]
+            if replica.engine.leading and successors:
                 leading = True
                 if replica.elections.handover is None:
-                    replica.transfer(max(heirs, key=replica.replication.match), now)
+                    replica.transfer(max(successors, key=replica.replication.match), now)
         return leading
 
     def synced(self, write: int, now: float) -> None:
@@ -273,7 +273,7 @@ class MultiRaftHost:
             if self._write_times or self.disk_stalled:
                 self._check_disk(now)
             if self._timers and self._timers[0][0] <= now:
-                self._ring(now)
+                self._run_timers(now)
             if now >= self._sleeps_until:
                 self._wake_sleeping(now)
             if self._awake:
@@ -293,14 +293,14 @@ class MultiRaftHost:
         self._turned += min(max(now - self._turn_at, 0.0), TURN_MAX_S)
         self._turn_at = max(now, self._turn_at)
 
-    def _ring(self, now: float) -> None:
+    def _run_timers(self, now: float) -> None:
         while self._timers and self._timers[0][0] <= now:
             at, group = heapq.heappop(self._timers)
             if at != self._armed[group]:
                 continue
             replica = self.replicas[group]
             replica.timer(now)
-            self._armed[group] = self._look_at(replica.elections.deadline, now)
+            self._armed[group] = self._next_check_of(replica.elections.deadline, now)
             heapq.heappush(self._timers, (self._armed[group], group))
 
     def _wake_sleeping(self, now: float) -> None:
@@ -326,7 +326,7 @@ class MultiRaftHost:
                 self._armed[group] = deadline
                 heapq.heappush(self._timers, (deadline, group))
 
-    def _look_at(self, deadline: float, now: float) -> float:
+    def _next_check_of(self, deadline: float, now: float) -> float:
         """Return the time at which to check an election deadline.
 
         A distant deadline is usually postponed before it arrives. It is therefore first checked at a heartbeat shortly

@@ -99,7 +99,7 @@ def highest_mark(data: bytes, offset: int, segment: int, lowest: int) -> int:
     while at >= 0:
         start = at - _MAGIC_OFFSET
         after = at + 1
-        if start >= offset and _may_be(data, start, lowest):
+        if start >= offset and _is_plausible_header(data, start, lowest):
             _, length, _, synced, *_ = HEADER.unpack_from(data, start)
             work -= length
             if work < 0:
@@ -111,7 +111,7 @@ def highest_mark(data: bytes, offset: int, segment: int, lowest: int) -> int:
     return highest
 
 
-def _may_be(data: bytes, start: int, lowest: int) -> bool:
+def _is_plausible_header(data: bytes, start: int, lowest: int) -> bool:
     """Return whether the header is plausible. This skips the CRC, because a payload can contain many fake headers."""
     if start + HEADER_BYTES > len(data):
         return False
