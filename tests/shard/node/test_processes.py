@@ -413,21 +413,21 @@ async def test_advertised_address_is_announced_without_resolving_it(two: Cluster
 
 
 @pytest.mark.parametrize(
-    "arguments",
+    ("arguments", "hint"),
     [
-        ["--listen", "0.0.0.0:7001"],
-        ["--listen", "0:7001"],
-        ["--listen", ":::7001"],
-        ["--listen", "[::]:7001"],
-        ["--listen", "0.0.0.0:7001", "--advertise", "0.0.0.0:7001"],
-        ["--listen", "127.0.0.1:7001", "--advertise", "[::]:7001"],
-        ["--advertise", "node-1.example:0"],
-        ["--advertise", "node-1.example"],
+        (["--listen", "0.0.0.0:7001"], "HOST:PORT"),
+        (["--listen", "0:7001"], "HOST:PORT"),
+        (["--listen", ":::7001"], "HOST:PORT"),
+        (["--listen", "[::]:7001"], "HOST:PORT"),
+        (["--listen", "0.0.0.0:7001", "--advertise", "0.0.0.0:7001"], "got the wildcard"),
+        (["--listen", "127.0.0.1:7001", "--advertise", "[::]:7001"], "got the wildcard"),
+        (["--advertise", "node-1.example:0"], "HOST:PORT"),
+        (["--advertise", "node-1.example"], "HOST:PORT"),
     ],
 )
-def test_unreachable_advertised_address_is_rejected(arguments: list[str], tmp_path: Path) -> None:
+def test_unreachable_advertised_address_is_rejected(arguments: list[str], hint: str, tmp_path: Path) -> None:
     refused = run("node", "--data", str(tmp_path / "missing"), *arguments)
-    assert (refused.returncode, "HOST:PORT" in refused.stderr, "--advertise" in refused.stderr) == (2, True, True)
+    assert (refused.returncode, hint in refused.stderr, "--advertise" in refused.stderr) == (2, True, True)
 
 
 def test_form_rejects_wildcard_node_address(tmp_path: Path) -> None:
