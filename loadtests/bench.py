@@ -1,8 +1,8 @@
-"""Figures of a local cluster: three nodes, two groups, one router, the SDK; every commit on disk.
+"""Benchmark a local cluster of three nodes, two groups and one router through the SDK.
 
-``make bench``; shorter: ``python -m loadtests.bench --concurrency 256 --repetitions 1 --seconds 2``. Prints one table,
-medians and spread of the repetitions, and keeps every one as JSON. Repetitions go round the concurrencies, so that a
-loud minute of the machine falls on all of them alike.
+Run ``make bench``, or for a short run ``python -m loadtests.bench --concurrency 256 --repetitions 1 --seconds 2``. The
+command prints the median and the range of the repetitions, and ``--json`` saves each of them. Every repetition runs all
+concurrency levels in turn, so that a noisy minute on the machine affects them equally.
 """
 
 from __future__ import annotations
@@ -32,23 +32,27 @@ CONCURRENCY = (1, 16, 64, 256, 1024)
 CONTENDED = (2, 50)
 FLAME_CONCURRENCY = 256
 SPARE_S = 3.0
-"""For the load processes to start, and py-spy."""
+"""Extra time for the load processes and py-spy to start."""
 FILE_WIDTH = 240
-"""Columns where nobody looks: no line of a table is to be broken in a file."""
+"""The console width when output is not a terminal. It is wide enough that no table row wraps."""
 
 
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--concurrency", nargs="*", type=int, default=CONCURRENCY, help="locks cycled at once")
-    parser.add_argument("--contended", nargs="*", type=int, default=CONTENDED, help="clients of one lock")
-    parser.add_argument("--processes", type=int, default=1, help="of clients; fewer where there are fewer locks")
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement")
-    parser.add_argument("--repetitions", type=int, default=5)
-    parser.add_argument("--json", type=Path, help="where to keep the figures")
-    parser.add_argument("--flame", type=Path, metavar="DIR", help="draw a flame graph of each server there, as SVG")
+    parser.add_argument("--concurrency", nargs="*", type=int, default=CONCURRENCY, help="numbers of concurrent callers")
+    parser.add_argument(
+        "--contended", nargs="*", type=int, default=CONTENDED, help="numbers of clients competing for one lock"
+    )
+    parser.add_argument("--processes", type=int, default=1, help="number of client processes, at most one per caller")
+    parser.add_argument("--seconds", type=float, default=4.0, help="duration of each measurement in seconds")
+    parser.add_argument("--repetitions", type=int, default=5, help="number of times to repeat each measurement")
+    parser.add_argument("--json", type=Path, help="save the results in this JSON file")
+    parser.add_argument("--flame", type=Path, metavar="DIR", help="write an SVG flame graph of each server to DIR")
     options = parser.parse_args(words)
     if min(options.repetitions, options.processes) < 1:
-        parser.error("--repetitions and --processes are 1 or more")
+        parser.error(
+            f"--repetitions and --processes must be at least 1, got {min(options.repetitions, options.processes)}"
+        )
     if options.flame and (missing := missing_requirement()):
         parser.error(f"--flame needs {missing}")
     try:
@@ -60,7 +64,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
 
 
 def specs(options: argparse.Namespace) -> list[Spec]:
-    """Of one repetition."""
+    """Return the measurements that make up one repetition."""
 
     def of(mode: Mode, concurrency: int) -> Spec:
         return Spec(mode, options.seconds, concurrency, min(options.processes, concurrency) or 1)
@@ -80,12 +84,12 @@ def measured(cluster: LocalCluster, options: argparse.Namespace) -> Iterator[Rep
 
 
 def draw(cluster: LocalCluster, options: argparse.Namespace) -> None:
-    """Flame graphs of all servers, from when the load has warmed up to its end."""
+    """Record a flame graph of each server while the cluster is under load."""
     seconds = max(round(options.seconds), 1)
     spec = Spec(Mode.CYCLE, WARM_UP_S + seconds + SPARE_S, FLAME_CONCURRENCY)
     with ThreadPoolExecutor(1) as pool:
         load = pool.submit(one, cluster, spec)
-        time.sleep(2 * WARM_UP_S)  # nobody says from outside when the load has warmed up
+        time.sleep(2 * WARM_UP_S)  # The harness does not report the end of its warm-up.
         record(cluster.pids, options.flame, seconds)
         load.result()
 
@@ -100,7 +104,7 @@ def by_spec(reports: Sequence[Report], mode: Mode) -> list[list[Report]]:
 
 def cycles_table(reports: Sequence[Report]) -> Table:
     table = table_of("Cycles of acquire and release on distinct names", [])
-    numbers(table, ("at once", "processes", "cycles/s", "min to max", "acquire p50 ms", "p99 ms"))
+    numbers(table, ("callers", "processes", "cycles/s", "min to max", "acquire p50 ms", "p99 ms"))
     numbers(table, ("CPU µs: client", "router", "nodes", "total", "min to max"))
     numbers(table, ("operations/entry", "syncs", "messages", "reads and writes", "bytes written", "errors"))
     for some in by_spec(reports, Mode.CYCLE):
@@ -135,7 +139,7 @@ def cycles_table(reports: Sequence[Report]) -> Table:
 
 
 def hand_off_table(reports: Sequence[Report]) -> Table:
-    table = table_of("One name, handed on from the release call to the next grant", [])
+    table = table_of("Hand-off of one lock, from the release call to the next grant", [])
     numbers(table, ("clients", "hand-offs/s", "min to max", "hand-off p50 ms", "min to max", "p99 ms", "errors"))
     for some in by_spec(reports, Mode.CONTENDED):
         rate = Spread.of(report.cycles_per_s for report in some)
@@ -152,7 +156,7 @@ def errors_of(reports: Sequence[Report]) -> str:
 
 def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
-    # So that a run that is told to end stops its servers.
+    # Turn SIGTERM into SystemExit, so that the servers are stopped.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     reports: list[Report] = []
     try:
@@ -162,14 +166,14 @@ def main(words: Sequence[str] | None = None) -> None:
                 keep(reports, options.json)
             show(reports)
             if options.flame:
-                # After the figures, which it would disturb.
+                # Profiling comes last, because it would distort the results.
                 draw(cluster, options)
     except (BenchFailed, ClusterError, FlameFailed) as error:
         sys.exit(str(error))
 
 
 def keep(reports: Sequence[Report], path: Path | None) -> None:
-    """After every one, so that a long run that is cut short is not lost."""
+    """Save the results so far, so that they survive if a long run is interrupted."""
     if path is not None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(msgspec.json.format(msgspec.json.encode(reports), indent=1))
@@ -184,7 +188,7 @@ def show(reports: Sequence[Report]) -> None:
         machine = reports[0].machine
         console.print(
             f"{machine.cores} cores of {machine.processor}, {machine.memory_gib:g} GiB, {machine.system}, Python "
-            f"{machine.python}; commit {reports[0].commit or 'unknown'}; per cycle but operations/entry.",
+            f"{machine.python}; commit {reports[0].commit or 'unknown'}; costs are per cycle.",
             highlight=False,
         )
 

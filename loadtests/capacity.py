@@ -1,8 +1,8 @@
-"""How many machines: what was measured, and the arithmetic of docs/operations/capacity.md with it.
+"""Calculate how many machines a load needs, with the model in docs/operations/capacity.md.
 
-``python -m loadtests.capacity --operations-per-s 1e6 1e7 1e8``. ``--bench load-reports/bench.json`` takes the figures
-of a run of ``make bench`` instead of those kept in ``capacity.json``; ``--keep`` keeps them there and brings the tables
-of docs/operations/capacity.md up to date.
+Run ``python -m loadtests.capacity --operations-per-s 1e6 1e7 1e8``. The model is fitted to the measurements in
+``capacity.json``, or to the results of ``make bench`` that ``--bench`` names. ``--keep`` saves the measurements in
+``capacity.json`` and updates the tables in docs/operations/capacity.md.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RATES = (1e6, 1e7, 1e8)
 
 
 class Point(msgspec.Struct, frozen=True):
-    """One load of ``make bench``, medians; all but the first two per cycle of an acquire and a release."""
+    """The medians of one concurrency level of ``make bench``. CPU time, syncs and bytes are per lock cycle."""
 
     at_once: int
     operations_per_entry: float
@@ -43,18 +43,18 @@ class Measured(msgspec.Struct, frozen=True):
 
 
 class Cost(msgspec.Struct, frozen=True):
-    """Processor microseconds of a tier: ``each`` operation, and ``batch``: whatever leaves together, once."""
+    """The CPU cost of a tier in microseconds: ``each`` per operation, plus ``batch`` per message or log entry."""
 
     each: float
     batch: float
 
     def of(self, operations: float) -> float:
-        """For one of so many operations that leave together."""
+        """Return the cost of one operation in a batch of ``operations``."""
         return self.each + self.batch / operations
 
 
 class Costs(msgspec.Struct, frozen=True):
-    """``nodes``: all replicas of a group together."""
+    """The CPU cost of each tier. ``nodes`` covers all replicas of a group together."""
 
     client: Cost
     router: Cost
@@ -62,7 +62,7 @@ class Costs(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The assumptions: an operating point and a machine. ``busy``: share of a core that a process uses at the peak."""
+    """The assumed batch sizes and machine. ``busy`` is the fraction of a core that a process uses at peak load."""
 
     per_section: float = 10.0
     per_frame: float = 50.0
@@ -70,9 +70,20 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     busy: float = 0.5
     cores: int = 16
     gather_ms: float = 10.0
-    """Longest time in which a router's frame to a group is gathered: it bounds one cluster."""
+    """The longest time for which a router may collect operations for one group request. This limits cluster size."""
     bytes_each: float = 40.0
-    """Of an operation in a section, with a name of 20 bytes."""
+    """The size of one operation in a batch, assuming a name of 20 bytes."""
+
+
+PLAN_HELP = {
+    "per_section": "operations in a client's batch",
+    "per_frame": "operations in a group request",
+    "per_entry": "operations in a log entry",
+    "busy": "fraction of a core that a process uses at peak load",
+    "cores": "cores per machine",
+    "gather_ms": "longest time to fill a group request, in milliseconds",
+    "bytes_each": "bytes per operation",
+}
 
 
 class Fleet(msgspec.Struct, frozen=True):
@@ -90,7 +101,7 @@ class Fleet(msgspec.Struct, frozen=True):
 
 
 def fitted(points: Sequence[Point], of: Callable[[Point], float]) -> Cost:
-    """Least squares of the relative error, over cost = each + batch / operations; neither below 0."""
+    """Fit ``cost = each + batch / operations`` by least squares of the relative error. Neither term is negative."""
     rows = [(1 / point.operations_per_entry, of(point) / OPERATIONS_PER_CYCLE) for point in points]
     weighted = [(1 / cost, share / cost) for share, cost in rows]
     aa, ab, bb = (sum(x * y for x, y in pairs) for pairs in (
@@ -112,7 +123,11 @@ def costs_of(measured: Measured) -> Costs:
 
 
 def largest_cluster(costs: Costs, plan: Plan) -> float:
-    """Operations per second. A frame to each group gathers at each router: with more of both it gathers for longer."""
+    """Return the most operations per second that one cluster can serve within ``plan.gather_ms``.
+
+    Each router collects a separate request for each group. With more routers and groups, a request takes longer to
+    fill.
+    """
     routers, groups = costs.router.of(plan.per_frame) / plan.busy, costs.nodes.of(plan.per_entry) / plan.busy
     # gather_s = routers * groups * per_frame / operations; routers and groups grow with the operations.
     return plan.gather_ms / 1e3 * 1e12 / (routers * groups * plan.per_frame)
@@ -123,10 +138,10 @@ def fleet(costs: Costs, plan: Plan, operations_per_s: float) -> Fleet:
     share = operations_per_s / clusters
     nodes = max(REPLICAS, math.ceil(share * costs.nodes.of(plan.per_entry) / 1e6 / plan.busy))
     routers = max(2, math.ceil(share * costs.router.of(plan.per_frame) / 1e6 / plan.busy))
-    groups = nodes  # each process leads one and follows two
+    groups = nodes  # Each node process leads one group and follows two.
     machines = max(REPLICAS, math.ceil((nodes + routers) / plan.cores))
     moved = share * plan.bytes_each
-    # To a router and on to a leader, from there to two followers; each is sent once and received once.
+    # An operation goes to a router, the leader and two followers. Each hop is sent once and received once.
     network = moved * (2 + REPLICAS - 1) * 2 * 8 / 1e9 / machines
     return Fleet(
         operations_per_s,
@@ -144,7 +159,10 @@ def fleet(costs: Costs, plan: Plan, operations_per_s: float) -> Fleet:
 
 
 def points_of(reports: Iterable[Report]) -> list[Point]:
-    """Medians of the repetitions of each load by one process: there section, frame and entry are one and the same."""
+    """Return the medians of each concurrency level that was measured with one client process.
+
+    With one process, a client's batch, a group request and a log entry all have the same size.
+    """
     loads: dict[int, list[Report]] = {}
     for report in reports:
         if report.spec.mode == Mode.CYCLE and report.spec.processes == 1 and report.work is not None:
@@ -171,7 +189,7 @@ def measured_of(path: Path) -> Measured:
     reports = msgspec.json.decode(path.read_bytes(), type=list[Report])
     points = points_of(reports)
     if len(points) < 2:
-        raise ValueError(f"{path} has {len(points)} loads of one process: what grows shows from two on")
+        raise ValueError(f"{path} must have at least 2 concurrency levels with one client process, got {len(points)}")
     machine = reports[0].machine
     return Measured(f"make bench, commit {reports[0].commit}, {machine.cores} cores of {machine.processor}", points)
 
@@ -187,7 +205,7 @@ def cost_table(measured: Measured) -> str:
         ("router", costs.router, lambda point: point.router_us),
         ("three nodes", costs.nodes, lambda point: point.nodes_us),
     ]
-    at = " | ".join(f"{point.operations_per_entry:,.0f} at once" for point in measured.points)
+    at = " | ".join(f"batch of {point.operations_per_entry:,.0f}" for point in measured.points)
     lines = [f"| CPU µs | per operation | per message or entry | {at} |"]
     lines.append("|---|" + "---:|" * (2 + len(measured.points)))
     for name, cost, of in tiers:
@@ -200,8 +218,8 @@ def cost_table(measured: Measured) -> str:
 
 
 COLUMNS = (
-    "operations/s", "clusters", "groups", "node processes", "routers", "machines", "entries/s of a group",
-    "a group request gathers ms", "disk MB/s of a node", "network Gbit/s of a machine", "cores of clients",
+    "operations/s", "clusters", "groups", "node processes", "routers", "machines", "entries/s per group",
+    "ms to fill a group request", "disk MB/s per node", "network Gbit/s per machine", "client cores",
 )  # fmt: skip
 
 
@@ -219,7 +237,7 @@ def fleet_table(measured: Measured, plan: Plan, rates: Sequence[float]) -> str:
 
 
 def page_with(page: str, measured: Measured) -> str:
-    """The page with its tables as they follow from these figures."""
+    """Return the Markdown page with its tables recalculated from ``measured``."""
     for name, table in (("costs", cost_table(measured)), ("fleet", fleet_table(measured, Plan(), RATES))):
         before, begin, rest = page.partition(f"<!-- {name} -->\n")
         _, end, after = rest.partition("<!-- end -->")
@@ -231,16 +249,21 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m loadtests.capacity", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--operations-per-s", type=float, nargs="+", default=RATES)
-    parser.add_argument("--bench", type=Path, help="what make bench has kept")
+    parser.add_argument("--operations-per-s", type=float, nargs="+", default=RATES, help="the loads to plan for")
+    parser.add_argument("--bench", type=Path, help="fit the model to this JSON file from make bench")
     parser.add_argument("--keep", action="store_true", help="write capacity.json and docs/operations/capacity.md")
     for field in msgspec.structs.fields(Plan):
         option = f"--{field.name.replace('_', '-')}"
-        parser.add_argument(option, type=type(field.default), default=field.default, help=f"default: {field.default:g}")
+        parser.add_argument(
+            option,
+            type=type(field.default),
+            default=field.default,
+            help=f"{PLAN_HELP[field.name]} (default: {field.default:g})",
+        )
     options = parser.parse_args(words)
     figures = [getattr(options, field.name) for field in msgspec.structs.fields(Plan)]
     if min(*options.operations_per_s, *figures) <= 0 or options.busy > 1:
-        parser.error("all figures are more than 0, and busy is at most 1")
+        parser.error("all values must be above 0, and --busy must be at most 1")
     return options
 
 

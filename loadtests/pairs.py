@@ -1,11 +1,12 @@
-"""Two builds of Holdfast against each other: ratios of their figures, with 95 % intervals.
+"""Compare the speed of two builds of Holdfast, and print the ratios with 95 % confidence intervals.
 
-``python -m loadtests.pairs OLD NEW``, each the PYTHONPATH of a build. Both run a cluster and a client of their own.
-They take turns many times a minute, so that what else the machine does falls on both alike; the one that waits is
-stopped. Each round starts all processes anew, because no two are equally fast. So a round is one sample.
+Run ``python -m loadtests.pairs OLD NEW``, where each argument is the PYTHONPATH of a build. Each build runs its own
+cluster and client. The builds take turns many times a minute, so that other activity on the machine affects both
+equally. The servers of the waiting build are stopped with SIGSTOP. No two processes are equally fast, so each round
+restarts all of them and counts as one sample.
 
-``python -m loadtests.pairs BUILD BUILD --telemetry 0.01`` measures the cost of telemetry: the second has it on. See
-docs/operations/tracing.md, Cost, for the method.
+``python -m loadtests.pairs BUILD BUILD --telemetry 0.01`` measures the cost of telemetry by enabling it on the second
+side only. loadtests/README.md describes the method.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from loadtests.harness.cpu import cpu_s
 
 PACKAGES = ("holdfast", "holdfast_router", "holdfast_shard")
 TURN_S = 0.3
-"""Well below the election timeout: a cluster that is stopped for so long keeps its leaders."""
+"""The length of a turn. It is well below the election timeout, so a stopped cluster keeps its leaders."""
 WARM_UP_S = 0.6
 ROUNDS_MIN = 5
 STARTS_MAX = 20
@@ -45,10 +46,11 @@ CPU = "CPU µs per cycle"
 PARTS = ("SDK", "router", "nodes")
 
 SIDES = 2
-"""Each runs for half of the time. So telemetry gets half its rates and twice its intervals."""
+"""The number of builds. Each runs for half of the time, so its telemetry gets half the rates and twice the
+intervals."""
 SPANS_EVERY_S = 5
 METRICS_EVERY_S = 60
-"""OpenTelemetry's defaults. A round is shorter, so an export of metrics is timed apart and added at this share."""
+"""OpenTelemetry's default export interval. A round is shorter, so one export is timed separately and added pro rata."""
 NEVER_S = 86_400
 IDLE_S = 3.0
 IDLE_EXPORTS = 12
@@ -57,27 +59,27 @@ IDLE_EXPORTS = 12
 class Side(msgspec.Struct):
     path: str
     sampled: float = 0.0
-    """Above 0 the program has OpenTelemetry, and samples this part of its cycles."""
+    """The fraction of cycles that the program samples. At 0, the program does not use OpenTelemetry."""
     telemetry: bool = False
-    """Whether SDK, router and nodes report."""
+    """Whether the SDK, the router and the nodes export telemetry."""
     children: float | None = None
-    """``children_per_second`` of the SDK, if not its default."""
+    """The SDK's ``children_per_second``, or None for its default."""
     level: int = 0
-    """Of the cluster; 0 for the build's newest."""
+    """The cluster's level, or 0 for the newest level of the build."""
     turn_s: float = TURN_S
     metrics_every_s: float = NEVER_S
     export_s: float = 0.0
-    """CPU time of one export of metrics by all processes."""
+    """The CPU time that all processes together need for one export of metrics."""
 
 
 class Turn(msgspec.Struct):
     seconds: float
     cpu_s: list[float]
-    """Of each of ``PARTS``."""
+    """The CPU time of each of ``PARTS``."""
     acquires_s: list[float]
 
 
-# In the process of a build. It may be as old as the first release, so only what that offers is used.
+# The following code runs in the process of a build. It uses only what the first release offers.
 
 
 class Cluster(LocalCluster):
@@ -100,7 +102,7 @@ class Cluster(LocalCluster):
 
 
 class Program:
-    """Cycles locks, each under a new name."""
+    """The client program that is measured. It acquires and releases locks, each with a new name."""
 
     def __init__(self, side: Side) -> None:
         self.options: dict[str, Any] = {}
@@ -108,7 +110,7 @@ class Program:
         self._names = itertools.count()
         self._every = round(1 / side.sampled) if side.sampled else 0
         if side.sampled:
-            from holdfast.otel import Telemetry  # noqa: PLC0415 - other programs run without OpenTelemetry
+            from holdfast.otel import Telemetry  # noqa: PLC0415 - only this mode needs OpenTelemetry
             from loadtests.harness import observed_program  # noqa: PLC0415
 
             self._provider, self._sampled = observed_program.set_up(), observed_program.sampled
@@ -118,7 +120,7 @@ class Program:
             )
             self.options["telemetry"] = side.telemetry and halved
         if not side.telemetry:
-            os.environ.pop("OTEL_EXPORTER_OTLP_ENDPOINT", None)  # which the servers would inherit
+            os.environ.pop("OTEL_EXPORTER_OTLP_ENDPOINT", None)  # The servers would inherit it.
 
     async def obey(self, client: holdfast.Client, order: str) -> list[float]:
         if order == "idle":
@@ -132,7 +134,7 @@ class Program:
         return []
 
     async def _use_up_burst(self, client: holdfast.Client) -> None:
-        """SDKs and routers that have rested trace more than their rate, for longer than a round lasts."""
+        """Use up the trace burst. After a pause, SDKs and routers trace above their rate for longer than a round."""
         from holdfast.protocol.limits import TRACE_BURST_S, TRACES_PER_SECOND  # noqa: PLC0415 - not in older builds
 
         with self._sampled():
@@ -167,7 +169,7 @@ def is_compiled(pid: int) -> bool:
 
 
 async def serve(cluster: LocalCluster, program: Program) -> None:
-    """A turn for each line of standard input: a number of callers, or another order of :meth:`Program.obey`."""
+    """Run one turn for each line of standard input: a number of callers, or another command of ``Program.obey``."""
     servers, router = list(cluster.pids.values()), cluster.pids["router"]
     parts = [os.getpid()], [router], [pid for pid in servers if pid != router]
 
@@ -182,7 +184,7 @@ async def serve(cluster: LocalCluster, program: Program) -> None:
             acquires = await program.obey(client, line.strip())
             seconds = time.monotonic() - began
             with stopped(servers):
-                # From the end of the last turn: the SDK's exporter goes on while the other build runs.
+                # Count from the end of the last turn, because the SDK's exporter keeps running during the pause.
                 after, own_s = used_s(), time.thread_time()
                 turn = Turn(seconds, [now - then for now, then in zip(after, before, strict=True)], acquires)
                 print(msgspec.json.encode(turn).decode(), flush=True)
@@ -191,7 +193,10 @@ async def serve(cluster: LocalCluster, program: Program) -> None:
 
 
 def serve_with_two_leaders(side: Side) -> None:
-    """A node that leads both groups shares messages and syncs between them. Chance must not give that to one build."""
+    """Start clusters until the two groups have different leaders, and then serve turns.
+
+    A node that leads both groups shares messages and syncs between them, which would give one build a random advantage.
+    """
     program = Program(side)
     for _ in range(STARTS_MAX):
         with Cluster(side) as cluster:
@@ -201,7 +206,7 @@ def serve_with_two_leaders(side: Side) -> None:
             if sum(any(group.group and group.ready for group in node.groups) for node in nodes) == 2:
                 uvloop.run(serve(cluster, program))
                 return
-    sys.exit(f"in {STARTS_MAX} clusters one node led both groups")
+    sys.exit(f"one node led both groups in all {STARTS_MAX} clusters that were started")
 
 
 @contextlib.contextmanager
@@ -215,7 +220,7 @@ def stopped(pids: list[int]) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-# In the process that compares.
+# The following code runs in the process that compares the builds.
 
 
 class Build:
@@ -224,7 +229,7 @@ class Build:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
         self._receiver = None
         if side.sampled:
-            from loadtests.harness.otlp_receiver import OtlpReceiver  # noqa: PLC0415 - not in the processes that are measured
+            from loadtests.harness.otlp_receiver import OtlpReceiver  # noqa: PLC0415 - measured processes skip it
 
             self._receiver = OtlpReceiver()
             environment |= {
@@ -254,24 +259,24 @@ class Build:
             self._receiver.close()
 
     def traced(self, during_ns: range, turns: list[Turn]) -> dict[str, float]:
-        """How many operations of these turns have reached the receiver. Call it after :meth:`close`."""
+        """Return how many operations of these turns were traced. Call this after :meth:`close`."""
         if self._receiver is None:
             return {}
         spans = [span for _, span in self._receiver.spans()]
         if self.side.telemetry and not {"holdfast get", "router get", "leader"} <= {span.name for span in spans}:
-            sys.exit("SDK, router and nodes have not all reported: this would not measure their telemetry")
+            sys.exit("cannot measure telemetry: spans from the SDK, the router or the nodes are missing")
         names = [span.name for span in spans if span.start_time_unix_nano in during_ns]
         operations = 2 * sum(len(turn.acquires_s) for turn in turns)
         in_sdk, in_servers = names.count("holdfast acquire") + names.count("holdfast release"), names.count("leader")
         return {
-            "traced in the SDK, of 10,000 operations": 10_000 * in_sdk / operations,
-            "traced in servers, of 10,000 operations": 10_000 * in_servers / operations,
-            "traced in servers, a second": in_servers / sum(turn.seconds for turn in turns),
+            "traced in the SDK, per 10,000 operations": 10_000 * in_sdk / operations,
+            "traced in servers, per 10,000 operations": 10_000 * in_servers / operations,
+            "traced in servers, per second": in_servers / sum(turn.seconds for turn in turns),
         }
 
 
 def export_cost_s(side: Side) -> float:
-    """Of one export of metrics by all processes: what an idle cluster uses more when it exports often."""
+    """Return the CPU time of one export of metrics, from the extra time of an idle cluster that exports often."""
     used_s = []
     for every_s in (NEVER_S, IDLE_S / IDLE_EXPORTS):
         with contextlib.closing(Build(msgspec.structs.replace(side, metrics_every_s=every_s))) as build:
@@ -288,15 +293,15 @@ def figures(turns: list[Turn], export_s: float) -> dict[str, float]:
     return {
         "cycles/s": cycles / seconds,
         CPU: 1e6 * (sum(used_s.values()) + export_s * seconds / METRICS_EVERY_S) / cycles,
-        **{f"of that, {part}": 1e6 * own_s / cycles for part, own_s in used_s.items()},
+        **{f"CPU µs in {part}": 1e6 * own_s / cycles for part, own_s in used_s.items()},
         "acquire p50 µs": 1e6 * acquires[cycles // 2],
         "acquire p99 µs": 1e6 * acquires[cycles * 99 // 100],
     }
 
 
 def one_round(sides: list[Side], concurrency: list[int], pairs: int) -> dict[tuple[int, str], list[float]]:
-    """By callers and figure, what each side came to."""
-    # The program exports the spans of the measured turns within them, and no others.
+    """Run one round. Return the results of both sides, keyed by the number of callers and the name of the result."""
+    # Flush before and after the measured turns, so that they pay for exporting exactly their own spans.
     burst, flush = (["burst"], ["flush"]) if sides[0].sampled else ([], [])
     measured, warm_up = [], round(WARM_UP_S / sides[0].turn_s)
     with contextlib.ExitStack() as stack:
@@ -320,15 +325,15 @@ def one_round(sides: list[Side], concurrency: list[int], pairs: int) -> dict[tup
 
 
 def interval(ratios: list[float]) -> tuple[float, float, float]:
-    """The geometric mean, and the ends of its 95 % interval."""
+    """Return the geometric mean of the ratios, and the bounds of its 95 % confidence interval."""
     logs, freedom = [math.log(ratio) for ratio in ratios], len(ratios) - 1
-    student = 1.96 + 2.37 / freedom + 3.6 / freedom**2  # within 0.3 % of the t quantile from four degrees on
+    student = 1.96 + 2.37 / freedom + 3.6 / freedom**2  # Student's t, within 0.3 % from 4 degrees of freedom.
     mean, half = statistics.fmean(logs), student * statistics.stdev(logs) / math.sqrt(len(logs))
     return math.exp(mean), math.exp(mean - half), math.exp(mean + half)
 
 
 def width(rounds: list[list[float]]) -> float:
-    """Of the interval, from end to end."""
+    """Return the width of the confidence interval of the ratio new / old."""
     _, low, high = interval([new / old for old, new in rounds])
     return high - low
 
@@ -347,31 +352,45 @@ def print_table(samples: dict[tuple[int, str], list[list[float]]]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("old", help="PYTHONPATH of the build to compare with")
-    parser.add_argument("new", help="PYTHONPATH of the build in question")
-    parser.add_argument("--concurrency", nargs="+", type=int, default=[1, 8, 64, 1024], help="locks cycled at once")
-    parser.add_argument("--rounds", type=int, default=10, help="each with new clusters")
-    parser.add_argument("--pairs", type=int, default=8, help="of turns, in each round and for each concurrency")
-    parser.add_argument("--turn", type=float, default=TURN_S, help="seconds; short turns share noise more evenly")
-    parser.add_argument("--telemetry", type=float, default=0.0, metavar="RATIO", help="on in NEW, sampling this part")
+    parser.add_argument("old", help="PYTHONPATH of the baseline build")
+    parser.add_argument("new", help="PYTHONPATH of the build under test")
+    parser.add_argument(
+        "--concurrency", nargs="+", type=int, default=[1, 8, 64, 1024], help="numbers of concurrent callers"
+    )
+    parser.add_argument("--rounds", type=int, default=10, help="number of rounds; each round starts new clusters")
+    parser.add_argument("--pairs", type=int, default=8, help="pairs of turns per round and concurrency level")
+    parser.add_argument(
+        "--turn", type=float, default=TURN_S, help="length of a turn in seconds; short turns spread noise more evenly"
+    )
+    parser.add_argument(
+        "--telemetry",
+        type=float,
+        default=0.0,
+        metavar="RATIO",
+        help="enable telemetry in NEW, and sample this fraction of cycles",
+    )
     parser.add_argument(
         "--width",
         type=float,
         default=math.inf,
-        help="add rounds until each interval of CPU time is narrower, e.g. 0.05",
+        help="add rounds until every confidence interval of CPU time is narrower than this, such as 0.05",
     )
-    parser.add_argument("--minutes", type=float, default=60, help="after which --width adds no round")
-    parser.add_argument("--children", type=float, metavar="N", help="children_per_second of NEW's SDK")
-    parser.add_argument("--level", type=int, default=0, help="of NEW's cluster, if not its newest")
+    parser.add_argument(
+        "--minutes", type=float, default=60, help="stop adding rounds for --width after this many minutes"
+    )
+    parser.add_argument("--children", type=float, metavar="N", help="set children_per_second in NEW's SDK")
+    parser.add_argument("--level", type=int, default=0, help="run NEW's cluster at this level instead of its newest")
     options = parser.parse_args()
     if not (0 <= options.telemetry <= 1 and options.width > 0 and 0 < options.turn <= TURN_S):
-        parser.error(f"--telemetry is 0 to 1, --width above 0, and --turn above 0 and {TURN_S} at most")
+        parser.error(
+            f"--telemetry must be 0 to 1, --width must be above 0, and --turn must be above 0 and at most {TURN_S}"
+        )
     if options.rounds < ROUNDS_MIN or min(options.pairs, *options.concurrency) < 1:
-        parser.error(f"--rounds is {ROUNDS_MIN} or more, --pairs and --concurrency are 1 or more")
+        parser.error(f"--rounds must be at least {ROUNDS_MIN}, and --pairs and --concurrency must be at least 1")
     for path, package in itertools.product((options.old, options.new), PACKAGES):
-        # Python would take the installed package without a word.
+        # Python would silently fall back to the installed package.
         if not any(os.path.isdir(f"{folder}/{package}") for folder in path.split(os.pathsep)):
-            parser.error(f"{path} has no package {package}; make one with pip install --no-deps --target")
+            parser.error(f"{path} has no package {package}; create a build with pip install --no-deps --target")
     ends = time.monotonic() + 60 * options.minutes
     old = Side(options.old, options.telemetry, turn_s=options.turn)
     new = Side(
@@ -392,7 +411,7 @@ def main() -> None:
             samples.setdefault(key, []).append(values[::order])
         if done >= options.rounds:
             widths = {callers: round(width(samples[callers, CPU]), 4) for callers in wide}
-            print(f"{done} rounds; widths of the intervals of CPU time, by callers: {widths}", file=sys.stderr)
+            print(f"{done} rounds; interval widths of CPU time, by number of callers: {widths}", file=sys.stderr)
             wide = [callers for callers in wide if widths[callers] >= options.width]
             if not wide or time.monotonic() > ends:
                 break

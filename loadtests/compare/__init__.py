@@ -1,6 +1,6 @@
-"""Lock services beside each other on this machine: their servers, their clients, and one way to load and measure them.
+"""Compare Holdfast with other lock services on one machine (``make compare``).
 
-`peer` is what each service's module fills in; `roster` lists them; `clients` holds what speaks to them, one module for
-each client library, imported by load processes only; `measuring` loads and looks; `figures` makes medians and ratios.
-Run by ``make compare`` (`loadtests.compare`).
+A *peer* is one of the compared services, including Holdfast. `peers` starts their servers, and `clients` has one module
+for each client library. `runner` schedules the measurements, `measuring` takes them, and `results` calculates medians
+and ratios. `http_cost` separately compares Holdfast's HTTP interface with a bare HTTP server.
 """

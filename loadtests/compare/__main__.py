@@ -1,8 +1,8 @@
-"""Holdfast and other lock services side by side in one run: same machine, same work, same clock.
+"""Compare Holdfast with other lock services on the same machine, under the same load and with the same clock.
 
-``make compare``; or, for a short one, ``python -m loadtests.compare --peers holdfast redis --concurrency 1 64
---seconds 2 --repetitions 1``. Prints tables and keeps every repetition as JSON. What a service lacks is said in one
-line, and the others go on.
+Run ``make compare``, or for a short run ``python -m loadtests.compare --peers holdfast redis --concurrency 1 64
+--seconds 2 --repetitions 1``. The command prints tables, and ``--json`` saves every repetition. A service that is not
+installed is skipped with a message.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from .runner import Options, Run
 from .tables import show
 
 FILE_WIDTH = 260
-"""Columns where nobody looks: no line of a table is to be broken in a file."""
+"""The console width when output is not a terminal. It is wide enough that no table row wraps."""
 
 
 def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]:
@@ -32,29 +32,67 @@ def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]
     parser = argparse.ArgumentParser(
         prog="python -m loadtests.compare", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--peers", nargs="+", choices=list(PEERS), default=usual.peers, metavar="NAME")
-    parser.add_argument("--concurrency", nargs="+", type=int, default=usual.concurrency, metavar="CLIENTS")
-    parser.add_argument("--processes", nargs="+", type=int, default=usual.processes, help="client processes")
-    alone = "client processes with one caller each"
+    parser.add_argument(
+        "--peers",
+        nargs="+",
+        choices=list(PEERS),
+        default=usual.peers,
+        metavar="NAME",
+        help="the services to compare: %(choices)s",
+    )
+    parser.add_argument(
+        "--concurrency",
+        nargs="+",
+        type=int,
+        default=usual.concurrency,
+        metavar="CLIENTS",
+        help="numbers of concurrent callers",
+    )
+    parser.add_argument(
+        "--processes",
+        nargs="+",
+        type=int,
+        default=usual.processes,
+        help="numbers of client processes to spread the callers over",
+    )
+    alone = "numbers of single-caller processes to measure"
     parser.add_argument("--alone", nargs="*", type=int, default=usual.alone, metavar="PROCESSES", help=alone)
-    parser.add_argument("--only-alone", action="store_true", help="measure nothing but those processes")
-    parser.add_argument("--seconds", type=float, default=usual.seconds, help="of each measurement")
-    parser.add_argument("--warm-up", type=float, default=usual.warm_up_s, help="seconds of the same load before")
-    parser.add_argument("--cold", action="store_true", help="do not warm servers up; figures then mean little")
-    parser.add_argument("--repetitions", type=int, default=usual.repetitions)
-    parser.add_argument("--hold-ms", nargs="*", type=float, default=usual.hold_ms, help="of hand-offs")
-    parser.add_argument("--kills", type=int, default=usual.kills, help="of leaders, by kill -9, in each repetition")
-    parser.add_argument("--stops", type=int, default=usual.stops, help="of leaders, by SIGSTOP, in each repetition")
-    parser.add_argument("--json", type=Path, help="where to keep the figures")
-    parser.add_argument("--chart", type=Path, help="where to draw them, as SVG")
-    parser.add_argument("--again", type=Path, help="show the figures kept there, and measure nothing")
+    parser.add_argument("--only-alone", action="store_true", help="measure only the single-caller processes")
+    parser.add_argument("--seconds", type=float, default=usual.seconds, help="duration of each measurement in seconds")
+    parser.add_argument(
+        "--warm-up", type=float, default=usual.warm_up_s, help="seconds of load before each measurement starts"
+    )
+    parser.add_argument(
+        "--cold", action="store_true", help="skip the warm-up of the servers, which makes the results unreliable"
+    )
+    parser.add_argument(
+        "--repetitions", type=int, default=usual.repetitions, help="number of times to measure each service"
+    )
+    parser.add_argument(
+        "--hold-ms",
+        nargs="*",
+        type=float,
+        default=usual.hold_ms,
+        help="hold times for the hand-off test, in milliseconds",
+    )
+    parser.add_argument(
+        "--kills", type=int, default=usual.kills, help="number of leaders to kill with SIGKILL per repetition"
+    )
+    parser.add_argument(
+        "--stops", type=int, default=usual.stops, help="number of leaders to suspend with SIGSTOP per repetition"
+    )
+    parser.add_argument("--json", type=Path, help="save the results in this JSON file")
+    parser.add_argument("--chart", type=Path, help="write a throughput chart to this SVG file")
+    parser.add_argument("--again", type=Path, help="show the results saved in this JSON file instead of measuring")
     chosen = parser.parse_args(words)
     if sys.platform != "linux" and not chosen.again:
-        parser.error("servers are measured by what Linux tells of processes; run it there")
+        parser.error("the comparison runs only on Linux, because it reads the CPU time of other processes")
     if not 0 < chosen.seconds <= LOAD_S_MAX / 2 or chosen.warm_up > LOAD_S_MAX / 4:
-        parser.error(f"--seconds is more than 0 and up to {LOAD_S_MAX / 2:g}, --warm-up up to {LOAD_S_MAX / 4:g}")
+        parser.error(
+            f"--seconds must be above 0 and at most {LOAD_S_MAX / 2:g}, and --warm-up at most {LOAD_S_MAX / 4:g}"
+        )
     if min([*chosen.concurrency, *chosen.processes, *chosen.alone, chosen.repetitions]) < 1:
-        parser.error("--concurrency, --processes, --alone and --repetitions are 1 or more")
+        parser.error("--concurrency, --processes, --alone and --repetitions must be at least 1")
     options = Options(
         peers=tuple(chosen.peers),
         concurrency=tuple(sorted(chosen.concurrency)),
@@ -73,7 +111,7 @@ def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]
 
 
 def measured(options: Options, keep: Path | None) -> Comparison:
-    """What is measured is kept after every repetition, so that a long run that is cut short is not lost."""
+    """Run the comparison. Save the results after every repetition, so that they survive an interrupted run."""
     with tempfile.TemporaryDirectory(prefix="holdfast-compare-") as directory:
         run = Run(options, Path(directory) / "rawload")
         for number in range(options.repetitions):
@@ -86,7 +124,7 @@ def measured(options: Options, keep: Path | None) -> Comparison:
 
 def main(words: list[str] | None = None) -> None:
     options, chosen = parse_options(words)
-    # So that a run that is told to end stops its servers.
+    # Turn SIGTERM into SystemExit, so that the servers are stopped.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     if chosen.again:
         found = msgspec.json.decode(chosen.again.read_bytes(), type=Comparison)

@@ -1,5 +1,4 @@
-"""The chart of a comparison for docs/reference/benchmarks.md: the best throughput of each service and kind of client,
-as SVG."""
+"""Draw the best throughput of each service and client as an SVG bar chart."""
 
 from __future__ import annotations
 
@@ -14,11 +13,11 @@ OURS_COLOUR, PEER_COLOUR = "#1a7f5a", "#8c959f"
 TITLE = "Lock cycles per second at the best concurrency of each client"
 
 Bar = tuple[str, str, Spread]
-"""A peer's name, what stands beside its bar, and how long it is."""
+"""A bar of the chart: the peer's name, the label and the throughput."""
 
 
 def bars(found: Comparison, titles: Mapping[str, str]) -> list[Bar]:
-    """Longest first."""
+    """Return one bar for each service and client, longest first."""
     kinds = dict.fromkeys((cycles.peer, cycles.kind) for cycles in found.cycles)
     every = []
     for peer, kind in kinds:
@@ -29,7 +28,7 @@ def bars(found: Comparison, titles: Mapping[str, str]) -> list[Bar]:
 
 
 def svg(found: Comparison, titles: Mapping[str, str]) -> str:
-    """Bars are medians of the repetitions, whiskers their range."""
+    """Return the chart as SVG. Bars show the median of the repetitions, and whiskers show their range."""
     import matplotlib  # noqa: PLC0415 - only the "load" extra installs it
     from matplotlib.figure import Figure  # noqa: PLC0415
 

@@ -1,9 +1,8 @@
-"""What HTTP costs: beside a bare endpoint of Starlette and uvicorn, one request at a time on each connection, and, for
-batches of 100, beside the SDK with as many operations at once. All in one run, on a local cluster of three nodes.
+"""Measure the cost of Holdfast's HTTP interface on a local cluster of three nodes.
 
-``python -m loadtests.compare.http_cost``; shorter: ``--connections 16 --batches 1 --repetitions 1 --seconds 2``.
-Prints two
-tables, medians of the repetitions; ``--json`` keeps every one.
+Single requests are compared with a bare Starlette endpoint under uvicorn. Batches of 100 operations are compared with
+the SDK at the same concurrency. The command prints the medians of the repetitions in two tables. For a short run, pass
+``--connections 16 --batches 1 --repetitions 1 --seconds 2``.
 """
 
 from __future__ import annotations
@@ -49,11 +48,11 @@ BATCHES = (1, 4)
 BATCH = 100
 WARM_UP_S = 0.5
 FILE_WIDTH = 240
-"""Columns where nobody looks: no line of a table is to be broken in a file."""
+"""The console width when output is not a terminal. It is wide enough that no table row wraps."""
 
 BARE, HTTP, BATCHED, SDK = "bare", "http", "batch", "sdk"
 
-# A bare endpoint: it reads JSON, awaits once, and answers JSON of the size of a grant.
+# The bare endpoint reads JSON, awaits once, and responds with JSON of the size of a grant.
 
 GRANT = {
     "name": "http-cost/0123456789/12/345678", "token": 123456789, "lock_id": "hfl1_" + "A" * 86, "expires_in_ms": 29698,
@@ -68,7 +67,7 @@ async def _granted(request: Request) -> JSONResponse:
 
 
 def serve_bare() -> None:
-    """Prints its port first. The settings are those of the router's server."""
+    """Print a port, and serve the bare endpoint on it with settings that match the router's."""
     listening = socket.create_server(("127.0.0.1", 0))
     print(listening.getsockname()[1], flush=True)
     app = Starlette(routes=[Route("/v1/acquire", _granted, methods=["POST"])])
@@ -81,10 +80,11 @@ def serve_bare() -> None:
 
 @contextlib.contextmanager
 def bare_server(cluster: LocalCluster) -> Iterator[tuple[int, int]]:
-    """Its process id and port. It ends with the cluster at the latest."""
+    """Start the bare endpoint, and yield its process ID and port. The cluster's guardian ends it if this process
+    dies."""
     command = [sys.executable, "-m", "loadtests.compare.http_cost", "--serve-bare"]
     enlist = cluster.guardian.enlist
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0, preexec_fn=enlist)  # noqa: PLW1509 - one system call, no lock is taken
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0, preexec_fn=enlist)  # noqa: PLW1509 - the hook takes no locks
     try:
         assert process.stdout is not None
         yield process.pid, int(process.stdout.readline())
@@ -94,12 +94,12 @@ def bare_server(cluster: LocalCluster) -> Iterator[tuple[int, int]]:
         process.communicate()
 
 
-# Measuring.
-
-
 class Measured(msgspec.Struct, frozen=True):
-    """``what`` was asked by so many connections, or of the SDK: operations ``at_once``. CPU in microseconds of an
-    operation (user and system): of the process that serves, of the nodes behind it, and of this one, which asks."""
+    """The result of one measurement.
+
+    ``at_once`` is the number of connections, or of concurrent callers for the SDK. The ``_us`` fields are CPU
+    microseconds per operation in the server, in the nodes behind it, and in this client process.
+    """
 
     what: str
     at_once: int
@@ -115,7 +115,7 @@ class Measured(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Target:
-    """``servers``: process ids of what serves, and of what stands behind."""
+    """A server under test. ``servers`` and ``nodes`` are the process IDs of the server and of the nodes behind it."""
 
     address: tuple[str, int]
     key: str
@@ -204,17 +204,22 @@ async def through_sdk(url: str, at_once: int, target: Target, seconds: float) ->
         return await measure(SDK, [SdkLocks(client, TTL_S)] * at_once, 2, target, seconds)
 
 
-# The run.
-
-
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--connections", nargs="*", type=int, default=CONNECTIONS, help="one request at a time each")
-    parser.add_argument("--batches", nargs="*", type=int, default=BATCHES, help=f"connections, of {BATCH} at once each")
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each measurement")
-    parser.add_argument("--repetitions", type=int, default=5)
-    parser.add_argument("--json", type=Path, help="where to keep the figures")
-    parser.add_argument("--serve-bare", action="store_true", help="nothing but the bare endpoint, until it is killed")
+    parser.add_argument(
+        "--connections",
+        nargs="*",
+        type=int,
+        default=CONNECTIONS,
+        help="numbers of connections that send single requests",
+    )
+    parser.add_argument(
+        "--batches", nargs="*", type=int, default=BATCHES, help=f"numbers of connections that send batches of {BATCH}"
+    )
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each measurement in seconds")
+    parser.add_argument("--repetitions", type=int, default=5, help="number of times to repeat each measurement")
+    parser.add_argument("--json", type=Path, help="save the results in this JSON file")
+    parser.add_argument("--serve-bare", action="store_true", help="only serve the bare endpoint, until killed")
     return parser.parse_args(words)
 
 
@@ -239,7 +244,7 @@ def main(words: Sequence[str] | None = None) -> None:
     if options.serve_bare:
         serve_bare()
         return
-    # So that a run that is told to end stops its servers.
+    # Turn SIGTERM into SystemExit, so that the servers are stopped.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     rounds: list[list[Measured]] = []
     try:
@@ -259,20 +264,17 @@ def main(words: Sequence[str] | None = None) -> None:
             console.print(table)
 
 
-# Showing.
-
-
 def spread_of(rounds: Sequence[Sequence[Measured]], value: Callable[..., float], *named: tuple[str, int]) -> Spread:
-    """Of ``value``, called in each round with what is named; so ratios are those of a round."""
+    """Call ``value`` with the named measurements of each round, so that every ratio is taken within one round."""
     by_name = [{(one.what, one.at_once): one for one in some} for some in rounds]
     found = Spread.of(value(*(each[name] for name in named)) for each in by_name)
-    assert found is not None, "there is a round"
+    assert found is not None, "at least one round was measured"
     return found
 
 
 def one_by_one_table(rounds: Sequence[Sequence[Measured]], connections: Sequence[int]) -> Table:
-    table = table_of("HTTP one by one: acquire and release, beside a bare endpoint", [])
-    numbers(table, ("connections", "bare requests/s", "router", "of bare", "bare CPU µs", "router", "bare/router"))
+    table = table_of("Single HTTP requests, compared with a bare endpoint", [])
+    numbers(table, ("connections", "bare requests/s", "router", "% of bare", "bare CPU µs", "router", "bare/router"))
     numbers(table, ("nodes CPU µs", "client", "SDK operations/s", "SDK: router CPU µs", "all"))
     for at in connections:
         bare, http, sdk = (BARE, at), (HTTP, at), (SDK, at)
@@ -294,7 +296,7 @@ def one_by_one_table(rounds: Sequence[Sequence[Measured]], connections: Sequence
 
 
 def batch_table(rounds: Sequence[Sequence[Measured]], batches: Sequence[int]) -> Table:
-    table = table_of(f"/v1/batch of {BATCH}, beside the SDK with as many operations at once; per operation", [])
+    table = table_of(f"/v1/batch of {BATCH}, compared with the SDK at the same concurrency; CPU per operation", [])
     numbers(table, ("connections", "operations/s", "router CPU µs", "nodes", "client", "all"))
     numbers(table, ("SDK operations/s", "router CPU µs", "nodes", "client", "all", "batch/SDK: router", "all"))
     values: tuple[Callable[[Measured], float], ...] = (

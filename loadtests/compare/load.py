@@ -54,13 +54,13 @@ async def run_tasks(module: ClientModule, part: Part) -> Timings:
         asyncio.create_task(run_cycles(client, worker, names_of(part, worker), log, module.ERRORS))
         for worker, client in zip(part.worker_numbers, itertools.cycle(clients))
     ]
-    # A worker ends only by an error that its peer's clients do not know: then there is nothing to measure.
+    # A worker exits early only after an unexpected error, which invalidates the measurement.
     everything: set[asyncio.Future[Any]] = {window, *tasks}
     await asyncio.wait(everything, return_when=asyncio.FIRST_COMPLETED)
     for task in tasks:
         if task.done():
             task.result()
-    # Clients of some libraries swallow being cancelled, and look at this next.
+    # Some client libraries swallow the cancellation. Their workers stop at this flag instead.
     log.stopping = True
     for task in tasks:
         task.cancel()
@@ -80,7 +80,7 @@ def run_threads(module: ClientModule, part: Part) -> Timings:
 
 
 def run_alone(module: ClientModule, part: Part) -> Timings:
-    """The one caller is the main thread, and there is no other, as in most programs."""
+    """Run a single worker in the main thread and start no other thread, as most programs do."""
     client, worker, log = module.connect(part.target, 1), part.first_worker, CycleLog()
     print("ready", flush=True)
     log.stopping = StdinReadable()
@@ -89,7 +89,7 @@ def run_alone(module: ClientModule, part: Part) -> Timings:
 
 
 class StdinReadable:
-    """Whether the window has been told, looked at now and then."""
+    """A stop flag that becomes true when the window arrives on standard input. Only every 16th check polls it."""
 
     def __init__(self) -> None:
         self._checks = 0
@@ -100,7 +100,7 @@ class StdinReadable:
 
 
 class Flag:
-    """Shared with forked processes, which look at it without a system call."""
+    """A stop flag in shared memory, which forked processes can check without a system call."""
 
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, 1)
@@ -114,21 +114,24 @@ class Flag:
 
 def work_in_child(module: ClientModule, part: Part, worker: int, log: CycleLog, parent: Connection) -> None:
     client = module.connect(part.target, 1)
-    # Names have come back before anything counts, however slow the service and short the warm-up.
+    # Use each name twice first, so that names count as reused however slow the service or short the warm-up.
     for name in itertools.islice(names_of(part, worker), 2 * part.names_each):
         client.release(client.acquire(name))
     parent.send(None)
-    parent.recv()  # all are connected: under load that would take long
+    parent.recv()  # Wait until all workers have connected, which would be slow under load.
     run_cycles_blocking(client, worker, names_of(part, worker), log, module.ERRORS, part.hold_s)
     parent.send(timings_of(log, *parent.recv()))
     os._exit(0)
 
 
 def run_forked(module: ClientModule, part: Part) -> Timings:
-    """As a web server starts its workers. Importing the library in each would take longer than the measurement."""
+    """Fork one process for each worker, as a web server does.
+
+    Starting each process separately would take longer than the measurement, because each would import the library.
+    """
     context, log = multiprocessing.get_context("fork"), CycleLog()
     stopping = log.stopping = Flag()
-    gc.freeze()  # or each child copies all pages at its first full collection
+    gc.freeze()  # Otherwise each child copies all pages during its first full garbage collection.
     children = []
     for number in range(part.workers):
         ours, theirs = context.Pipe()
@@ -157,7 +160,7 @@ def run_forked(module: ClientModule, part: Part) -> Timings:
 def read_window() -> tuple[float, float]:
     line = sys.stdin.buffer.readline()
     if not line:
-        os._exit(1)  # whoever measures is gone
+        os._exit(1)  # The parent process has exited.
     since, until = map(float, line.split())
     return since, until
 
@@ -177,10 +180,10 @@ def main() -> None:
         timings = run_threads(module, part)
     else:
         timings = uvloop.run(run_tasks(module, part))
-    # Not through sys.stdout: with PYTHONUNBUFFERED that may write a part, and says so only in its result.
+    # Bypass sys.stdout: with PYTHONUNBUFFERED, it may write only part of the data without raising an error.
     with open(sys.stdout.fileno(), "wb", closefd=False) as output:
         output.write(msgspec.msgpack.encode(timings))
-    # Locks that are held end with their servers; threads that wait for one would keep this process.
+    # Exit at once, because threads that wait for a lock would block a normal exit. Held locks end with the servers.
     os._exit(0)
 
 

@@ -1,4 +1,4 @@
-"""Load processes: started, awaited until their load runs, told the window, heard, gone."""
+"""Start load processes, send them the measurement window, and collect their results."""
 
 from __future__ import annotations
 
@@ -22,18 +22,21 @@ from .messages import Part, Timings
 
 RESPONSE_TIMEOUT_S = 60.0
 LOAD_S_MAX = 600.0
-"""Then a load process that hangs is killed, so that the rest of a comparison goes on."""
+"""The time after which a hanging load process is killed, so that the rest of the comparison can continue."""
 CHECKOUT = Path(__file__).parents[2]
 _COUNT = struct.Struct("=Q")
 
 
 class LoadFailed(Exception):
-    """A load process did not do its part, or saw nothing; its own words are on standard error."""
+    """A load process failed or completed no cycles. Its own error message is on standard error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loader:
-    """One process to be. ``says``: its first line of input. ``program``: it is `rawload`, which answers in arrays."""
+    """The command for one load process, and the first line of its input.
+
+    ``program`` is true for the C client `rawload`, which returns its results as binary arrays.
+    """
 
     command: Sequence[str]
     first_line: bytes
@@ -56,7 +59,7 @@ class Loader:
 
 
 class Loaders:
-    """Running, connected and under load when entered; gone when left."""
+    """A context manager for load processes. On entry they are connected and running, and on exit they are killed."""
 
     def __init__(self, loaders: Sequence[Loader]) -> None:
         self._loaders = loaders
@@ -74,16 +77,16 @@ class Loaders:
                     list(loader.command),
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
-                    bufsize=0,  # a write to a process that has ended fails at once, and not again when closed
+                    bufsize=0,  # A write to a dead process fails at once, and not again on close.
                     cwd=CHECKOUT,
                     process_group=0,
-                    preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
+                    preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - the hook takes no locks
                 )
                 self._processes.append(process)
                 _send(process, loader.first_line)
             for process in self._processes:
                 if _pipe(process.stdout).readline() != b"ready\n":
-                    raise LoadFailed(f"a load process ended with code {process.wait(RESPONSE_TIMEOUT_S)}")
+                    raise LoadFailed(f"a load process exited with code {process.wait(RESPONSE_TIMEOUT_S)}")
         except BaseException:
             self._end()
             raise
@@ -93,26 +96,26 @@ class Loaders:
         self._end()
 
     def collect(self, since: float, until: float) -> list[Timings]:
-        """Tell them the window, in seconds of CLOCK_MONOTONIC. Raises :class:`LoadFailed`."""
+        """Send the window, in seconds of CLOCK_MONOTONIC, and return the results. Raises :class:`LoadFailed`."""
         for process in self._processes:
             _send(process, b"%r %r\n" % (since, until))
         return [self._result(number) for number in range(len(self._processes))]
 
     def collect_single(self) -> Timings:
-        """Of the one process, whose work ends by itself. Raises :class:`LoadFailed`."""
+        """Return the result of a single process that finishes without a window. Raises :class:`LoadFailed`."""
         return self._result(0)
 
     def _result(self, number: int) -> Timings:
         process = self._processes[number]
         output = _pipe(process.stdout).read()
         if process.wait(RESPONSE_TIMEOUT_S) != 0:
-            raise LoadFailed(f"a load process ended with code {process.returncode}")
+            raise LoadFailed(f"a load process exited with code {process.returncode}")
         return self._loaders[number].decode(output)
 
     def _end(self) -> None:
         for process in self._processes:
             if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)  # with those that it has forked
+                os.killpg(process.pid, signal.SIGKILL)  # This also kills its forked children.
             self._guardian.drop(process.pid)
             process.wait()
             _pipe(process.stdin).close()
@@ -124,9 +127,9 @@ def _send(process: subprocess.Popen[bytes], line: bytes) -> None:
     try:
         _pipe(process.stdin).write(line)
     except BrokenPipeError:
-        raise LoadFailed(f"a load process ended with code {process.wait(RESPONSE_TIMEOUT_S)}") from None
+        raise LoadFailed(f"a load process exited with code {process.wait(RESPONSE_TIMEOUT_S)}") from None
 
 
 def _pipe(stream: IO[bytes] | None) -> IO[bytes]:
-    assert stream is not None, "started with pipes"
+    assert stream is not None, "the process must be started with pipes"
     return stream

@@ -1,4 +1,4 @@
-"""Loads a peer that runs, looks at it through one window, and says what was seen."""
+"""Put a running peer under load, and measure its throughput, latency, CPU time and failover."""
 
 from __future__ import annotations
 
@@ -26,8 +26,14 @@ AFTER_FAULT_S = 10.0
 
 
 class Cell(msgspec.Struct, frozen=True, order=True):
-    """One shape of load. ``apart``: every client has a connection of its own, where else those of a process share.
-    ``alone``: and a process. ``once``: no name comes back. ``work_ms``: slept under each lock."""
+    """The shape of one load.
+
+    Attributes:
+        apart: Each caller has its own connection. Otherwise the callers of a process share connections.
+        alone: Each caller has its own process.
+        once: Each name is used only once.
+        work_ms: The time for which a caller sleeps while it holds a lock.
+    """
 
     concurrency: int
     processes: int = 1
@@ -38,8 +44,13 @@ class Cell(msgspec.Struct, frozen=True, order=True):
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """One measurement of a cell. Processor time in microseconds per cycle; ``foreign_cores``: what was busy on this
-    machine besides; ``stolen``: the part of it that its host gave to others."""
+    """One measurement of a cell.
+
+    Attributes:
+        servers_us, clients_us: CPU microseconds per cycle.
+        foreign_cores: The number of cores that unrelated processes kept busy.
+        stolen: The fraction of the machine's CPU time that the hypervisor gave to other guests.
+    """
 
     cycles_per_s: float
     acquire_ms: Quantiles | None
@@ -52,15 +63,18 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """Seconds. ``nobody_s``: the longest time without a grant to anybody. ``longest_s``: the longest that one of the
-    clients had none; it also counts where other leaders go on, and names of theirs are granted meanwhile."""
+    """The interruption that a failover caused, in seconds.
+
+    ``nobody_s`` is the longest time without a grant to any client. ``longest_s`` is the longest time without a grant to
+    one particular client. The latter also shows a failover while other leaders keep granting their locks.
+    """
 
     nobody_s: float
     longest_s: float
 
 
 class Bench:
-    """Measures one peer. ``rawload``: the compiled program, None where there is no compiler."""
+    """The measurements of one peer. ``rawload`` is the compiled C client, or None if there is no compiler."""
 
     def __init__(self, peer: Peer, rawload: Path | None, warm_up_s: float = 1.0) -> None:
         self._peer = peer
@@ -68,8 +82,10 @@ class Bench:
         self._warm_up_s = warm_up_s
 
     def prove(self, kind: Kind) -> None:
-        """That its grants exclude and its releases release. Raises :class:`LoadFailed`. A program proves it itself,
-        whenever it starts."""
+        """Check that a grant excludes other clients and that a release frees the lock. Raises :class:`LoadFailed`.
+
+        The C client runs this check itself whenever it starts.
+        """
         if kind.shape is not Shape.PROGRAM:
             self._alone(self._part(kind, Mode.PROOF))
 
@@ -80,7 +96,7 @@ class Bench:
             loaders.collect(0.0, 0.0)
 
     def cycles(self, kind: Kind, cell: Cell, seconds: float) -> Sample:
-        """Raises :class:`LoadFailed`, and `PeerFailed` when a server has ended."""
+        """Measure lock cycles. Raises :class:`LoadFailed`, or `PeerFailed` if a server exits."""
         with self._loaders(kind, cell) as loaders:
             time.sleep(self._warm_up_s)
             servers = self._peer.pids()
@@ -89,18 +105,18 @@ class Bench:
             after = _CpuReading.now(servers, loaders.pids())
             every = loaders.collect(before.at, after.at)
         if self._peer.pids() != servers:
-            raise PeerFailed("a server ended while it was measured")
+            raise PeerFailed("a server exited during the measurement")
         return _sample(before, after, every)
 
     def hand_offs(self, kind: Kind, hold_s: float, seconds: float) -> list[float]:
-        """Seconds each, sorted. Raises :class:`LoadFailed`."""
+        """Return the sorted hand-off times in seconds. Raises :class:`LoadFailed`."""
         part = msgspec.structs.replace(self._part(kind, Mode.HAND_OFF), hold_s=hold_s, seconds=seconds)
         return sorted(self._alone(part).handoffs)
 
     def fail_over(self, kind: Kind, number: int, fault: Fault) -> Gap:
-        """Kill or stop a leader under load. All serve afterwards.
+        """Kill or suspend a leader under load, measure the gap in grants, and restore the server.
 
-        Raises :class:`LoadFailed`, and `PeerFailed` when the peer does not recover.
+        Raises :class:`LoadFailed`, or `PeerFailed` if the peer does not recover.
         """
         with self._loaders(kind, Cell(FAIL_OVER_WORKERS, once=True)) as loaders:
             time.sleep(self._warm_up_s + BEFORE_FAULT_S)
@@ -118,7 +134,7 @@ class Bench:
     def _loaders(self, kind: Kind, cell: Cell) -> Loaders:
         names_each = 0 if cell.once else NAMES_EACH
         if kind.shape is Shape.PROGRAM:
-            assert self._rawload is not None, "a kind that cannot run is left out"
+            assert self._rawload is not None, "the C client must be skipped if it is not compiled"
             ports = ",".join(map(str, self._peer.target(kind)["ports"]))
             lines = min(kind.clients_max, cell.concurrency)
             words = [kind.module, ports, str(cell.concurrency), str(lines), str(names_each)]
@@ -135,7 +151,7 @@ class Bench:
 
 
 def shares(part: Part, kind: Kind, cell: Cell) -> list[Part]:
-    """Of each load process, as equal as can be."""
+    """Divide the workers of a cell as evenly as possible among its load processes."""
     found, first = [], 0
     for number in range(cell.processes):
         workers = (cell.concurrency - first) // (cell.processes - number)
@@ -146,20 +162,20 @@ def shares(part: Part, kind: Kind, cell: Cell) -> list[Part]:
 
 
 def gap_of(granted: Sequence[Sequence[float]], fault_at: float) -> Gap:
-    """``granted``: of each worker, when, in order. Raises :class:`LoadFailed`."""
+    """Return the gap after a fault, given each worker's sorted grant times. Raises :class:`LoadFailed`."""
     nobody_s = _longest(heapq.merge(*granted), fault_at)
     if not nobody_s:
-        raise LoadFailed("nothing was granted any more after the leader was hurt")
+        raise LoadFailed("no lock was granted after the leader failed")
     return Gap(nobody_s, max(_longest(times, fault_at) for times in granted))
 
 
 def _longest(times: Iterable[float], since: float) -> float:
-    """Between two of them, of what ended after ``since``; 0 when nothing did."""
+    """Return the longest interval between consecutive times that ends after ``since``, or 0 if there is none."""
     return max((later - earlier for earlier, later in itertools.pairwise(times) if later > since), default=0.0)
 
 
 class _CpuReading(msgspec.Struct, frozen=True):
-    """Processor time until a moment, in seconds."""
+    """The CPU seconds that had been used up to the time ``at``."""
 
     at: float
     servers: float
@@ -169,18 +185,18 @@ class _CpuReading(msgspec.Struct, frozen=True):
 
     @classmethod
     def now(cls, servers: Iterable[int], clients: Iterable[int]) -> _CpuReading:
-        # Finding processes is slow on a busy machine, and must not come between the readings.
+        # Find the processes first. That is slow on a busy machine, and must not happen between two readings.
         trees = [[_Tree(pid) for pid in pids] for pids in (servers, clients)]
         machine = psutil.cpu_times()
         idle = machine.idle + machine.iowait + machine.steal
         servers_s, clients_s = (sum(tree.used_s() for tree in part) for part in trees)
-        # Guests' time is counted among the user's already.
+        # Linux already includes guest time in user time.
         busy = sum(machine) - idle - machine.guest - machine.guest_nice
         return cls(time.monotonic(), servers_s, clients_s, busy, machine.steal)
 
 
 class _Tree:
-    """A process, what it started, and what of that has ended."""
+    """A process together with its descendants, including those that have exited."""
 
     def __init__(self, pid: int) -> None:
         self._process = psutil.Process(pid)
@@ -193,7 +209,7 @@ class _Tree:
             try:
                 total += cpu_s(child.pid)
             except OSError:
-                continue  # its time is its parent's now
+                continue  # The child has exited, so its time now counts towards its parent.
         return total
 
 
@@ -205,7 +221,7 @@ def _sample(before: _CpuReading, after: _CpuReading, every: Sequence[Timings]) -
     for timings in every:
         errors.update(timings.errors)
     if not cycles:
-        raise LoadFailed(f"not one cycle in {seconds:.1f} s; errors: {dict(errors)}")
+        raise LoadFailed(f"no cycle completed in {seconds:.1f} s; errors: {dict(errors)}")
     servers, clients = after.servers - before.servers, after.clients - before.clients
     return Sample(
         round(len(cycles) / seconds, 1),

@@ -1,4 +1,4 @@
-"""What a load process is told, and what it says it saw."""
+"""The messages between the comparison and its load processes."""
 
 from __future__ import annotations
 
@@ -12,20 +12,24 @@ NAMES_EACH = 8
 
 class Mode(enum.StrEnum):
     CYCLE = "cycle"
-    """Each worker acquires and releases names of its own, until it is told the window."""
+    """Each worker acquires and releases its own locks until the process receives the measurement window."""
     FORKED = "forked"
-    """The same, but each worker is a forked process that calls from its main thread."""
+    """Like ``CYCLE``, but each worker is a forked process that calls from its main thread."""
     HAND_OFF = "hand-off"
-    """Two clients take turns with one name."""
+    """Two clients take turns holding one lock."""
     PROOF = "proof"
-    """Two clients show that a grant excludes and that a release releases."""
+    """Two clients check that a grant excludes the other client and that a release frees the lock."""
 
 
 class Part(msgspec.Struct, frozen=True):
-    """The share of one load process: ``workers``, numbered from ``first_worker``, who share ``clients``.
+    """The work of one load process.
 
-    ``names_each``: how many names of its own a worker goes through, again and again; 0 for a new one each time.
-    ``hold_s``: how long a lock is kept, in hand-offs and by workers that block. ``seconds``: of hand-offs.
+    Attributes:
+        workers: The number of workers. They are numbered from ``first_worker``.
+        clients: The number of clients that the workers share.
+        names_each: The number of names that each worker reuses, or 0 to use each name once.
+        hold_s: The time for which a lock is held, in hand-offs and by blocking workers.
+        seconds: The duration of the hand-off test.
     """
 
     mode: Mode
@@ -46,9 +50,14 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Timings(msgspec.Struct):
-    """Times in seconds: of the cycles that ended within the window (sorted), of hand-offs. ``granted``: of each worker
-    that had any, when its grants came, by CLOCK_MONOTONIC. ``errors``: how often calls failed, by type; a failed call
-    is no cycle."""
+    """The results of one load process, in seconds.
+
+    Attributes:
+        acquires, cycles: The sorted durations of the cycles that ended within the window.
+        granted: For each worker that completed a cycle, the times of its grants on CLOCK_MONOTONIC.
+        handoffs: The durations of the hand-offs.
+        errors: The number of failed calls by exception type. A failed call does not count as a cycle.
+    """
 
     acquires: list[float] = []
     cycles: list[float] = []

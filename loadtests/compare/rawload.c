@@ -1,14 +1,15 @@
-/* The leanest load on Redis and on ZooKeeper: cycles of acquire and release, each client waiting for its own replies.
+/* A minimal load generator for Redis and ZooKeeper. Each client acquires and releases locks, one request at a time.
  *
  * rawload redis|zookeeper PORTS CLIENTS CONNECTIONS NAMES
  *
- * PORTS of 127.0.0.1, with commas; connections are spread over them and clients over connections. Each client works
- * through NAMES names of its own. First it proves, on one name, that a second acquire is refused and that a release
- * releases; then it says "ready" and runs until a line "SINCE UNTIL" (seconds of CLOCK_MONOTONIC) comes on standard
- * input; then it writes how many cycles ended within, and of each the seconds that its acquire and the whole of it took:
- * a 64-bit count and two arrays of doubles.
+ * PORTS is a comma-separated list of ports on 127.0.0.1. Connections are spread over the ports, and clients over the
+ * connections. Each client cycles through NAMES names of its own.
  *
- * Both protocols answer a connection's requests in order, so clients that share one need no numbers.
+ * The program first checks that a held lock cannot be acquired again and that a release frees it. It then prints "ready"
+ * and runs until the line "SINCE UNTIL" (seconds of CLOCK_MONOTONIC) arrives on standard input. Finally it writes the
+ * cycles that ended in that window: a 64-bit count, the acquire times and the cycle times, both as arrays of doubles.
+ *
+ * Both protocols reply in request order, so clients that share a connection need no request IDs.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -23,7 +24,7 @@ enum { REQUEST_MAX = 256, REPLY_MAX = 16384 };
 
 struct connection {
     int fd;
-    struct client **asked;  /* ring: who waits for a reply, oldest first */
+    struct client **asked;  /* ring buffer of the clients that await a reply, oldest first */
     uint32_t clients, first, waiting;
     char *out, in[REPLY_MAX];
     size_t to_send, filled;
@@ -78,12 +79,12 @@ static void prove(struct connection *connection) {
         connection->to_send = protocol->request(&client, STEPS[step].release, connection->out);
         flush(connection);
         do read_some(connection); while (!receive(connection, &verdict));
-        if (verdict != STEPS[step].expected) fail("step %zu: grants are not exclusive, or releases do not", step);
+        if (verdict != STEPS[step].expected) fail("step %zu: the exclusion check failed", step);
     }
 }
 
 static void answered(struct client *client, enum verdict verdict, uint32_t names) {
-    if (verdict == REFUSED) fail("a name of one client's own was refused to it");
+    if (verdict == REFUSED) fail("an uncontended lock was not granted");
     double at = now();
     client->holding = !client->holding;
     if (client->holding) {
@@ -91,7 +92,7 @@ static void answered(struct client *client, enum verdict verdict, uint32_t names
         return;
     }
     if (recorded == room) records = realloc(records, (room = 2 * room + 65536) * sizeof *records);
-    if (!records) fail("no memory");
+    if (!records) fail("out of memory");
     records[recorded++] = (struct record){at, client->acquired - client->began, at - client->began};
     client->name = (client->name + 1) % names;
     client->began = at;
@@ -112,7 +113,7 @@ static void serve(struct connection *connection, uint32_t names) {
 
 static void report(void) {
     double since, until;
-    if (scanf("%lf %lf", &since, &until) != 2) exit(1);  /* who measures is gone */
+    if (scanf("%lf %lf", &since, &until) != 2) exit(1);  /* the parent process has exited */
     uint64_t count = 0;
     for (size_t each = 0; each < recorded; each++)
         if (records[each].ended >= since && records[each].ended < until) records[count++] = records[each];
@@ -124,12 +125,12 @@ static void report(void) {
 static void dial(struct connection *connection, int port, uint32_t clients) {
     struct sockaddr_in to = {.sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     connection->fd = socket(AF_INET, SOCK_STREAM, 0);
-    if (connect(connection->fd, (struct sockaddr *)&to, sizeof to)) fail("nobody listens at port %d", port);
+    if (connect(connection->fd, (struct sockaddr *)&to, sizeof to)) fail("cannot connect to port %d", port);
     setsockopt(connection->fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     connection->clients = clients;
     connection->asked = calloc(clients, sizeof *connection->asked);
     connection->out = malloc((size_t)clients * REQUEST_MAX);
-    if (!connection->asked || !connection->out) fail("no memory");
+    if (!connection->asked || !connection->out) fail("out of memory");
     protocol->greet(connection->fd);
 }
 
@@ -141,11 +142,11 @@ int main(int count, char **words) {
     uint32_t clients = atoi(words[3]), lines = atoi(words[4]), names = atoi(words[5]), ports = 0;
     int port[16];
     for (char *each = strtok(words[2], ","); each && ports < 16; each = strtok(NULL, ",")) port[ports++] = atoi(each);
-    if (!ports || !lines || lines > clients || !names) fail("PORTS, CONNECTIONS, NAMES: one or more; no idle connection");
+    if (!ports || !lines || lines > clients || !names) fail("PORTS, CONNECTIONS and NAMES must be at least 1, and CONNECTIONS at most CLIENTS");
     struct connection *connections = calloc(lines, sizeof *connections);
     struct client *client = calloc(clients, sizeof *client);
     int poll = epoll_create1(0);
-    if (!connections || !client || poll < 0) fail("no memory");
+    if (!connections || !client || poll < 0) fail("out of memory");
     for (uint32_t each = 0; each < lines; each++) {
         dial(&connections[each], port[each % ports], (clients - each + lines - 1) / lines);
         struct epoll_event want = {EPOLLIN, {.ptr = &connections[each]}};

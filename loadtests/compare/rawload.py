@@ -1,4 +1,4 @@
-"""The lean client in C, compiled when it is needed."""
+"""Compile the lean C client on demand."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ SOURCE = Path(__file__).with_suffix(".c")
 
 
 def compiled(to: Path) -> Path | None:
-    """The program, or None where there is no compiler. Raises ``CalledProcessError`` when it does not compile."""
+    """Compile the client to ``to`` and return that path, or return None if there is no C compiler.
+
+    Raises ``CalledProcessError`` if the compilation fails.
+    """
     compiler = shutil.which("cc")
     if compiler is None:
         return None

@@ -1,4 +1,4 @@
-/* What `rawload` speaks: how a connection begins, what a request is, and how long a reply and what it says. */
+/* The protocols of `rawload`: how to open a connection, encode a request and parse a reply. */
 #include <endian.h>
 #include <stdarg.h>
 #include <stdint.h>
@@ -12,7 +12,7 @@ enum verdict { GRANTED, REFUSED };
 
 struct client { uint32_t number, name; int holding; double began, acquired; };
 
-static int process;  /* part of every name: what a run before this held when it ended is none of ours */
+static int process;  /* part of every name, so that locks left by an earlier run do not conflict */
 
 static void fail(const char *why, ...) {
     va_list details;
@@ -23,7 +23,7 @@ static void fail(const char *why, ...) {
     exit(1);
 }
 
-/* Redis: SET NX PX with a token of the client's, and a script that deletes the key if the token is still there. */
+/* Redis: SET NX PX with the client's token, and a script that deletes the key if the token is still there. */
 
 static char script_digest[41];
 static const char RELEASE[] = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) end return 0";
@@ -42,7 +42,7 @@ static size_t redis_request(const struct client *client, int release, char *out)
 static size_t redis_reply(const char *in, size_t filled, enum verdict *verdict) {
     const char *end = memchr(in, '\n', filled);
     if (!end) return 0;
-    if (in[0] == '-') fail("Redis says %.*s", (int)(end - in), in);
+    if (in[0] == '-') fail("Redis returned an error: %.*s", (int)(end - in), in);
     *verdict = in[0] == '+' || !memcmp(in, ":1", 2) ? GRANTED : REFUSED;
     return end - in + 1;
 }
@@ -51,7 +51,7 @@ static void redis_greet(int fd) {
     char text[512];
     int size = sprintf(text, "*3\r\n$6\r\nSCRIPT\r\n$4\r\nLOAD\r\n$%zu\r\n%s\r\n", sizeof RELEASE - 1, RELEASE);
     if (send(fd, text, size, MSG_NOSIGNAL) != size || recv(fd, text, 47, MSG_WAITALL) != 47)
-        fail("Redis did not take the script");
+        fail("Redis did not load the script");
     memcpy(script_digest, text + 5, 40);
 }
 
@@ -90,7 +90,7 @@ static size_t zookeeper_reply(const char *in, size_t filled, enum verdict *verdi
     enum { OK = 0, NODE_EXISTS = -110 };
     if (filled < 4 || filled < 4 + get_int(in)) return 0;
     int32_t error = get_int(in + 16);
-    if (error != OK && error != NODE_EXISTS) fail("ZooKeeper answers with error %d", error);
+    if (error != OK && error != NODE_EXISTS) fail("ZooKeeper returned error %d", error);
     *verdict = error == OK ? GRANTED : REFUSED;
     return 4 + get_int(in);
 }
@@ -100,15 +100,15 @@ static void zookeeper_greet(int fd) {
     put_int(text, 45);
     put_int(text + 16, TTL_MS);
     put_int(text + 28, 16);
-    if (send(fd, text, 49, MSG_NOSIGNAL) != 49 || recv(fd, text, 4, MSG_WAITALL) != 4) fail("no session");
+    if (send(fd, text, 49, MSG_NOSIGNAL) != 49 || recv(fd, text, 4, MSG_WAITALL) != 4) fail("ZooKeeper did not open a session");
     uint32_t size = get_int(text);
-    if (size > sizeof text || recv(fd, text, size, MSG_WAITALL) != size) fail("no session");
+    if (size > sizeof text || recv(fd, text, size, MSG_WAITALL) != size) fail("ZooKeeper did not open a session");
 }
 
 static const struct protocol {
     const char *name;
     void (*greet)(int fd);
     size_t (*request)(const struct client *client, int release, char *out);
-    size_t (*reply)(const char *in, size_t filled, enum verdict *verdict);  /* how long it is, 0 when incomplete */
+    size_t (*reply)(const char *in, size_t filled, enum verdict *verdict);  /* returns its length, or 0 if incomplete */
 } PROTOCOLS[] = {{"redis", redis_greet, redis_request, redis_reply},
                  {"zookeeper", zookeeper_greet, zookeeper_request, zookeeper_reply}};

@@ -1,4 +1,4 @@
-"""What a comparison found: of each measurement every repetition, and from them medians, spreads and ratios."""
+"""The results of a comparison, and the medians, ranges and ratios that are calculated from them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OURS = "holdfast"
 
 
 class Cycles(msgspec.Struct):
-    """One kind of client under one shape of load; ``samples``: by repetition, None where it failed."""
+    """The results of one kind of client under one load. ``samples`` has one item per repetition, None if it failed."""
 
     peer: str
     kind: str
@@ -30,7 +30,7 @@ class Cycles(msgspec.Struct):
 
 
 class HandOffs(msgspec.Struct):
-    """``times_s``: by repetition, sorted. ``hold_s``: how long each holds before it lets go."""
+    """The hand-off times with one hold time, ``hold_s``. ``times_s`` has one sorted list per repetition."""
 
     peer: str
     kind: str
@@ -38,7 +38,7 @@ class HandOffs(msgspec.Struct):
     times_s: list[list[float]] = []
 
     def quantiles(self) -> Quantiles | None:
-        """In milliseconds, of all repetitions together."""
+        """Return the quantiles over all repetitions, in milliseconds."""
         return quantiles(sorted(time for times in self.times_s for time in times))
 
     def medians_ms(self) -> list[float | None]:
@@ -46,7 +46,7 @@ class HandOffs(msgspec.Struct):
 
 
 class FailOvers(msgspec.Struct):
-    """``gaps``: of all repetitions."""
+    """The gaps that one kind of fault caused, over all repetitions."""
 
     peer: str
     kind: str
@@ -61,16 +61,16 @@ class Comparison(msgspec.Struct):
     seconds: float
     repetitions: int
     servers: dict[str, str] = {}
-    """Versions, by the peer's name."""
+    """The version of each peer's servers."""
     libraries: dict[str, str] = {}
-    """Versions of the clients' libraries, by the name that pip knows."""
+    """The version of each client library, by package name."""
     cycles: list[Cycles] = []
     hand_offs: list[HandOffs] = []
     fail_overs: list[FailOvers] = []
     left_out: list[str] = []
 
     def cycles_of(self, peer: str, kind: str, cell: Cell) -> Cycles:
-        """Of that cell, made when there is none yet; so are the others."""
+        """Return the entry for this client and load, and create it if it does not exist."""
         for each in self.cycles:
             if (each.peer, each.kind, each.cell) == (peer, kind, cell):
                 return each
@@ -93,10 +93,10 @@ class Comparison(msgspec.Struct):
 
 
 class Ratio(msgspec.Struct):
-    """Holdfast's figure by a peer's, each taken within a repetition; above 1 is more. By concurrency where a dict.
+    """Holdfast's results divided by a peer's. Each ratio is taken within one repetition, and dicts are by concurrency.
 
-    ``throughput_best``: the best of each, whatever the concurrency. ``throughput_servers``: Holdfast's best by what the
-    peer's servers would do if its clients cost nothing and all cores were theirs.
+    ``throughput_best`` compares the best throughput of each at any concurrency. ``throughput_servers`` compares
+    Holdfast's best with what the peer's servers could do if they had all cores and their clients used no CPU.
     """
 
     peer: str
@@ -124,8 +124,10 @@ def acquire_p50_ms(sample: Sample) -> float | None:
 
 
 def ratios(found: Comparison) -> list[Ratio]:
-    """Of every kind of client of every other peer; empty when Holdfast was not measured. Processes with one caller each
-    are compared by :func:`by_redis_py`."""
+    """Return the ratios for each kind of client of every other peer, or none if Holdfast was not measured.
+
+    Single-caller processes are left out. :func:`by_redis_py` compares those.
+    """
     cells = [cycles for cycles in found.cycles if not cycles.cell.alone]
     ours = [cycles for cycles in cells if cycles.peer == OURS]
     kinds = dict.fromkeys((cycles.peer, cycles.kind) for cycles in cells if cycles.peer != OURS)
@@ -133,7 +135,7 @@ def ratios(found: Comparison) -> list[Ratio]:
 
 
 def by_redis_py(found: Comparison, cycles: Cycles, figure: Callable[[Sample], float]) -> Spread | None:
-    """A figure of processes with one caller each by that of redis-py, in memory, under the same load."""
+    """Divide a result of single-caller processes by the result of redis-py on in-memory Redis under the same load."""
     theirs = [each for each in found.cycles if (each.peer, each.cell) == (RedisInMemory.name, cycles.cell)]
     return Spread.of(_divided(best_of([cycles], figure), best_of(theirs, figure)))
 
@@ -170,7 +172,7 @@ def _ratio(found: Comparison, ours: Sequence[Cycles], peer: str, kind: str) -> R
 def best_of(
     cells: Sequence[Cycles], figure: Callable[[Sample], float | None], *, least: bool = False
 ) -> list[float | None]:
-    """Of each repetition the best among the cells; None where no cell has one."""
+    """Return the best value among the cells for each repetition, or None where no cell has a value."""
     pick = min if least else max
     rows = []
     for number in range(max((len(cycles.samples) for cycles in cells), default=0)):
@@ -185,12 +187,12 @@ def _shaped(cells: Sequence[Cycles], concurrency: int, apart: bool) -> list[Cycl
 
 
 def _divided(ours: Sequence[float | None], theirs: Sequence[float | None]) -> list[float | None]:
-    """Within each repetition that both have."""
+    """Divide the values of each repetition. The result is None where either value is missing."""
     return [one / other if one is not None and other else None for one, other in zip(ours, theirs, strict=False)]
 
 
 def _hand_off_ratio(hand_offs: Sequence[HandOffs], peer: str, kind: str) -> Spread | None:
-    """At the shortest time of holding that both were measured with."""
+    """Return the ratio of hand-off times at the shortest hold time with which both services were measured."""
     ours = {each.hold_s: each for each in hand_offs if each.peer == OURS}
     theirs = {each.hold_s: each for each in hand_offs if (each.peer, each.kind) == (peer, kind)}
     both = sorted(ours.keys() & theirs.keys())
@@ -198,7 +200,7 @@ def _hand_off_ratio(hand_offs: Sequence[HandOffs], peer: str, kind: str) -> Spre
 
 
 def _gap_ratios(fail_overs: Sequence[FailOvers], peer: str) -> dict[Fault, float]:
-    """By fault, of the longest that one client had nothing."""
+    """Return, for each fault, the ratio of the longest times that a single client went without a grant."""
     medians = {
         (each.peer, each.fault): statistics.median(gap.longest_s for gap in each.gaps)
         for each in fail_overs

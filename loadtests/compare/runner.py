@@ -1,4 +1,4 @@
-"""One comparison: each service started, warmed, measured and stopped, again and again, in alternating order."""
+"""Run a comparison. Each repetition starts, warms up, measures and stops every service in turn."""
 
 from __future__ import annotations
 
@@ -28,10 +28,16 @@ WORK_MS = 10.0
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """``alone``: numbers of client processes with one caller each. ``seconds``: of each measurement, after
-    ``warm_up_s`` of the same load. ``warm_servers``: load each service as
-    long as it needs before anything counts. ``hold_ms``: of hand-offs, each measured. ``kills``, ``stops``: of leaders,
-    in each repetition. ``only_alone``: nothing but the processes with one caller each."""
+    """The options of a comparison.
+
+    Attributes:
+        alone: The numbers of single-caller processes to measure.
+        only_alone: Measure only the single-caller processes.
+        seconds: The duration of each measurement. It follows ``warm_up_s`` seconds of the same load.
+        warm_servers: Give each service the full warm-up that it needs after a start.
+        hold_ms: The hold times for the hand-off test.
+        kills, stops: The numbers of leaders to kill and to suspend in each repetition.
+    """
 
     peers: tuple[str, ...] = tuple(PEERS)
     concurrency: tuple[int, ...] = (1, 16, 64, 256, 1024)
@@ -48,7 +54,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
-    """A program is one process. Others get a second where each has enough to do; and once no connection is shared."""
+    """Yield the loads to measure with this kind of client.
+
+    The C client always runs in one process. Other clients also run in several if each process gets enough workers.
+    Clients that share a connection also run once with a connection for each caller.
+    """
     if kind.alone:
         for once, work_ms, number in product((False, True), (0.0, WORK_MS), options.alone):
             yield Cell(number, number, alone=True, once=once, work_ms=work_ms)
@@ -66,7 +76,7 @@ def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
 
 
 class Run:
-    """``found`` fills while it goes on."""
+    """A comparison in progress. ``found`` holds the results so far."""
 
     def __init__(self, options: Options, rawload: Path) -> None:
         self._options = options
@@ -88,13 +98,13 @@ class Run:
         return not missing
 
     def repetition(self, number: int) -> None:
-        """Every other one backwards, so that what drifts with time weighs on none."""
+        """Measure every peer once. Odd repetitions use the reverse order, so that drift over time favours no peer."""
         for peer in self._present if number % 2 == 0 else reversed(self._present):
             try:
                 with peer() as serving:
                     self._measure(serving, number)
             except (PeerFailed, HoldfastError, OSError, psutil.Error) as error:
-                # A server that ended, or does not answer what it is asked of itself: the others go on.
+                # A server exited or does not report its status. Continue with the other peers.
                 self._leave_out(f"{peer.title}, repetition {number + 1}: {error}")
 
     def _measure(self, peer: Peer, number: int) -> None:
@@ -149,7 +159,7 @@ class Run:
 
     def _leave_out(self, line: str) -> None:
         self.found.left_out.append(line)
-        self._print(f"left out: {line}")
+        self._print(f"skipped: {line}")
 
     @staticmethod
     def _print(line: str) -> None:

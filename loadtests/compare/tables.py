@@ -1,4 +1,4 @@
-"""A comparison as tables, on a terminal and in Markdown alike."""
+"""Print the results of a comparison as Markdown tables."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .results import Comparison, Cycles, Ratio, acquire_p50_ms, by_redis_py, cpu
 
 
 def show(found: Comparison, titles: Mapping[str, str], console: Console) -> None:
-    """``titles``: of peers, by name."""
+    """Print all tables that have rows. ``titles`` maps the name of each peer to its display title."""
     tables = [
         cycles_table([cycles for cycles in found.cycles if not cycles.cell.alone], titles),
         hand_off_table(found, titles),
@@ -27,12 +27,12 @@ def show(found: Comparison, titles: Mapping[str, str], console: Console) -> None
             console.print(table)
             console.print()
     for line in found.left_out:
-        console.print(f"left out: {line}", highlight=False)
+        console.print(f"skipped: {line}", highlight=False)
 
 
 def cycles_table(cells: Sequence[Cycles], titles: Mapping[str, str]) -> Table:
     table = table_of("Cycles of acquire and release on distinct names", ["service", "client"])
-    columns = ("at once", "processes", "cycles/s", "min to max", "acquire p50 ms", "p99 ms")
+    columns = ("callers", "processes", "cycles/s", "min to max", "acquire p50 ms", "p99 ms")
     numbers(table, columns, ("CPU µs: servers", "clients", "total", "other cores busy", "errors"))
     for cycles in cells:
         cell = cycles.cell
@@ -56,16 +56,16 @@ def cycles_table(cells: Sequence[Cycles], titles: Mapping[str, str]) -> Table:
 
 
 def alone_table(found: Comparison, titles: Mapping[str, str]) -> Table:
-    title = "A process for each caller; by redis-py: median of the repetitions' ratios"
+    title = "One process per caller; ratios to redis-py are medians over the repetitions"
     table = table_of(title, ["service", "client", "names"])
-    numbers(table, ("work ms", "processes", "cycles/s", "min to max", "by redis-py", "CPU µs", "by redis-py"))
+    numbers(table, ("work ms", "processes", "cycles/s", "min to max", "vs redis-py", "CPU µs", "vs redis-py"))
     numbers(table, ("servers' µs", "acquire p50 ms", "p99 ms", "other cores busy", "errors"))
     cells = [cycles for cycles in found.cycles if cycles.cell.alone]
     for cycles in sorted(cells, key=lambda each: (each.cell.work_ms, each.cell.once, each.cell.processes)):
         table.add_row(
             titles.get(cycles.peer, cycles.peer),
             cycles.kind.removesuffix(", a process each"),
-            "used once" if cycles.cell.once else "come back",
+            "used once" if cycles.cell.once else "reused",
             f"{cycles.cell.work_ms:g}",
             str(cycles.cell.processes),
             integer_median(cycles.spread(throughput)),
@@ -83,7 +83,7 @@ def alone_table(found: Comparison, titles: Mapping[str, str]) -> Table:
 
 
 def hand_off_table(found: Comparison, titles: Mapping[str, str]) -> Table:
-    table = table_of("Hand-off between two, from the release call to the next grant", ["service", "client"])
+    table = table_of("Hand-off between two clients, from the release call to the next grant", ["service", "client"])
     numbers(table, ("held ms", "hand-offs", "p50 ms", "p99 ms"))
     for each in found.hand_offs:
         if (figures := each.quantiles()) is not None:
@@ -94,8 +94,8 @@ def hand_off_table(found: Comparison, titles: Mapping[str, str]) -> Table:
 
 
 def fail_over_table(found: Comparison, titles: Mapping[str, str]) -> Table:
-    table = table_of("A leader is hurt under load: the longest time without a grant", ["service", "client", "fault"])
-    numbers(table, ("times", "to anybody: median ms", "min to max", "to one client: median ms", "min to max"))
+    table = table_of("Leader failure under load: longest time without a grant", ["service", "client", "fault"])
+    numbers(table, ("times", "to any client: median ms", "min to max", "to one client: median ms", "min to max"))
     for each in found.fail_overs:
         nobody = Spread.of(1000 * gap.nobody_s for gap in each.gaps)
         longest = Spread.of(1000 * gap.longest_s for gap in each.gaps)
@@ -107,8 +107,8 @@ def fail_over_table(found: Comparison, titles: Mapping[str, str]) -> Table:
 def ratio_table(found: Sequence[Ratio], titles: Mapping[str, str]) -> Table:
     concurrencies = sorted({concurrency for ratio in found for concurrency in ratio.throughput})
     apart = sorted({concurrency for ratio in found for concurrency in ratio.throughput_apart})
-    table = table_of("Holdfast by the peer, median of the repetitions' ratios", ["service", "client"])
-    numbers(table, ["throughput: best", "min to max", "by its servers alone"])
+    table = table_of("Holdfast divided by each peer, as medians over the repetitions", ["service", "client"])
+    numbers(table, ["throughput: best", "min to max", "vs servers only"])
     numbers(table, [f"at {each:,}" for each in concurrencies], [f"at {each:,} apart" for each in apart])
     numbers(table, [f"CPU at {each:,}" for each in concurrencies])
     numbers(table, ("acquire p50 at 1", "hand-off p50"), [f"gap after {fault}" for fault in Fault])

@@ -1,4 +1,4 @@
-"""Two clients of one peer on one name, each with a connection and a session of its own."""
+"""Tests in which two clients, each with its own connection and session, compete for one lock."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ TURN_TIMEOUT_S = 30.0
 
 
 class NotExclusive(Exception):
-    """A peer granted a name twice, or did not let go of it: its figures would mean nothing."""
+    """A peer granted a lock to two clients at once, so its results would be meaningless."""
 
 
 class Turns(Protocol):
-    """A client that says when its calls began or ended, by CLOCK_MONOTONIC, where they are made."""
+    """A client that timestamps its calls with CLOCK_MONOTONIC."""
 
     async def acquire(self, name: str) -> tuple[Any, float]:
-        """What is held, and when the call returned."""
+        """Acquire the lock. Return the value to release, and the time at which the call returned."""
 
     async def release(self, held: Any) -> float:
-        """When the call was made."""
+        """Release the lock. Return the time at which the call was made."""
 
 
 class TaskTurns:
@@ -45,7 +45,7 @@ class TaskTurns:
 
 
 class ThreadTurns:
-    """The clock is read in the thread that calls, so that passing it to and fro counts for nothing."""
+    """Timestamps for a blocking client. They are taken in the calling thread, so thread switches are not counted."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -67,8 +67,10 @@ class ThreadTurns:
 
 
 async def hand_offs(module: ClientModule, part: Part) -> Timings:
-    """They alternate: who holds lets go after ``hold_s``, when the other has long waited. From the release call to the
-    other's grant."""
+    """Pass a lock back and forth, and measure the time from each release call to the other client's grant.
+
+    The holder releases after ``hold_s``, by which time the other client is waiting.
+    """
     one, other = await _two(module, part, TaskTurns, ThreadTurns)
     print("ready", flush=True)
     timings = Timings()
@@ -78,7 +80,7 @@ async def hand_offs(module: ClientModule, part: Part) -> Timings:
         waiting = asyncio.create_task(other.acquire(part.run))
         await asyncio.sleep(part.hold_s)
         if waiting.done():
-            raise NotExclusive("granted to one while the other held it")
+            raise NotExclusive("the lock was granted to one client while the other held it")
         released = await one.release(held)
         held, granted = await asyncio.wait_for(waiting, TURN_TIMEOUT_S)
         timings.handoffs.append(granted - released)
@@ -87,7 +89,7 @@ async def hand_offs(module: ClientModule, part: Part) -> Timings:
 
 
 async def prove(module: ClientModule, part: Part) -> Timings:
-    """Raises :class:`NotExclusive`."""
+    """Check that a held lock excludes a second client until it is released. Raises :class:`NotExclusive`."""
     one, other = await _two(module, part, lambda client: client, InThreads)
     print("ready", flush=True)
     held = await one.acquire(part.run)
@@ -96,7 +98,7 @@ async def prove(module: ClientModule, part: Part) -> Timings:
     refused = bool(done) and isinstance(waiting.exception(), Refused)
     if done and not refused:
         waiting.result()
-        raise NotExclusive("granted to a second while the first held it")
+        raise NotExclusive("the lock was granted to one client while the other held it")
     await one.release(held)
     if refused:
         waiting = asyncio.create_task(other.acquire(part.run))

@@ -1,4 +1,4 @@
-"""Flame graphs of running processes, by py-spy, which looks at them from outside: nothing of theirs is changed."""
+"""Record flame graphs of running processes with py-spy, which samples them without changing them."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from typing import Final
 PY_SPY: Final = Path(sys.executable).with_name("py-spy")
 SAMPLES_PER_S: Final = 250
 END_S: Final = 60.0
-"""For writing what was seen."""
+"""Extra time for py-spy to write its output."""
 
 
 class FlameFailed(Exception):
-    """What py-spy said."""
+    """py-spy failed. The message is its error output."""
 
 
 def missing_requirement() -> str:
-    """What is missing; empty when nothing is."""
+    """Return what is missing to record flame graphs, or an empty string if nothing is."""
     if not PY_SPY.exists():
-        return f"py-spy beside this Python: {sys.executable} -m pip install py-spy"
+        return f"py-spy in this Python environment: {sys.executable} -m pip install py-spy"
     if sys.platform == "linux" and os.geteuid() != 0 and _traced_by_parents_alone():
-        return "the right to look into processes: be root, or sysctl kernel.yama.ptrace_scope=0"
+        return "permission to trace processes: run as root, or run sysctl kernel.yama.ptrace_scope=0"
     return ""
 
 
@@ -37,8 +37,10 @@ def _traced_by_parents_alone() -> bool:
 
 
 def record(processes: Mapping[str, int], directory: Path, seconds: int) -> None:
-    """Look at ``processes`` (name and process id) for so long, and leave ``NAME.svg`` of each in ``directory``. Raises
-    :class:`FlameFailed`."""
+    """Profile the processes for ``seconds``, and write ``NAME.svg`` for each to ``directory``.
+
+    ``processes`` maps names to process IDs. Raises :class:`FlameFailed` if py-spy fails.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
         recorders = []
@@ -55,9 +57,9 @@ def record(processes: Mapping[str, int], directory: Path, seconds: int) -> None:
 
 
 def _ended(process: subprocess.Popen[str], timeout_s: float) -> str:
-    """What went wrong; empty when nothing did."""
+    """Wait for py-spy to exit. Return its error message, or an empty string if it succeeded."""
     try:
         _, output = process.communicate(timeout=timeout_s)
     except subprocess.TimeoutExpired:
-        return f"py-spy did not end within {timeout_s:g} s"
-    return output.strip() or f"py-spy ended with {process.returncode}" if process.returncode else ""
+        return f"py-spy did not exit within {timeout_s:g} s"
+    return output.strip() or f"py-spy exited with code {process.returncode}" if process.returncode else ""

@@ -1,4 +1,4 @@
-"""A ``holdfast agent`` in front of a local cluster."""
+"""Run a ``holdfast agent`` in front of a local cluster."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from .servers import Server
 
 @contextmanager
 def local_agent(cluster: LocalCluster) -> Iterator[tuple[Server, str]]:
-    """Its process and its URL. Raises `PeerFailed`."""
-    # The path of a socket must be short.
+    """Start an agent, and yield its process and its URL. Raises `PeerFailed` if it does not start."""
+    # The path of a Unix socket must be short.
     with tempfile.TemporaryDirectory(prefix="holdfast-", dir="/tmp") as directory:
         socket = Path(directory) / "agent.sock"
         command = [str(Path(sys.executable).with_name("holdfast")), "agent", "--url", cluster.url]

@@ -1,6 +1,6 @@
-"""A program with OpenTelemetry, as the SDK meets it: global providers, and every call under a span of the program's.
+"""Set up OpenTelemetry as an application would: with global providers, and with a parent span around every call.
 
-Both sides of a comparison run it, because a program pays for all this without Holdfast's telemetry, too.
+Both sides of a comparison use this module, because an application pays this cost even without Holdfast's telemetry.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, TraceFlags
 
 
 def set_up() -> TracerProvider:
-    """From now on calls are made under a span that is not sampled."""
+    """Install the global providers, and make an unsampled span the parent of all later calls."""
     provider = TracerProvider()
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     trace.set_tracer_provider(provider)

@@ -1,4 +1,4 @@
-"""A receiver of OTLP over HTTP, in threads of this process."""
+"""An OTLP/HTTP receiver that runs in threads of the current process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 
 class OtlpReceiver:
-    """Keeps what comes, and decodes it when asked."""
+    """A receiver that stores the request bodies, and decodes them only on demand."""
 
     def __init__(self) -> None:
         bodies = self._bodies = defaultdict[str, list[bytes]](list)
@@ -31,7 +31,7 @@ class OtlpReceiver:
         threading.Thread(target=self._server.serve_forever, args=(0.1,), daemon=True).start()
 
     def spans(self) -> list[tuple[str, Span]]:
-        """Each with the name of its service, likewise the metrics."""
+        """Return all received spans, each with the name of its service."""
         return [
             (_service(source.resource), span)
             for body in self._bodies["/v1/traces"]

@@ -1,4 +1,4 @@
-"""One server process of a peer: started, awaited, killed, stopped."""
+"""Start, stop and kill the server processes that a load test needs."""
 
 from __future__ import annotations
 
@@ -19,16 +19,19 @@ LOG_TAIL_LINES = 8
 class Fault(enum.StrEnum):
     KILL = "kill -9"
     STOP = "SIGSTOP"
-    """It keeps its connections, and says nothing."""
+    """The process keeps its connections open but does not respond."""
 
 
 class PeerFailed(Exception):
-    """A server did not come up, or did not do right; the message has the end of its log."""
+    """A server did not start or misbehaved. If it did not start, the message ends with the last lines of its log."""
 
 
 class Server:
-    """``user``: whom it runs as, for servers that refuse to run as root; None for whoever we are. ``directory``: where
-    it runs, by default where its log is."""
+    """A server process that writes its output to ``log``.
+
+    ``user`` is the account to run it as, for servers that refuse to run as root. ``directory`` is its working
+    directory, by default the directory of the log.
+    """
 
     def __init__(
         self,
@@ -48,7 +51,7 @@ class Server:
 
     @property
     def pid(self) -> int:
-        assert self._process is not None, "it was never started"
+        assert self._process is not None, "the server was never started"
         return self._process.pid
 
     def running(self) -> bool:
@@ -64,30 +67,33 @@ class Server:
                 cwd=self._directory,
                 user=self._user,
                 process_group=0,
-                preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
+                preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - the hook takes no locks
             )
 
     def inject(self, fault: Fault) -> None:
-        """After a kill it is gone when this returns."""
+        """Kill or suspend the process. After a kill, the process has exited when this returns."""
         if fault is Fault.KILL:
             self.kill()
         elif self._process is not None:
             self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Nothing happens to one that was not stopped."""
+        """Resume the process if it is suspended."""
         if self._process is not None:
             self._process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """kill -9; it is gone when this returns."""
+        """Kill the process with SIGKILL, and wait for it to exit."""
         if self._process is not None and self._process.poll() is None:
             self._process.kill()
             self._guardian.drop(self._process.pid)
             self._process.wait()
 
     def stop(self) -> None:
-        """Asks, and then makes sure. SIGINT is what every peer takes for an orderly end without waiting for clients."""
+        """Send SIGINT, and kill the process if it does not exit in time.
+
+        On SIGINT, all the compared servers shut down cleanly without waiting for their clients.
+        """
         if self._process is None or self._process.poll() is not None:
             return
         self._process.send_signal(signal.SIGINT)
@@ -99,18 +105,21 @@ class Server:
         self._guardian.drop(self._process.pid)
 
     def wait_until(self, serves: Callable[[], bool], timeout_s: float = 30.0) -> None:
-        """Until ``serves``, which may raise OSError for as long as nobody listens. Raises :class:`PeerFailed`."""
+        """Wait until ``serves`` returns true. It may raise OSError while the server is not listening yet.
+
+        Raises :class:`PeerFailed` if the server exits or the timeout passes.
+        """
         deadline = time.monotonic() + timeout_s
         while True:
             try:
                 if serves():
                     return
             except OSError:
-                pass  # nobody listens yet
+                pass  # The server is not listening yet.
             if not self.running():
                 raise PeerFailed(f"{self._command[0]} ended{self._tail()}")
             if time.monotonic() > deadline:
-                raise PeerFailed(f"{self._command[0]} did not serve within {timeout_s:g} s{self._tail()}")
+                raise PeerFailed(f"{self._command[0]} was not ready within {timeout_s:g} s{self._tail()}")
             time.sleep(0.05)
 
     def _tail(self) -> str:
@@ -119,7 +128,7 @@ class Server:
 
 
 def free_ports(count: int) -> list[int]:
-    """Of 127.0.0.1, all different, where nobody listened a moment ago."""
+    """Return distinct ports on 127.0.0.1 that were free a moment ago."""
     probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [probe.getsockname()[1] for probe in probes]
     for probe in probes:
@@ -128,7 +137,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def query(port: int, request: bytes, timeout_s: float = 2.0) -> bytes:
-    """What a server answers to a line of its own text protocol, up to 64 KiB. Raises OSError."""
+    """Send a command in a server's text protocol, and return up to 64 KiB of the response. Raises OSError."""
     with socket.create_connection(("127.0.0.1", port), timeout_s) as stream:
         stream.sendall(request)
         return stream.recv(1 << 16)

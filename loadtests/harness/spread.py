@@ -1,4 +1,4 @@
-"""What several repetitions of one measurement gave."""
+"""The median and the range of a measurement over several repetitions."""
 
 from __future__ import annotations
 
@@ -15,6 +15,6 @@ class Spread(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, values: Iterable[float | None]) -> Spread | None:
-        """``None`` when no repetition has a value."""
+        """Summarise the values that are not None. Return None if there are none."""
         known = [value for value in values if value is not None]
         return cls(statistics.median(known), min(known), max(known)) if known else None

@@ -1,4 +1,4 @@
-"""Tables of figures, on a terminal and in Markdown alike."""
+"""Result tables that are readable in a terminal and are valid Markdown."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .spread import Spread
 
 
 def table_of(title: str, columns: Iterable[str]) -> Table:
-    """Columns of text; of figures come with :func:`numbers`."""
+    """Create a table with the given text columns. Add numeric columns with :func:`numbers`."""
     table = Table(title=title, box=MARKDOWN, title_justify="left", title_style="bold")
     for column in columns:
         table.add_column(column, no_wrap=True)
@@ -24,7 +24,7 @@ def numbers(table: Table, *columns: Iterable[str]) -> None:
 
 
 def integer_median(spread: Spread | None) -> str:
-    """The median; empty when there is none."""
+    """Format the median as an integer. Return an empty string if there is no result."""
     return "" if spread is None else f"{spread.median:,.0f}"
 
 

@@ -1,4 +1,4 @@
-"""Workers in forked processes. They keep their connections, and run one function after the other on request."""
+"""Workers in forked processes. They keep their connections open, and run functions that the parent sends them."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from holdfast.cluster import LocalCluster
 RESPONSE_TIMEOUT_S = 60.0
 
 Connect = Callable[[AsyncExitStack, range], Awaitable[list[Any]]]
-"""Makes the workers of one process, given their numbers."""
+"""A function that creates the workers of one process from their numbers."""
 
 
 class RunFailed(Exception):
-    """The measurement could not be carried out to its end."""
+    """The measurement could not be completed."""
 
 
 class Child:
-    """Runs ``main(pipe, *arguments)`` in a forked process, which does not outlive this one."""
+    """A forked process that runs ``main(pipe, *arguments)`` and exits when its parent does."""
 
     def __init__(self, main: Callable[..., Awaitable[None]], *arguments: object) -> None:
         context = multiprocessing.get_context("fork")
@@ -39,7 +39,7 @@ class Child:
 
     def receive(self, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:
         if not self.pipe.poll(timeout_s):
-            raise RunFailed(f"a client process did not answer within {timeout_s:g} s")
+            raise RunFailed(f"a client process did not respond within {timeout_s:g} s")
         try:
             return self.pipe.recv()
         except (EOFError, ConnectionError):
@@ -56,7 +56,7 @@ def _run(main: Callable[..., Awaitable[None]], *arguments: object) -> None:
         multiprocessing.parent_process().join()
         os._exit(1)
 
-    gc.freeze()  # a collection would copy the parent's memory in the middle of a measurement
+    gc.freeze()  # A garbage collection would copy the parent's memory in the middle of a measurement.
     threading.Thread(target=end_with_parent, daemon=True).start()
     uvloop.run(main(*arguments))
 
@@ -79,18 +79,18 @@ class Workers:
             child.close()
 
     def start(self, work: Callable[..., Awaitable[Any]], *arguments: object) -> None:
-        """Each worker runs ``work(worker, *arguments)`` in a task."""
+        """Make each worker run ``work(worker, *arguments)`` in a task."""
         for child in self._children:
             child.pipe.send((work, arguments))
 
     def cancel(self) -> None:
-        """Cancels the tasks. They must catch that and return their results."""
+        """Cancel the workers' tasks. The tasks must catch the cancellation and return their results."""
         for child in self._children:
             if child.process.is_alive():
                 child.pipe.send(None)
 
     def results(self, after_s: float = 0.0) -> list[Any]:
-        """One for each worker. ``after_s``: how long they are meant to work."""
+        """Wait for the result of each worker. ``after_s`` is the time for which they are expected to run."""
         return [result for child in self._children for result in child.receive(after_s + RESPONSE_TIMEOUT_S)]
 
 
@@ -109,12 +109,12 @@ async def _serve(pipe: Connection, connect: Connect, numbers: range) -> None:
             tasks[:] = [loop.create_task(work(worker, *arguments)) for worker in workers]
             started.put_nowait(asyncio.gather(*tasks))
         else:
-            loop.call_soon(cancel)  # after the tasks' first step
+            loop.call_soon(cancel)  # Let the tasks take their first step before that.
 
     async with AsyncExitStack() as stack:
         workers = await connect(stack, numbers)
         loop.add_reader(pipe.fileno(), receive)
-        os.set_blocking(pipe.fileno(), True)  # uvloop has changed that, and results can exceed the pipe's buffer
+        os.set_blocking(pipe.fileno(), True)  # Undo uvloop's change: results can exceed the pipe's buffer.
         pipe.send([])
         while True:
             pipe.send(await (await started.get()))

@@ -1,4 +1,4 @@
-"""Load tests with Locust; see loadtests/README.md.
+"""Load tests with Locust. See loadtests/README.md.
 
-Nothing here imports Locust or gevent: the process that runs the SDK (``host``) is of this package and has neither.
+This file must not import Locust or gevent, because ``host`` belongs to this package and has to run without them.
 """

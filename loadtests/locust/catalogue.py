@@ -1,4 +1,4 @@
-"""What there is, by the names that are used on command lines. Needs no Locust."""
+"""The command-line names of scenarios, interfaces and load shapes. This module does not need Locust."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
     "keepalive": ("Keepalive",),
     "inspection": ("Inspection",),
 }
-"""By their names: the classes of ``scenarios``."""
+"""The classes in ``scenarios`` that make up each named scenario."""
 INTERFACES: Final = ("sdk", "grpc", "http")
 SHAPES: Final = ("steps", "spike", "soak")
 
 
 def user_class(interface: str, scenario: str) -> str:
-    """As it is called in Locust: ``SdkHotLocks``."""
+    """Return the name of a Locust user class, such as ``SdkHotLocks``."""
     return interface.title() + scenario
 
 
 def user_classes(interfaces: Iterable[str], scenarios: Iterable[str]) -> list[str]:
-    """``scenarios``: names of ``SCENARIOS``."""
+    """Return the names of the user classes for every combination of the interfaces and scenario names."""
     return [
         user_class(interface, each)
         for interface in interfaces

@@ -1,4 +1,4 @@
-"""Processor time of the service and of the load, second by second."""
+"""Sample the CPU usage of the service and of the load generators every second."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from .figures import Used
 
 PERIOD_S = 1.0
 OTHERS = "others"
-"""What else ran on the machine."""
+"""The process name under which all other activity on the machine is recorded."""
 
 
 class CpuMonitor:
-    """Looks at the processes of ``named``, and at Locust's with all its children, while it is entered."""
+    """A context manager that samples the processes in ``named``, and Locust with all its children."""
 
     def __init__(self, named: dict[str, int], locust: int) -> None:
         self.used: list[Used] = []
@@ -26,7 +26,7 @@ class CpuMonitor:
         self._seen: dict[psutil.Process, tuple[float, float]] = {}
         self._all: tuple[float, float] | None = None
         self._over = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="processor watch", daemon=True)
+        self._thread = threading.Thread(target=self._watch, name="CPU monitor", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()

@@ -1,4 +1,4 @@
-"""The figures of one run, as they are kept in ``figures.json``."""
+"""The results of one run, as stored in ``figures.json``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .timeline import Row
 
 
 class Used(msgspec.Struct, frozen=True):
-    """Processor time of one process within one second before ``at_s`` (Unix time), in parts of a core."""
+    """The cores that one process used in the second before ``at_s``, which is a Unix time."""
 
     at_s: float
     process: str
@@ -23,11 +23,11 @@ class Figures(msgspec.Struct):
     rows: list[Row]
     turns: list[Turn]
     users: list[Turn]
-    """How many there were, looked at every period."""
+    """The actual number of users, sampled once per period."""
     ended_s: float
-    """Unix time at which users were told to stop."""
+    """The Unix time at which the users were told to stop."""
     period_s: int = 1
-    """How long one row is."""
+    """The number of seconds that one row covers."""
     used: list[Used] = []
     machine: dict[str, object] = {}
     commit: str = ""

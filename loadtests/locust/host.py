@@ -1,11 +1,12 @@
-"""Runs the SDK, and gRPC clients, for the users of one Locust process: ``python -m loadtests.locust.host FD``.
+"""The process that runs the SDK and gRPC clients for one Locust process: ``python -m loadtests.locust.host FD``.
 
-Locust replaces sockets, threads and locks of its whole process by gevent's. An asyncio loop under these would share
-gevent's hub or block it, and uvloop and gRPC, which are written in C, pass them by. So the asyncio SDK runs in a
-process of its own, one for each process of Locust, as a program of its own would run it: nothing there is patched, the
-loop is uvloop where there is one, and its times are not lengthened by greenlets that wait their turn. ``holdfast.sync``
-within Locust's process would not do: its loop, in a background thread, would be under the patched sockets; nor would a
-gRPC channel, but for gRPC's experimental gevent mode. The process ends when Locust's end of the socket is closed.
+Locust replaces the sockets, threads and locks of its process with gevent's. An asyncio loop there would share gevent's
+hub or block it, and uvloop and gRPC, which are written in C, would bypass it. ``holdfast.sync`` would also run on the
+patched sockets, and gRPC has only an experimental gevent mode.
+
+The clients therefore run in this separate process, as they would in an application. Nothing is patched here, the loop
+is uvloop if it is installed, and latencies do not include waiting for other greenlets. The process exits when Locust
+closes its end of the socket.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Host:
         began = time.perf_counter()
         try:
             value = await self._execute(request)
-        except Exception as error:  # noqa: BLE001 - whatever it is, the user that waits for it counts it
+        except Exception as error:  # noqa: BLE001 - the waiting user counts every error
             took_ms = 1000 * (time.perf_counter() - began)
             why = error if isinstance(error, RequestFailed) else RequestFailed("load-test-error", repr(error))
             result = Result(request.number, took_ms, None, why.code, str(why), why.retry_after_ms)
@@ -78,7 +79,7 @@ async def _serve(descriptor: int) -> None:
 
 def _run(work: Coroutine[Any, Any, None]) -> None:
     try:
-        import uvloop  # noqa: PLC0415 - an extra of the servers, which the SDK does without
+        import uvloop  # noqa: PLC0415 - only the "server" extra installs it
     except ModuleNotFoundError:
         asyncio.run(work)
     else:

@@ -1,4 +1,4 @@
-"""Between Locust's greenlets and the process that runs the SDK for them: length, then msgpack."""
+"""The messages between Locust's greenlets and the ``host`` process. Each is a length followed by msgpack."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CLOSE: Final = "close"
 class Request(msgspec.Struct, array_like=True, frozen=True):
     number: int
     caller: int
-    """The user that asks: each is a client of its own, with a connection of its own."""
+    """The number of the calling user. Each user has its own client and connection."""
     verb: str
     arguments: dict[str, Any]
 
@@ -23,10 +23,10 @@ class Request(msgspec.Struct, array_like=True, frozen=True):
 class Result(msgspec.Struct, array_like=True, frozen=True):
     number: int
     took_ms: float
-    """Measured where the SDK runs; the way between the processes is not in it."""
+    """The latency as measured in the host process, without the round trip between the two processes."""
     value: Any = None
     code: str = ""
-    """Empty when it was done."""
+    """The error code, or an empty string on success."""
     text: str = ""
     retry_after_ms: int = 0
 

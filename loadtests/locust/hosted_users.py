@@ -1,4 +1,4 @@
-"""Users of the SDK and of gRPC: greenlets whose calls are carried out by the process ``host``, which says why."""
+"""Locust users for the SDK and gRPC. They forward their calls to the ``host`` process, whose docstring explains why."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ decode = msgspec.msgpack.Decoder(Result).decode
 
 
 class HostEnded(Exception):
-    """The process that runs the SDK is gone; what it wrote before says why."""
+    """The host process has exited. Its earlier output shows the reason."""
 
 
 class HostLink:
-    """To one ``host``, which ends with this process."""
+    """The connection to a ``host`` process, which exits together with this process."""
 
     def __init__(self) -> None:
         self._socket, theirs = socket.socketpair()
         command = [sys.executable, "-m", "loadtests.locust.host", str(theirs.fileno())]
-        # In a session of its own: an interrupt from the keyboard is Locust's, which then ends it in order.
+        # Start it in its own session, so that Ctrl-C reaches only Locust, which then shuts it down cleanly.
         self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()], cwd=ROOT, start_new_session=True)
         theirs.close()
         self._numbers = itertools.count(1)
@@ -47,7 +47,7 @@ class HostLink:
         gevent.spawn(self._read)
 
     def request(self, caller: int, verb: str, arguments: dict[str, Any]) -> Result:
-        """Raises :class:`HostEnded`."""
+        """Send a request and wait for its result. Raises :class:`HostEnded` if the host process has exited."""
         number = next(self._numbers)
         response: AsyncResult[Result] = AsyncResult()
         self._waiting[number] = response
@@ -59,16 +59,16 @@ class HostLink:
             self._waiting.pop(number, None)
 
     def notify(self, caller: int, verb: str) -> None:
-        """The answer is not waited for."""
+        """Send a request without waiting for its result."""
         self._send(Request(0, caller, verb, {}))
 
     def _send(self, request: Request) -> None:
         if self._ended:
-            raise HostEnded("the process that runs the SDK has ended")
+            raise HostEnded("the process that runs the SDK has exited")
         self._outgoing.put(framed(request))
 
     def _write(self) -> None:
-        # By a greenlet of its own: a user may be killed at any time, and must not leave half a message behind.
+        # A separate greenlet writes, because a user can be killed at any time and must not leave half a message.
         with contextlib.suppress(OSError):
             while True:
                 self._socket.sendall(self._outgoing.get())
@@ -78,7 +78,7 @@ class HostLink:
             self._receive()
         self._ended = True
         for waiting in self._waiting.values():
-            waiting.set_exception(HostEnded(f"the process that runs the SDK ended with code {self._process.wait()}"))
+            waiting.set_exception(HostEnded(f"the process that runs the SDK exited with code {self._process.wait()}"))
 
     def _receive(self) -> None:
         received = b""
@@ -97,10 +97,10 @@ class HostLink:
 
 
 class HostedUser(TenantUser, User):
-    """One client with a connection of its own."""
+    """A user whose client and connection are in the host process."""
 
     abstract = True
-    tasks = [TenantUser.perform]  # noqa: RUF012 - as Locust declares it
+    tasks = [TenantUser.perform]  # noqa: RUF012 - Locust declares it as a list
     through: ClassVar[str]
 
     _link: ClassVar[HostLink | None] = None
@@ -108,11 +108,11 @@ class HostedUser(TenantUser, User):
     _callers: ClassVar = itertools.count(1)
 
     def address(self) -> str:
-        """Of the service, for this kind of client."""
+        """Return the address of the service for this interface."""
         raise NotImplementedError
 
     def connect(self) -> None:
-        # Made by the first user, and not when this is imported: Locust forks its workers after that.
+        # The first user starts the host process. Import time would be too early, because Locust forks workers later.
         with HostedUser._linking:
             if HostedUser._link is None:
                 HostedUser._link = HostLink()

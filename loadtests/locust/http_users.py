@@ -1,4 +1,4 @@
-"""Users of HTTP and JSON (/v1), by Locust's own FastHttpUser."""
+"""Locust users for the HTTP interface, based on Locust's FastHttpUser."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ VALUES: Final[dict[str, Callable[[dict[str, Any], float], Any]]] = {
 
 
 class HttpUser(TenantUser, FastHttpUser):
-    """Its connection is its own. Times are Locust's: they grow when Locust's process has no more time to give."""
+    """A user with its own HTTP connection. Locust measures the latency, so it grows when Locust's process is busy."""
 
     abstract = True
-    tasks = [TenantUser.perform]  # noqa: RUF012 - as Locust declares it
+    tasks = [TenantUser.perform]  # noqa: RUF012 - Locust declares it as a list
 
     def connect(self) -> None:
         self._head = {"Authorization": f"Bearer {self.api_key}"}
@@ -87,7 +87,7 @@ def _read(status: int, content: bytes | None) -> tuple[dict[str, Any], RequestFa
     try:
         result: dict[str, Any] = msgspec.json.decode(content or b"", type=dict[str, Any])
     except msgspec.DecodeError:
-        return {}, RequestFailed("no-answer", f"HTTP status {status}, and no JSON")
+        return {}, RequestFailed("no-answer", f"the response with HTTP status {status} is not JSON")
     if 200 <= status < 300:
         return result, None
     return result, RequestFailed(

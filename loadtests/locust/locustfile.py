@@ -1,7 +1,7 @@
-"""For ``locust -f loadtests/locust/locustfile.py``: options, user classes, and the figures that are kept.
+"""The entry point for ``locust -f``. It defines the options and user classes, and records the results.
 
-User classes are named by the way and the scenario, as ``SdkUncontended``, ``HttpHotLocks`` or ``GrpcKeepalive``; name
-those that are wanted on Locust's command line. ``--host`` is the service's HTTP address.
+User classes are named after the interface and the scenario, such as ``SdkUncontended``, ``HttpHotLocks`` or
+``GrpcKeepalive``. List the ones to run on Locust's command line. ``--host`` is the HTTP address of the service.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from loadtests.locust.timeline import Row, Timeline, period_of
 
 INTERFACES: dict[str, type[User]] = {"sdk": SdkUser, "grpc": GrpcUser, "http": HttpUser}
 REPORT = "holdfast"
-"""Under which workers send their rows to the master."""
+"""The key under which workers send their rows to the master."""
 
 for _interface, _user in INTERFACES.items():
     for _scenario in (getattr(scenarios, each) for several in SCENARIOS.values() for each in several):
@@ -41,21 +41,43 @@ for _interface, _user in INTERFACES.items():
 @events.init_command_line_parser.add_listener
 def _options(parser: LocustArgumentParser) -> None:
     add: Any = parser.add_argument
-    add("--url", env_var="HOLDFAST_URL", default="", help="where users of the SDK go, holdfast://HOST:PORT")
-    add("--grpc", env_var="HOLDFAST_GRPC", default="", help="where users of gRPC go, HOST:PORT")
-    add("--api-key", env_var="HOLDFAST_API_KEY", default="", is_secret=True, help="of the one tenant of all users")
-    add("--operator-key", env_var="HOLDFAST_OPERATOR_KEY", default="", is_secret=True, help="makes --tenants")
-    add("--tenants", type=int, default=0, help="made for this run, removed after it, shared out among the users")
-    add("--plan", default="unlimited", help="of these tenants: free, standard or unlimited")
-    add("--tenant-rate", type=int, default=0, help="operations per second of each of them; 0: what the plan says")
-    add("--rate", type=float, default=10.0, help="most steps per second of each user")
-    add("--shape", choices=["", *SHAPES], default="", help="of the load; -u is its most users and -t its length")
-    add("--figures", default="", help="JSON file for what was counted, second by second")
-    add("--scenario", default="", help="what --figures calls the run")
+    add("--url", env_var="HOLDFAST_URL", default="", help="service URL for SDK users: holdfast://HOST:PORT")
+    add("--grpc", env_var="HOLDFAST_GRPC", default="", help="service address for gRPC users: HOST:PORT")
+    add(
+        "--api-key",
+        env_var="HOLDFAST_API_KEY",
+        default="",
+        is_secret=True,
+        help="API key for all users, unless --tenants is given",
+    )
+    add(
+        "--operator-key",
+        env_var="HOLDFAST_OPERATOR_KEY",
+        default="",
+        is_secret=True,
+        help="operator key for creating the tenants of --tenants",
+    )
+    add("--tenants", type=int, default=0, help="number of temporary tenants to create and spread the users over")
+    add("--plan", default="unlimited", help="plan of the temporary tenants: free, standard or unlimited")
+    add(
+        "--tenant-rate",
+        type=int,
+        default=0,
+        help="operations per second allowed for each temporary tenant; 0 uses the plan's limit",
+    )
+    add("--rate", type=float, default=10.0, help="maximum scenario steps per second for each user")
+    add(
+        "--shape",
+        choices=["", *SHAPES],
+        default="",
+        help="shape of the load over time; -u sets its peak users and -t its duration",
+    )
+    add("--figures", default="", help="save the per-second results in this JSON file")
+    add("--scenario", default="", help="name of the run in the results file")
 
 
 class Recording:
-    """Counts what this process's users do; of the master's, also what the workers sent."""
+    """The recorder of this process's requests. On the master, it also adds the results that the workers send."""
 
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
@@ -65,7 +87,7 @@ class Recording:
         self._made: list[CreatedTenant] = []
         self._ended_s = 0.0
         self._administration = Administration(environment.host or "", options.operator_key)
-        # Locust sends all its options to the workers, and these have no use for it.
+        # Locust sends all options to the workers, which do not need the operator key.
         options.operator_key = ""
         hooks = environment.events
         hooks.request.add_listener(self._note)
@@ -93,7 +115,7 @@ class Recording:
         self._timeline.add(msgspec.msgpack.decode(data[REPORT], type=list[Row]))
 
     def _begin(self, **_: Any) -> None:
-        # Before any user: Locust sends the options, with the keys, to the workers when it tells them to begin.
+        # Set the keys before any user starts. Locust sends the options to the workers with the start command.
         options: Any = self._environment.parsed_options
         options.api_keys = [options.api_key]
         if options.tenants:
@@ -108,7 +130,7 @@ class Recording:
             gevent.sleep(self._timeline.period_s)
 
     def _stopping(self, **_: Any) -> None:
-        # What comes after this is users that end what they had begun, fewer and fewer.
+        # From here on the users only finish their current steps, which must not count as a full load.
         self._ended_s = time.time()
 
     def _end(self, **_: Any) -> None:
@@ -134,7 +156,7 @@ def _any_of(environment: Environment, kind: type[User]) -> bool:
 
 @events.init.add_listener
 def _begin(environment: Environment, **_: Any) -> None:
-    # gevent's clock stood still while everything was imported, and -t would count that in.
+    # gevent's clock did not advance during the imports, so -t would count that time as part of the run.
     gevent.get_hub().loop.update_now()
     options: Any = environment.parsed_options
     if options.shape and not isinstance(environment.runner, WorkerRunner):

@@ -1,4 +1,4 @@
-"""What a user can ask of the service, whatever way it takes, and what can come of it."""
+"""The lock operations of a Locust user, independent of the interface."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ class Operations:
     """
 
     checker: GrantChecker
-    """Of the tenant: names of different tenants are different locks."""
+    """The grant checker of this user's tenant. The same name in two tenants is two different locks."""
 
     def request(self, verb: str, **arguments: Any) -> Any:
-        """Carry out one operation and count what came of it. Raises :class:`RequestFailed`."""
+        """Run one operation, and count its outcome. Raises :class:`RequestFailed`."""
         raise NotImplementedError
 
     def report_violation(self, fault: str) -> None:
-        """Count a broken promise of the service as a failure."""
+        """Count a violation of the service's guarantees as a failure."""
         raise NotImplementedError
 
     def acquire(
         self, name: str, *, wait_s: float = 0.0, permits: int = 0, capacity: int = 0, session: str = ""
     ) -> Grant:
-        """``permits`` of a semaphore of ``capacity``; a lock when that is 0."""
+        """Acquire ``permits`` of a semaphore with ``capacity``, or an exclusive lock if ``capacity`` is 0."""
         wanted = {"name": name, "wait_s": wait_s, "permits": permits, "capacity": capacity, "session": session}
         grant = msgspec.convert(self.request("acquire", **wanted), Grant)
         if fault := self.checker.granted(grant.name, grant.token, grant.until_s, permits or 1, capacity or 1):
@@ -45,7 +45,7 @@ class Operations:
         return grant
 
     def release(self, grant: Grant) -> None:
-        """Asked again when it was refused, for what is not let go of keeps others waiting until its lease runs out."""
+        """Release a grant. Retry if the service rejects that, or other users would wait until the lease expires."""
         self.checker.release(grant.name, grant.token)
         for _ in range(RELEASE_ATTEMPTS - 1):
             try:
@@ -64,24 +64,24 @@ class Operations:
         return bool(self._of("check", grant))
 
     def get(self, name: str) -> int:
-        """How many hold it."""
+        """Return the number of holders of a lock."""
         return int(self.request("get", name=name))
 
     def count(self, prefix: str) -> int:
-        """How many names under it are in use, of the first hundred."""
+        """Return the number of names in use under ``prefix``, counting at most 100."""
         return int(self.request("list", prefix=prefix))
 
     def open_session(self) -> str:
         return str(self.request("open session"))
 
     def end_session(self, session: str, grants: list[Grant]) -> None:
-        """``grants``: what it holds, which is let go of with it."""
+        """End a session, which releases ``grants``."""
         for grant in grants:
             self.checker.release(grant.name, grant.token)
         self.request("end session", session=session)
 
     def pause(self, error: RequestFailed) -> None:
-        """As long as the service said, and somewhat longer, each user differently."""
+        """Back off after an error: for Retry-After if the request was rejected, plus random jitter."""
         wait_s = error.retry_after_ms / 1000 if error.refused else REST_AFTER_FAILURE_S
         if error.outcome is not Outcome.BUSY:
             time.sleep(wait_s * (1 + random.random() * JITTER))

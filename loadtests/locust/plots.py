@@ -1,8 +1,4 @@
-"""How a run went over time: one SVG of four charts.
-
-Drawn by matplotlib, which everybody knows and which will be there in ten years; it is needed for this alone, and is in
-the extra ``load``. Small SVG libraries would have to be taught axes in common, logarithms and legends.
-"""
+"""Draw the course of a run as one SVG with four charts. This needs matplotlib, which the ``load`` extra installs."""
 
 from __future__ import annotations
 
@@ -19,9 +15,9 @@ QUANTILES = {0.5: "p50", 0.99: "p99"}
 
 
 def draw(figures: Figures, path: Path) -> None:
-    """Raises ``ModuleNotFoundError`` without matplotlib."""
-    from matplotlib.figure import Figure  # noqa: PLC0415 - an extra
-    from matplotlib.ticker import LogLocator  # noqa: PLC0415 - likewise
+    """Write the charts to ``path``. Raises ``ModuleNotFoundError`` if matplotlib is not installed."""
+    from matplotlib.figure import Figure  # noqa: PLC0415 - only the "load" extra installs it
+    from matplotlib.ticker import LogLocator  # noqa: PLC0415
 
     began = figures.turns[0].at_s if figures.turns else figures.ended_s
     by_second = _by_second(figures, judged=True)

@@ -1,4 +1,4 @@
-"""Makes the report of a run from its ``figures.json``: ``python -m loadtests.locust.report DIRECTORY``."""
+"""Create the report of a run from its ``figures.json``: ``python -m loadtests.locust.report DIRECTORY``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CHART = "over-time.svg"
 
 
 class Report(msgspec.Struct):
-    """What ``report.json`` has."""
+    """The content of ``report.json``."""
 
     verdict: str
     bounds: Bounds
@@ -28,7 +28,7 @@ class Report(msgspec.Struct):
 
 
 def make(directory: Path, bounds: Bounds) -> Report:
-    """Writes ``report.json``, ``report.md`` and, where there is matplotlib, the chart."""
+    """Write ``report.json``, ``report.md`` and, if matplotlib is installed, the chart."""
     figures = msgspec.json.decode((directory / FIGURES).read_bytes(), type=Figures)
     steps = verdict.steps_of(figures)
     failed = sum(row.cell.of(Outcome.FAILED) for row in figures.rows)
@@ -38,7 +38,7 @@ def make(directory: Path, bounds: Bounds) -> Report:
         plots.draw(figures, directory / CHART)
         chart = f"![over time]({CHART})"
     except ModuleNotFoundError:
-        chart = "No chart: `pip install 'holdfast-locks[load]'` draws it."
+        chart = "There is no chart, because matplotlib is missing. The `load` extra installs it."
     (directory / "report.md").write_text(_text(figures, report, chart))
     return report
 
@@ -65,7 +65,7 @@ def _text(figures: Figures, report: Report, chart: str) -> str:
 
 Commit {figures.commit or "unknown"}; {machine or "machine unknown"}.
 
-Times are of what was done, waiting for locks included. The table by users leaves out the second in which they came.
+Latencies cover successful requests and include waiting for locks. The first second of each step is not counted.
 
 | users | seconds | done/s | p50 ms | p99 ms | refused 429 | 503 | failed | cores by process |
 |---:|---:|---:|---:|---:|---:|---:|---:|---|
@@ -96,9 +96,13 @@ def _ms(value: float | None) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path, help="of the run: where its figures.json is")
-    parser.add_argument("--p99-ms", type=float, default=Bounds().p99_ms)
-    parser.add_argument("--refused", type=float, default=Bounds().refused, help="share of what is asked")
+    parser.add_argument("directory", type=Path, help="the directory that contains the run's figures.json")
+    parser.add_argument(
+        "--p99-ms", type=float, default=Bounds().p99_ms, help="highest acceptable p99 latency in milliseconds"
+    )
+    parser.add_argument(
+        "--refused", type=float, default=Bounds().refused, help="highest acceptable fraction of rejected requests"
+    )
     options = parser.parse_args()
     print(make(options.directory, Bounds(options.p99_ms, options.refused)).verdict)
 

@@ -1,7 +1,7 @@
-"""One load test against a cluster of its own on this machine: ``python -m loadtests.locust.run --scenario hot``.
+"""Run a Locust load test against a new local cluster: ``python -m loadtests.locust.run --scenario hot``.
 
-Leaves a directory with Locust's HTML and log, ``figures.json``, ``report.json``, ``report.md`` and the chart. Ends with
-1 when anything failed; refusals are no failures.
+The output directory gets Locust's HTML report and log, ``figures.json``, ``report.json``, ``report.md`` and a chart.
+The exit code is 1 if any request failed. Rejections with status 429 or 503 do not count as failures.
 """
 
 from __future__ import annotations
@@ -30,18 +30,19 @@ from .verdict import Bounds
 ROOT = Path(__file__).parents[2]
 LOCUSTFILE = Path(__file__).with_name("locustfile.py")
 FINISH_S = 15
-"""For users to end what they do, so that nothing is left held that nobody will let go of."""
+"""The time that users get to finish their current step, so that they leave no locks held."""
 SLACK_S = 60.0
 POLL_S = 0.1
 LOG_TAIL_LINES = 15
 
 
 class LoadFailed(Exception):
-    """Locust ended without figures, or not in time; its log says why."""
+    """Locust exited without results or did not exit in time. Its log shows the reason."""
 
 
 def run(options: argparse.Namespace, out: Path) -> report.Report:
-    """Raises :class:`LoadFailed`, and what a cluster raises that does not start."""
+    """Run the test and write its report. Raises :class:`LoadFailed`, or ``ClusterError`` if the cluster does not
+    start."""
     out.mkdir(parents=True, exist_ok=True)
     with LocalCluster() as cluster, (out / "locust.log").open("wb") as log:
         load = subprocess.Popen(
@@ -52,7 +53,7 @@ def run(options: argparse.Namespace, out: Path) -> report.Report:
             stdout=log,
             stderr=subprocess.STDOUT,
             process_group=0,
-            preexec_fn=cluster.guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
+            preexec_fn=cluster.guardian.enlist,  # noqa: PLW1509 - the hook takes no locks
         )
         try:
             with CpuMonitor(cluster.pids, load.pid) as watch:
@@ -62,17 +63,17 @@ def run(options: argparse.Namespace, out: Path) -> report.Report:
             cluster.guardian.drop(load.pid)
             load.wait()
     if not (out / report.FIGURES).exists():
-        raise LoadFailed(f"Locust ended with code {load.returncode} and no figures{_tail(out)}")
+        raise LoadFailed(f"Locust exited with code {load.returncode} and wrote no results{_tail(out)}")
     _complete(out / report.FIGURES, watch)
     return report.make(out, Bounds(options.p99_ms, options.refused))
 
 
 def _await_end(pid: int, timeout_s: float, out: Path) -> None:
-    """It is not reaped, so that its number stays its own until the guardian has forgotten it."""
+    """Wait for Locust to exit without reaping it, so that its ID is not reused before the guardian has dropped it."""
     deadline = time.monotonic() + timeout_s
     while os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         if time.monotonic() > deadline:
-            raise LoadFailed(f"Locust did not end in time{_tail(out)}")
+            raise LoadFailed(f"Locust did not exit in time{_tail(out)}")
         time.sleep(POLL_S)
 
 
@@ -107,22 +108,42 @@ def _tail(out: Path) -> str:
 def parse_options(words: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m loadtests.locust.run", description=__doc__)
     add = parser.add_argument
-    add("--scenario", type=_some_of(SCENARIOS), default=["uncontended"], help=f"some of {', '.join(SCENARIOS)}")
-    add("--through", type=_some_of(INTERFACES), default=["sdk"], help=f"some of {', '.join(INTERFACES)}")
-    add("--shape", choices=SHAPES, default="steps")
-    add("--users", type=int, default=200, help="most at a time")
-    add("--seconds", type=int, default=60)
-    add("--rate", type=float, default=10.0, help="most steps per second of each user")
-    add("--workers", type=int, default=0, help="processes of Locust beside its master; 0: one process does it all")
-    add("--tenants", type=int, default=2, help="among whom the users are shared out; the noisy scenario needs two")
-    add("--plan", default="unlimited", help="of the tenants")
-    add("--tenant-rate", type=int, default=0, help="operations per second of each tenant; 0: the plan's")
-    add("--p99-ms", type=float, default=Bounds().p99_ms, help="beyond it a step is called broken")
-    add("--refused", type=float, default=Bounds().refused, help="share of what is asked; beyond it likewise")
-    add("--out", type=Path, default=None, help="directory of the report; load-reports/… when left out")
+    add(
+        "--scenario",
+        type=_some_of(SCENARIOS),
+        default=["uncontended"],
+        help=f"comma-separated scenarios: {', '.join(SCENARIOS)}",
+    )
+    add(
+        "--through",
+        type=_some_of(INTERFACES),
+        default=["sdk"],
+        help=f"comma-separated interfaces: {', '.join(INTERFACES)}",
+    )
+    add("--shape", choices=SHAPES, default="steps", help="how the number of users changes over time")
+    add("--users", type=int, default=200, help="peak number of users")
+    add("--seconds", type=int, default=60, help="duration of the test in seconds")
+    add("--rate", type=float, default=10.0, help="maximum scenario steps per second for each user")
+    add("--workers", type=int, default=0, help="number of Locust worker processes; 0 runs Locust in a single process")
+    add(
+        "--tenants",
+        type=int,
+        default=2,
+        help="number of tenants to spread the users over; the noisy scenario needs two",
+    )
+    add("--plan", default="unlimited", help="plan of the tenants: free, standard or unlimited")
+    add(
+        "--tenant-rate",
+        type=int,
+        default=0,
+        help="operations per second allowed for each tenant; 0 uses the plan's limit",
+    )
+    add("--p99-ms", type=float, default=Bounds().p99_ms, help="highest acceptable p99 latency in milliseconds")
+    add("--refused", type=float, default=Bounds().refused, help="highest acceptable fraction of rejected requests")
+    add("--out", type=Path, default=None, help="directory for the report (default: a new one in load-reports/)")
     options = parser.parse_args(words)
     if "noisy" in options.scenario and options.tenants < 2:
-        parser.error("the noisy scenario needs --tenants 2: one that floods, and one beside it")
+        parser.error("the noisy scenario needs --tenants 2 or more: a flooding tenant and a quiet one")
     return options
 
 
@@ -131,7 +152,7 @@ def _some_of(known: Collection[str]) -> Callable[[str], list[str]]:
         found = text.split(",")
         if unknown := [each for each in found if each not in known]:
             raise argparse.ArgumentTypeError(
-                f"{unknown[0]!r} is none of {', '.join(known)}; several have commas between"
+                f"must be a comma-separated list of {', '.join(known)}, got {unknown[0]!r}"
             )
         return found
 

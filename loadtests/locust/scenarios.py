@@ -1,4 +1,4 @@
-"""What users do. Each is mixed with one way to the service; see ``locustfile``."""
+"""The behaviour of users in each scenario. ``locustfile`` combines every scenario with every interface."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .user import TenantUser
 from .zipf import Zipf
 
 OWN_NAMES: Final = 1000
-"""A user comes back to its first name after so many, so that tokens are looked at and memory stays bounded."""
+"""The number of names that a user cycles through. Reuse keeps memory bounded, and lets the checker compare tokens."""
 HOT_NAMES: Final = 8
 HOT_WAIT_S: Final = 10.0
 HOLD_S: Final = 0.002
@@ -29,7 +29,7 @@ RNG: Final = random.Random()
 
 
 class Uncontended(TenantUser):
-    """Locks of one's own, one after the other."""
+    """A user who acquires and releases private locks, one at a time."""
 
     def prepare(self) -> None:
         self._names = itertools.cycle(f"{self.own}/{number}" for number in range(OWN_NAMES))
@@ -39,7 +39,7 @@ class Uncontended(TenantUser):
 
 
 class HotLocks(TenantUser):
-    """Everybody wants the same few locks, and queues for them. An acquire's time has the wait in it."""
+    """A user who queues with all other users for the same eight locks. Acquire latency includes the wait."""
 
     def step(self) -> None:
         grant = self.acquire(f"load/hot/{random.randrange(HOT_NAMES)}", wait_s=HOT_WAIT_S)
@@ -48,7 +48,7 @@ class HotLocks(TenantUser):
 
 
 class ZipfNames(TenantUser):
-    """Ten thousand names, of which some are hot."""
+    """A user who queues for one of 10,000 locks, a few of which are very popular."""
 
     def step(self) -> None:
         grant = self.acquire(f"load/zipf/{ZIPF.draw(RNG)}", wait_s=HOT_WAIT_S)
@@ -57,7 +57,7 @@ class ZipfNames(TenantUser):
 
 
 class Semaphores(TenantUser):
-    """One to three of eight permits."""
+    """A user who acquires one to three of a semaphore's eight permits."""
 
     def step(self) -> None:
         name, permits = f"load/semaphore/{random.randrange(SEMAPHORES)}", random.randint(1, PERMITS_MAX)
@@ -67,7 +67,7 @@ class Semaphores(TenantUser):
 
 
 class Sessions(TenantUser):
-    """Fifty locks under one session, let go of with it."""
+    """A user who acquires fifty locks in a session, and releases them by ending the session."""
 
     def step(self) -> None:
         session = self.open_session()
@@ -80,8 +80,8 @@ class Sessions(TenantUser):
 
 
 class JobScheduler(TenantUser):
-    """Workers that look for a job nobody has, without waiting; who has one renews it, does it and looks whether it is
-    still theirs before they say so."""
+    """A worker who looks for a free job without waiting, works on it, renews the lock and checks that it is still
+    held."""
 
     def step(self) -> None:
         for _ in range(JOB_TRIES):
@@ -107,14 +107,14 @@ class JobScheduler(TenantUser):
 
 
 class Quiet(Uncontended):
-    """The tenant that asks for little, beside the one that does not."""
+    """A user of the quiet tenant, who sends few requests while another tenant floods the service."""
 
     tenant: ClassVar[int | None] = 0
     pace: ClassVar[float] = 0.1
 
 
 class Flood(Uncontended):
-    """The tenant that asks for all it can get and comes back at once when it is refused. It is not judged."""
+    """A user of the flooding tenant, who sends as fast as possible and ignores Retry-After. The verdict excludes it."""
 
     tenant: ClassVar[int | None] = 1
     label: ClassVar[str] = "flood"
@@ -125,7 +125,7 @@ class Flood(Uncontended):
 
 
 class Keepalive(TenantUser):
-    """One lock each, which is renewed and not let go of."""
+    """A user who holds one lock and keeps renewing it."""
 
     def prepare(self) -> None:
         self._grant = self.acquire(f"{self.own}/kept")
@@ -135,7 +135,7 @@ class Keepalive(TenantUser):
 
 
 class Inspection(TenantUser):
-    """Nine looks for each lock that is taken."""
+    """A user who makes nine read requests for every lock that it acquires."""
 
     def prepare(self) -> None:
         self._kept = self.acquire(f"{self.own}/kept")

@@ -1,7 +1,4 @@
-"""Shapes of load, chosen by ``--shape``.
-
-``-u`` is the most users there are at a time and ``-t`` how long it all takes.
-"""
+"""The load shapes that ``--shape`` selects. ``-u`` is the peak number of users, and ``-t`` is the duration."""
 
 from __future__ import annotations
 
@@ -15,7 +12,8 @@ from .plans import RAMP_S, Stage, Turn, soak, spike, stage_at, steps
 
 
 class PlannedShape(LoadTestShape):
-    """Keeps in ``turns`` what it did when, for what was planned is not quite what happened."""
+    """A shape that follows a plan. It records in ``turns`` when each stage really began, which can differ from the
+    plan."""
 
     abstract: ClassVar[bool] = True
 
@@ -35,7 +33,7 @@ class PlannedShape(LoadTestShape):
         before = self.turns[-1].users if self.turns else 0
         if stage.users != before:
             self.turns.append(Turn(time.time(), stage.users))
-        # The rate is per second, and the same while a stage lasts: a change is taken for another stage.
+        # The spawn rate must stay constant within a stage, because Locust treats a change as a new stage.
         return stage.users, max(options.num_users / RAMP_S, 1.0)
 
 

@@ -1,4 +1,4 @@
-"""Tenants that a load test makes for itself and removes, by the administrators' API over HTTP."""
+"""Create and delete the temporary tenants of a load test through the HTTP admin API."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ class CreatedTenant:
 
 
 class Administration:
-    """``host``: the service's HTTP address. ``operator_key`` may make tenants. Raises ``urllib.error.HTTPError``."""
+    """A client for the admin API at the HTTP address ``host``. Its methods raise ``urllib.error.HTTPError``."""
 
     def __init__(self, host: str, operator_key: str) -> None:
         self._url = f"{host.rstrip('/')}/v1/admin"
         self._key = operator_key
 
     def make(self, count: int, plan: str, rate: int) -> list[CreatedTenant]:
-        """``rate``: operations per second of each, and at once after a rest; 0: what the plan says."""
+        """Create tenants. ``rate`` sets both the rate limit and the burst of each, and 0 keeps those of the plan."""
         run = secrets.token_hex(4)
         quotas = {"rate": rate, "burst": rate} if rate else {}
         made = []

@@ -1,4 +1,4 @@
-"""What was counted over time, in a form that processes can add to each other's."""
+"""Request counts and latencies over time, in a form that can be merged across processes."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import msgspec
 from loadtests.harness.clients.base import Outcome
 
 GROWTH = 1.02
-"""From one bucket of times to the next: what a quantile can be off by."""
+"""The ratio between neighbouring latency buckets, which bounds the error of a quantile."""
 LEAST_MS = 0.01
 PERIODS_MAX = 900
 
 
 class Cell(msgspec.Struct):
-    """One verb within one second."""
+    """The outcomes and latencies of one operation type in one period."""
 
     outcomes: dict[str, int] = {}
     times: dict[int, int] = {}
-    """Of what was done: bucket -> how many."""
+    """The number of successful requests in each latency bucket."""
 
     def add(self, other: Cell) -> None:
         self.outcomes = dict(Counter(self.outcomes) + Counter(other.outcomes))
@@ -53,7 +53,7 @@ class Cell(msgspec.Struct):
         return self.refused / self.asked if self.asked else 0.0
 
     def quantile_ms(self, part: float) -> float | None:
-        """Nearest rank, rounded up to the bucket's end; None when nothing was done."""
+        """Return a latency quantile by nearest rank, rounded up to the end of its bucket, or None without successes."""
         left = math.ceil(part * sum(self.times.values())) or 1
         for bucket in sorted(self.times):
             left -= self.times[bucket]
@@ -64,15 +64,15 @@ class Cell(msgspec.Struct):
 
 class Row(msgspec.Struct):
     second: int
-    """Of Unix time; the first of its period."""
+    """The Unix time at which the row's period starts."""
     verb: str
     judged: bool
-    """Not of a tenant that is there to disturb."""
+    """Whether the row counts towards the verdict. It is false for the flooding tenant."""
     cell: Cell
 
 
 def period_of(seconds: float) -> int:
-    """How many seconds are counted as one in a run of so many: one day's figures are no more than a quarter hour's."""
+    """Return the seconds per row for a run of this length, so that no run has more than ``PERIODS_MAX`` periods."""
     return 1 + int(seconds / PERIODS_MAX)
 
 
@@ -82,7 +82,7 @@ class Timeline:
         self._cells: dict[tuple[int, str, bool], Cell] = {}
 
     def note(self, at_s: float, verb: str, judged: bool, outcome: str, took_ms: float) -> None:
-        """``at_s``: Unix time."""
+        """Count one request that ended at the Unix time ``at_s``."""
         self._cell(int(at_s // self.period_s) * self.period_s, verb, judged).note(outcome, took_ms)
 
     def add(self, rows: Iterable[Row]) -> None:
@@ -90,7 +90,7 @@ class Timeline:
             self._cell(row.second, row.verb, row.judged).add(row.cell)
 
     def taken(self) -> list[Row]:
-        """All rows, which are not here any more."""
+        """Remove and return all rows."""
         rows, self._cells = self.rows(), {}
         return rows
 

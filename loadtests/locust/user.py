@@ -1,4 +1,4 @@
-"""What users have in common, whatever way they take."""
+"""The base class of the Locust users for all interfaces."""
 
 from __future__ import annotations
 
@@ -18,41 +18,41 @@ from .operations import Operations
 
 
 class GuaranteeViolated(Exception):
-    """The service did what it says it never does."""
+    """The service violated one of its guarantees."""
 
 
 class TenantUser(Operations):
-    """A user of one tenant, to be mixed into one of Locust's.
+    """A mixin for a Locust user that belongs to one tenant.
 
-    A scenario says what a user does in ``step``, over and over, at most ``--rate`` times a second; ``prepare`` comes
-    once before.
+    A scenario implements ``step``, which runs repeatedly and at most ``--rate`` times per second. ``prepare`` runs once
+    before the first step.
     """
 
     environment: Environment
     label: ClassVar[str] = ""
-    """Before the verbs of users that are not to be judged with the others."""
+    """A prefix for this user's operation names. Users with a label are excluded from the verdict."""
     tenant: ClassVar[int | None] = None
-    """Which of the tenants; all of them in turn when that is left open."""
+    """The index of this user's tenant, or None to assign tenants in rotation."""
     pace: ClassVar[float] = 1.0
-    """Part of ``--rate``; 0: as fast as it goes."""
+    """The user's speed as a fraction of ``--rate``, or 0 for as fast as possible."""
 
     _numbers: ClassVar = itertools.count()
     _checkers: ClassVar[dict[str, GrantChecker]] = defaultdict(GrantChecker)
 
     @property
     def options(self) -> Any:
-        """What Locust was started with, and the tenants' keys."""
+        """Locust's command-line options, plus the tenants' API keys."""
         return self.environment.parsed_options
 
     def connect(self) -> None:
-        """Raises :class:`RequestFailed`."""
+        """Connect to the service. Raises :class:`RequestFailed`."""
         raise NotImplementedError
 
     def disconnect(self) -> None:
         raise NotImplementedError
 
     def prepare(self) -> None:
-        """Nothing, unless a scenario needs it."""
+        """Prepare the scenario. The default does nothing."""
 
     def step(self) -> None:
         raise NotImplementedError
@@ -63,7 +63,7 @@ class TenantUser(Operations):
         self.api_key: str = keys[number % len(keys)]
         self.checker = TenantUser._checkers[self.api_key]
         self.own = f"load/{secrets.token_hex(6)}"
-        """Begins the names that no other user uses."""
+        """The prefix of the lock names that only this user uses."""
         self._until_done(self.connect)
         self._until_done(self.prepare)
 
@@ -71,7 +71,7 @@ class TenantUser(Operations):
         self.disconnect()
 
     def wait_time(self) -> float:
-        own: Any = self  # a User as well, once it is mixed into one
+        own: Any = self  # After mixing, self is also a Locust User.
         wait_s: float = constant_pacing(1 / (self.pace * self.options.rate))(own) if self.pace else 0.0
         return wait_s
 
@@ -90,10 +90,8 @@ class TenantUser(Operations):
             else:
                 return
 
-    # Counting.
-
     def count_one(self, kind: str, verb: str, took_ms: float, error: RequestFailed | None) -> None:
-        """One operation. Only what should not have been is a failure to Locust; refusals are rows of their own."""
+        """Report one operation to Locust. Rejections and busy locks get their own rows, and are not failures."""
         self.environment.events.request.fire(
             request_type=kind,
             response_time=took_ms,
@@ -102,7 +100,7 @@ class TenantUser(Operations):
         )
 
     def row(self, verb: str, error: RequestFailed | None) -> dict[str, Any]:
-        """How Locust's event tells what came of an operation."""
+        """Return the arguments for Locust's request event that describe the outcome of an operation."""
         outcome = error.outcome if error else Outcome.DONE
         verb = f"{self.label} {verb}".strip()
         ordinary = outcome in (Outcome.DONE, Outcome.FAILED)

@@ -1,4 +1,4 @@
-"""What the figures of a run say, in numbers and in words."""
+"""Evaluate the results of a run, and summarise them in a few sentences."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from .plans import RAMP_S
 from .timeline import Cell, Row, together
 
 SETTLE_S: Final = RAMP_S
-"""After the number of users was changed, before what happens is counted to the new number."""
+"""The time after a change in the number of users that is not counted."""
 GENERATOR: Final = ("locust", "clients")
-"""How the processes that make the load are called."""
+"""The name prefixes of the processes that generate the load."""
 GENERATOR_SATURATED: Final = 0.9
-"""Of a core: beyond it a process that makes load, and has one thread, may be what is slow."""
+"""The fraction of a core above which a single-threaded load generator may be the bottleneck."""
 FULL: Final = 0.85
-"""Of a machine: beyond it everything on it waits for its turn."""
+"""The fraction of all cores above which the machine counts as saturated."""
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """What still is good."""
+    """The limits within which a step is acceptable."""
 
     p99_ms: float = 250.0
     refused: float = 0.01
-    """Share of what was asked."""
+    """The highest acceptable fraction of rejected requests."""
 
 
 class Step(msgspec.Struct, frozen=True):
-    """The time between two changes of the number of users, its beginning left out."""
+    """The results between two changes in the number of users, without the first second."""
 
     users: int
     seconds: int
@@ -42,27 +42,27 @@ class Step(msgspec.Struct, frozen=True):
     p50_ms: float | None
     p99_ms: float | None
     refused_429: float
-    """Share of what was asked."""
+    """The fraction of requests that were rejected with status 429."""
     refused_503: float
     failed: int
     cores: dict[str, float]
-    """By process."""
+    """The mean CPU usage of each process, in cores."""
 
     @property
     def generator_cores(self) -> float:
-        """Of the busiest process that makes load."""
+        """The cores that the busiest load generator used."""
         return max((used for name, used in self.cores.items() if name.startswith(GENERATOR)), default=0.0)
 
 
 class Breaking(msgspec.Struct, frozen=True):
-    """``held``: the last step before, counted from 1; 0 when already the first broke."""
+    """The point at which a run exceeded the bounds. ``held`` is the number of steps before it."""
 
     held: int
     why: str
 
 
 def steps_of(figures: Figures) -> list[Step]:
-    """One for each change of the number of users that lasted long enough to be counted."""
+    """Return the results of each step that lasted long enough to be counted."""
     found = []
     ends = [*(turn.at_s for turn in figures.turns[1:]), figures.ended_s]
     for turn, end in zip(figures.turns, ends, strict=True):
@@ -72,7 +72,7 @@ def steps_of(figures: Figures) -> list[Step]:
 
 
 def _whole(since_s: float, until_s: float, period_s: int) -> range:
-    """The seconds of the periods that lie between these times."""
+    """Return the seconds of all complete periods between the two times."""
     return range(ceil(since_s / period_s) * period_s, int(until_s // period_s) * period_s)
 
 
@@ -97,17 +97,20 @@ def _step(figures: Figures, users: int, seconds: range) -> Step:
 
 
 def excess(step: Step, bounds: Bounds) -> str:
-    """How it exceeds them, in words; empty when it does not."""
+    """Describe how the step exceeds the bounds. Return an empty string if it does not."""
     refused = step.refused_429 + step.refused_503
     if step.p99_ms is None:
-        return "nothing was done"
+        return "no request succeeded"
     if step.p99_ms > bounds.p99_ms:
         return f"p99 was {step.p99_ms:.0f} ms, above {bounds.p99_ms:g} ms"
-    return f"{refused:.1%} were refused, above {bounds.refused:.1%}" if refused > bounds.refused else ""
+    return f"{refused:.1%} of requests were rejected, above {bounds.refused:.1%}" if refused > bounds.refused else ""
 
 
 def breaking_point(steps: list[Step], bounds: Bounds) -> Breaking | None:
-    """The first of two steps in a row beyond the bounds, or the last step alone: one step may be bad luck."""
+    """Find the first of two consecutive steps that exceed the bounds, or the last step if it does.
+
+    A single bad step between good ones may be noise.
+    """
     excesses = [excess(step, bounds) for step in steps]
     for number, why in enumerate(excesses):
         if why and all(excesses[number : number + 2]):
@@ -116,32 +119,34 @@ def breaking_point(steps: list[Step], bounds: Bounds) -> Breaking | None:
 
 
 def breaking_summary(steps: list[Step], bounds: Bounds, cores: int) -> str:
-    """``cores``: of the machine, when the service and the load share it, else 0."""
+    """Summarise a run in steps. ``cores`` is the machine's core count if service and load share it, and otherwise 0."""
     broke = breaking_point(steps, bounds)
     if not steps:
-        return "No step lasted long enough to say anything: take more seconds."
+        return "No step lasted long enough to be evaluated. Increase the duration."
     most = max(steps, key=lambda step: step.done_per_s)
-    summit = f"The most was {most.done_per_s:,.0f} operations/s, with {most.users} users."
+    summit = f"Throughput peaked at {most.done_per_s:,.0f} operations/s with {most.users} users."
     if broke is None:
-        last = f"It did not break: {_holds(steps[-1])} in the last step, of {steps[-1].users} users."
+        last = f"No limit was reached: {_holds(steps[-1])} in the last step, with {steps[-1].users} users."
         return f"{last} {summit}{_caveat(most, cores)}"
     bad = steps[broke.held]
-    held = "No step held"
+    held = "No step passed"
     if broke.held:
         last_good = steps[broke.held - 1]
-        held = f"Step {broke.held} held ({last_good.users} users, {_holds(last_good)})"
+        held = f"Step {broke.held} passed ({last_good.users} users, {_holds(last_good)})"
     return f"{held}; with {bad.users} users {broke.why}. {summit}{_caveat(bad, cores)}"
 
 
 def _caveat(step: Step, cores: int) -> str:
-    """Whether it was the service that could do no more."""
+    """Return a warning if the load generator or the machine, and not the service, may have been the bottleneck."""
     if step.generator_cores > GENERATOR_SATURATED:
         return (
-            f" A process that makes the load used {step.generator_cores:.0%} of a core by then: the load's own limit"
-            " may be what was found. Take more workers, or machines."
+            f" A load generator used {step.generator_cores:.0%} of a core at that point, so it may have been"
+            " the bottleneck. Add workers or machines."
         )
     if cores and sum(step.cores.values()) > FULL * cores:
-        return f" All {cores} cores were busy by then, {step.cores.get(OTHERS, 0):.2f} of them with what is not ours."
+        return (
+            f" All {cores} cores were busy at that point, {step.cores.get(OTHERS, 0):.2f} of them with other programs."
+        )
     return ""
 
 
@@ -150,7 +155,7 @@ def _holds(step: Step) -> str:
 
 
 def recovery_summary(figures: Figures, bounds: Bounds) -> str:
-    """Of a spike: how long after its end all was good again."""
+    """Summarise a spike run: how soon after the spike the results were within the bounds again."""
     _, spike, after = figures.turns
     rows = [row for row in figures.rows if row.judged]
     period_s = figures.period_s
@@ -158,19 +163,19 @@ def recovery_summary(figures: Figures, bounds: Bounds) -> str:
         cell = together(row for row in rows if row.second == second)
         if cell.done and (cell.quantile_ms(0.99) or 0) <= bounds.p99_ms and cell.refused_share <= bounds.refused:
             back_s = second + period_s - after.at_s
-            return f"{back_s:.0f} s after the end of the spike of {spike.users} users all was within the bounds again."
-    return f"It did not come back within the bounds after the spike of {spike.users} users."
+            return f"The service recovered {back_s:.0f} s after the end of the spike of {spike.users} users."
+    return f"The service did not recover after the spike of {spike.users} users."
 
 
 def drift_summary(figures: Figures) -> str:
-    """Of a soak: its last third beside its first."""
+    """Summarise a soak run by comparing its last third with its first."""
     seconds = _whole(figures.turns[0].at_s + SETTLE_S, figures.ended_s, figures.period_s)
     third = max(len(seconds) // figures.period_s // 3, 1) * figures.period_s
     judged = [row for row in figures.rows if row.judged]
     first, last = (
         together(row for row in judged if row.second in part) for part in (seconds[:third], seconds[-third:])
     )
-    return f"The first third made {_made(first, third)}; the last third {_made(last, third)}."
+    return f"First third: {_made(first, third)}. Last third: {_made(last, third)}."
 
 
 def _made(cell: Cell, seconds: int) -> str:
@@ -178,7 +183,7 @@ def _made(cell: Cell, seconds: int) -> str:
 
 
 def verbs_of(rows: list[Row]) -> dict[str, Cell]:
-    """All that was counted of each, those that were there to disturb included."""
+    """Return the totals of each operation type, including those of the flooding tenant."""
     by_verb = defaultdict[str, list[Row]](list)
     for row in rows:
         by_verb[row.verb].append(row)

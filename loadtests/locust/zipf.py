@@ -1,4 +1,4 @@
-"""Names of which few are popular: the k-th as often as 1 / k^exponent says."""
+"""A Zipf distribution for lock names: the popularity of the k-th name is proportional to 1 / k^exponent."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from itertools import accumulate
 
 
 class Zipf:
-    """Ranks 0 to ``count`` - 1."""
+    """A generator of Zipf-distributed ranks from 0 to ``count`` - 1."""
 
     def __init__(self, count: int, exponent: float) -> None:
         if count < 1 or exponent <= 0:
-            raise ValueError(f"count is at least 1 and exponent above 0, not {count} and {exponent:g}")
+            raise ValueError(f"count must be at least 1 and exponent above 0, got {count} and {exponent:g}")
         self._below = list(accumulate((rank + 1) ** -exponent for rank in range(count)))
 
     def draw(self, rng: random.Random) -> int:

@@ -1,1 +1,1 @@
-"""The recipes on real clusters: whether they keep their promises, and what they cost beside the alternatives."""
+"""Check the guarantees of the recipes on real clusters, and compare their cost with the alternatives."""

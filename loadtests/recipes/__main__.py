@@ -1,4 +1,4 @@
-"""Measure a recipe on a cluster of three nodes. Prints Markdown tables; the exit code is 1 if a promise is broken."""
+"""Measure a recipe on a cluster of three nodes, and print Markdown tables. Exit with 1 if a guarantee is violated."""
 
 from __future__ import annotations
 
@@ -20,6 +20,23 @@ from .report import Report
 
 FILE_WIDTH = 200
 BROKEN_SHOWN = 20
+OPTION_HELP = {
+    "windows": "number of windows to check",
+    "every": "length of a window in seconds",
+    "skew": "seconds between the slowest and the fastest clock",
+    "orders": "number of orders in the backlog",
+    "workers": "number of workers",
+    "processes": "number of client processes",
+    "repetitions": "number of times to measure each method",
+    "clients": "number of clients",
+    "pools": "sizes of the pools from which names are drawn",
+    "seconds": "duration of each measurement in seconds",
+    "depth": "number of folders above the file",
+    "turns": f"number of times that each method runs {tree.CYCLES_PER_TURN} cycles",
+    "terminations": "number of leaders to end with SIGTERM",
+    "kills": "number of leaders to kill with SIGKILL",
+    "ttl": "TTL of the leader's lease in seconds",
+}
 
 
 def _positive(kind: type[int | float], text: str) -> float:
@@ -41,7 +58,9 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         for option, value in defaults.items():
             kind = partial(_positive, float if isinstance(value, float) else int)
             count = "+" if isinstance(value, list) else None
-            command.add_argument(f"--{option}", type=kind, nargs=count, default=value, help=f"default: {value}")
+            command.add_argument(
+                f"--{option}", type=kind, nargs=count, default=value, help=f"{OPTION_HELP[option]} (default: {value})"
+            )
 
     three_groups = partial(LocalCluster, shape=Shape(groups=lock_sets.GROUPS))
     add("once", once, partial(ChaosCluster, routers=2), windows=200, every=4.0, skew=2.0)
@@ -53,13 +72,13 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
 
 
 def show(report: Report) -> int:
-    """Returns the exit code."""
+    """Print the tables and the violations, and return the exit code."""
     console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
     for table in report.tables:
         console.print(table)
     for line in report.broken[:BROKEN_SHOWN]:
         print(f"BROKEN: {line}")
-    print(f"Broken promises: {len(report.broken)}")
+    print(f"Violated guarantees: {len(report.broken)}")
     return 1 if report.broken else 0
 
 

@@ -1,4 +1,4 @@
-"""Workers empty a backlog of orders, with Holdfast's claims and with PostgreSQL's ``SKIP LOCKED`` in turn."""
+"""Compare Holdfast's claims with PostgreSQL's ``SKIP LOCKED`` by letting workers empty a backlog of orders."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Worker:
     client: holdfast.Client
     database: asyncpg.Connection
     states: mmap.mmap
-    """One byte for each order, shared by all processes."""
+    """The state of each order in one byte. All processes share this memory."""
     handled: list[int] = field(default_factory=list)
 
     def begin(self, order: int) -> None:
         self.handled.append(order)
-        if self.states[order] == ord(OPEN):  # an order that comes back must not keep the round from ending
+        if self.states[order] == ord(OPEN):  # An order that is handed out again must not block the end of the round.
             self.states[order] = ord(BEGUN)
 
     def finish(self, order: int) -> None:
@@ -63,7 +63,8 @@ async def select_then_delete(worker: Worker, prefix: str) -> None:
 
 
 async def delete_returning(worker: Worker, prefix: str) -> None:
-    """One round trip less, and as safe: the row comes back unless the worker commits."""
+    """Take orders with a single statement. This is just as safe, because the row is restored unless the worker
+    commits."""
     while True:
         async with worker.database.transaction():
             order = await worker.database.fetchval(f"DELETE FROM orders WHERE id = ({NEXT_ORDER}) RETURNING id")
@@ -83,12 +84,13 @@ async def claim_offers(worker: Worker, prefix: str, *, wait: bool = True) -> Non
 
 
 async def claim_and_go_on(worker: Worker, prefix: str) -> None:
-    """The round ends when the last order is done here, one round trip before the cluster has that on disk."""
+    """Claim orders without waiting for ``done``. The round ends one round trip before the last order is on disk."""
     await claim_offers(worker, prefix, wait=False)
 
 
 async def try_names(worker: Worker, prefix: str) -> None:
-    """Without offers only the user's store knows what is open, so the worker looks again under the lock."""
+    """Claim orders by name. Without offers, only the application knows which are open, so check again under the
+    lock."""
     while orders := _some_open(worker.states):
         claim = await worker.client.try_any([f"{prefix}{order}" for order in orders])
         if claim is None:
@@ -97,13 +99,14 @@ async def try_names(worker: Worker, prefix: str) -> None:
             order = int(claim.name.removeprefix(prefix))
             if worker.states[order] != ord(OPEN):
                 continue
-            await asyncio.sleep(0)  # so that a second holder would find it open, too
+            await asyncio.sleep(0)  # Yield, so that a second holder would also see the order as open.
             worker.begin(order)
         worker.finish(order)
 
 
 def _some_open(states: mmap.mmap) -> list[int]:
-    """From a random place on. Workers that all asked for the first ones would get those just finished."""
+    """Return some open orders from a random position. If all workers took the first ones, they would get stale
+    orders."""
     found: list[int] = []
     at = states.find(OPEN, random.randrange(len(states)))
     at = at if at >= 0 else states.find(OPEN, 0)
@@ -117,7 +120,7 @@ class Method(NamedTuple):
     title: str
     work: Callable[[Worker, str], Awaitable[None]]
     prefix: str = ""
-    """Empty for PostgreSQL."""
+    """The prefix of the lock names. It is empty for the PostgreSQL methods."""
 
     @property
     def has_offers(self) -> bool:
@@ -162,7 +165,7 @@ class Backlog:
 
     def work_off(self, workers: Workers, method: Method) -> Round:
         states = self._states
-        # A prefix of its own keeps the cancelled claims of the round before from getting these orders.
+        # Use a new prefix, so that the cancelled claims of the previous round cannot get these orders.
         prefix = f"{method.prefix}{uuid.uuid4().hex[:6]}/"
         states[:] = OPEN * len(states)
         uvloop.run(self._fill(method, prefix))
@@ -179,7 +182,7 @@ class Backlog:
         return Round(*figures, broken)
 
     def _await_end(self) -> None:
-        """Returns when all orders are finished, or when none has been for a long time."""
+        """Wait until all orders are finished, or until there has been no progress for a long time."""
         finished, progress_s = 0, time.monotonic()
         while finished < len(self._states) and time.monotonic() < progress_s + RESPONSE_TIMEOUT_S:
             time.sleep(POLL_S)
@@ -231,7 +234,7 @@ def measure(cluster: LocalCluster, orders: int, workers: int, processes: Sequenc
         table = report.add_table(
             f"{orders:,} orders, {workers} workers, PostgreSQL {postgresql.version()}; medians of {repetitions}",
             ["processes", "method"],
-            ["seconds", "time / PostgreSQL's best", "range", "CPU µs/order", "of it clients"],
+            ["seconds", "time / PostgreSQL's best", "range", "CPU µs/order", "clients' part"],
         )
         backlog = Backlog(cluster, postgresql, states)
         for count in processes:
@@ -241,7 +244,7 @@ def measure(cluster: LocalCluster, orders: int, workers: int, processes: Sequenc
                     for method in METHODS[:: -1 if repetition % 2 else 1]:
                         result = backlog.work_off(running, method)
                         report.broken += [f"{method.title}: {line}" for line in result.broken]
-                        if repetition:  # the first one warms up
+                        if repetition:  # The first repetition is a warm-up.
                             rounds[method].append(result)
             best = min((rounds[method] for method in METHODS if not method.prefix), key=_median_s)
             for method in sorted(METHODS, key=lambda method: bool(method.prefix)):

@@ -1,4 +1,4 @@
-"""Three processes campaign. The leader is ended again and again, and a new candidate joins."""
+"""Measure leader election among three processes. The leader is repeatedly ended and replaced by a new candidate."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def violations(old: Term, ended_s: float, new: Term, limit_s: float) -> list[str
 
 def measure(cluster: LocalCluster, terminations: int, kills: int, ttl: float) -> Report:
     report = Report()
-    table = report.add_table(f"Until the next leader, TTL {ttl:g} s", ["signal"], ["hand-overs", *LATENCY_COLUMNS])
+    table = report.add_table(f"Time until the next leader, TTL {ttl:g} s", ["signal"], ["hand-overs", *LATENCY_COLUMNS])
     queue: deque[Child] = deque()
 
     def fill_queue() -> None:
@@ -78,10 +78,10 @@ def measure(cluster: LocalCluster, terminations: int, kills: int, ttl: float) ->
             for _ in range(count):
                 fill_queue()
                 if not resigns:
-                    time.sleep(random.uniform(0, ttl / 3))  # anywhere between two renewals
+                    time.sleep(random.uniform(0, ttl / 3))  # Kill at a random time between two renewals.
                 signalled_s = time.monotonic()
                 os.kill(queue[0].process.pid, number)
-                # Only the next in line is asked, so a candidate that jumps the queue fails the run.
+                # Wait only for the next candidate in line, so that the run fails if another one jumps the queue.
                 old, term = term, queue[1].receive(ttl + RESPONSE_TIMEOUT_S)
                 ended_s = queue[0].receive() if resigns else signalled_s
                 report.broken += [f"{number.name}: {line}" for line in violations(old, ended_s, term, limit_s)]

@@ -1,4 +1,4 @@
-"""Clients lock five names of three groups again and again: with ``lock_all``, and one by one in sorted order."""
+"""Compare ``lock_all`` with acquiring locks one by one in sorted order, for sets of five names in three groups."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ GROUPS = 3
 HOLD_S = 0.001
 DEADLOCK_S = 30.0
 STARVED_SHARE = 0.25
-"""A client that gets less than this part of the mean number of grants counts as starved."""
+"""The fraction of the mean number of grants below which a client counts as starved."""
 STARVATION_MEAN_MIN = 50
-"""Below this mean, chance alone makes such differences."""
+"""The smallest mean number of grants at which starvation is checked. Below it, chance explains the differences."""
 
 Method = Callable[[holdfast.Client, AsyncExitStack, list[str]], Awaitable[dict[str, int]]]
 
 
 class Grant(NamedTuple):
-    """Times are of the monotonic clock, which all processes share."""
+    """One acquisition of a set of locks. Times come from the monotonic clock, which all processes share."""
 
     requested_s: float
     granted_s: float
@@ -63,7 +63,7 @@ TITLES = {lock_all: "lock_all", by_hand: "sorted by hand"}
 
 
 async def _cycle(client: holdfast.Client, method: Method, pool: list[str], seconds: float) -> list[Grant]:
-    """A deadlock ends this, and the measurement, with ``LockTimeout``."""
+    """Lock random sets of names for ``seconds``. A deadlock ends the measurement with ``LockTimeout``."""
     grants = []
     until_s = time.monotonic() + seconds
     while not grants or time.monotonic() < until_s:
@@ -80,9 +80,9 @@ async def _cycle(client: holdfast.Client, method: Method, pool: list[str], secon
 
 
 async def _pool_of(cluster: LocalCluster, size: int) -> list[str]:
-    """Names that lie in the groups in turn."""
+    """Return ``size`` names, so that consecutive names belong to the groups in rotation."""
     async with connect_to(cluster) as client:
-        core = client._link.core  # no public call tells a name's group
+        core = client._link.core  # No public method returns the group of a name.
         names = (f"accounts/{number}" for number in itertools.count())
         groups = itertools.islice(itertools.cycle(core.all_groups()), size)
         return [next(name for name in names if core.group_of(name) is group) for group in groups]
@@ -112,14 +112,14 @@ def measure(cluster: LocalCluster, clients: int, processes: int, pools: Sequence
     report = Report()
     table = report.add_table(
         f"{clients} clients lock {NAMES} names of {GROUPS} groups, {seconds:g} s for each row",
-        ["out of", "method"],
-        ["sets/s", *LATENCY_COLUMNS, "grants of a client", "CPU µs/set"],
+        ["pool size", "method"],
+        ["sets/s", *LATENCY_COLUMNS, "grants per client", "CPU µs/set"],
     )
     with Workers(partial(client_each, cluster), clients, processes) as workers:
         for size in pools:
             pool = uvloop.run(_pool_of(cluster, size))
             totals = {method: Totals([[] for _ in range(clients)]) for method in TITLES}
-            # lock_all runs without a break, which would free a starving client.
+            # lock_all runs without a pause, because a pause would let a starving client through.
             for method, part_s in ((by_hand, seconds / 2), (lock_all, seconds), (by_hand, seconds / 2)):
                 total, began_s = totals[method], time.monotonic()
                 cpu = CpuMeter([*cluster.pids.values(), *workers.pids])
@@ -130,7 +130,7 @@ def measure(cluster: LocalCluster, clients: int, processes: int, pools: Sequence
                 total.seconds += max(grants[-1].releasing_s for grants in total.by_client) - began_s
             for method, total in totals.items():
                 table.add_row(f"{size:,}", TITLES[method], *_cells(total))
-                report.broken += [f"{TITLES[method]}, out of {size}: {line}" for line in violations(total.by_client)]
+                report.broken += [f"{TITLES[method]}, pool of {size}: {line}" for line in violations(total.by_client)]
     return report
 
 

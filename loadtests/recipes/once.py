@@ -1,4 +1,5 @@
-"""Six hosts with different clocks call the same jobs in every window, while routers are killed."""
+"""Check ``once`` with six hosts whose clocks differ. They call the same jobs in every window while routers are
+killed."""
 
 from __future__ import annotations
 
@@ -21,14 +22,14 @@ from .once_host import JOB_S, JOBS, TRY_LOCK, Plan, Run
 from .report import Report
 
 INTERFACES = ("threads", "asyncio", "threads", "asyncio", "threads", "command")
-"""From the slowest clock to the fastest. The command needs its lead: it starts Python for each call."""
+"""The interface of each host, from the slowest clock to the fastest. The CLI needs the head start to launch Python."""
 CLOCK_TOLERANCE_S = 0.1
 HOST_TIMEOUT_S = 60.0
 
 
 def measure(cluster: ChaosCluster, windows: int, every: float, skew: float) -> Report:
     if libfaketime() is None:
-        raise RunFailed("the hosts' clocks need libfaketime: apt install libfaketime")
+        raise RunFailed("libfaketime is needed to shift the hosts' clocks: apt install libfaketime")
     if every <= skew:
         raise RunFailed("--every must be longer than --skew, or the hosts are never in one window together")
     file = cluster.directory / "runs.jsonl"
@@ -78,7 +79,7 @@ def _start(stack: ExitStack, cluster: ChaosCluster, plan: Plan, offset_s: float)
 
 
 def _offset_s(host: ServerProcess, wanted_s: float) -> float:
-    """How far its wall clock is ahead of the servers'. All processes share the monotonic clock."""
+    """Return how far the host's wall clock is ahead of the servers', using the shared monotonic clock as reference."""
     clocks = host.await_listening(time.monotonic() + HOST_TIMEOUT_S)
     offset_s = clocks["wall_s"] - clocks["monotonic_s"] - (time.time() - time.monotonic())
     if abs(offset_s - wanted_s) > CLOCK_TOLERANCE_S:
@@ -87,10 +88,13 @@ def _offset_s(host: ServerProcess, wanted_s: float) -> float:
 
 
 def _kill_routers(cluster: ChaosCluster, races_s: list[float]) -> int:
-    """One in each race. They take turns, so the next one to die is the one that all clients have moved to."""
+    """Kill one router in each race between the hosts, and return the number of kills.
+
+    The routers alternate, so the next one to die is the one to which all clients have moved.
+    """
     routers, kills = itertools.cycle(cluster.routers), 0
     for race_s in races_s:
-        # Half of the kills are meant for the requests before the job, half for the job and what follows it.
+        # Half of the kills aim at the requests before the job, and half at the job and the requests after it.
         pause_s = race_s + random.uniform(0, random.choice((JOB_S / 5, JOB_S * 2))) - time.time()
         if pause_s > 0:
             time.sleep(pause_s)
@@ -100,7 +104,7 @@ def _kill_routers(cluster: ChaosCluster, races_s: list[float]) -> int:
 
 
 def _stop(hosts: list[ServerProcess]) -> None:
-    """Each finishes the calls that it has begun."""
+    """Stop the hosts. Each finishes its calls in progress first."""
     for host in hosts:
         host.signal(signal.SIGTERM)
     for host in hosts:

@@ -1,4 +1,4 @@
-"""One host of :mod:`.once`. It calls the jobs window after window until SIGTERM, and appends the runs to a file."""
+"""One host process of :mod:`.once`. It calls the jobs in every window until SIGTERM, and logs the runs to a file."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Plan(msgspec.Struct, frozen=True):
     interface: str
     every_s: float
     ahead_s: float
-    """Of the slowest clock."""
+    """The time by which this host's clock is ahead of the slowest clock."""
     file: str
 
 
@@ -36,7 +36,7 @@ class Run(msgspec.Struct, frozen=True):
     job: str
     host: int
     window: int
-    """Counted from 1970."""
+    """The number of the window, counted from the Unix epoch."""
     failed: bool
 
 
@@ -52,9 +52,10 @@ class Host:
         self._call = {"asyncio": self._in_task, "threads": self._in_thread, "command": self._by_command}[plan.interface]
 
     async def schedule(self, stopped: asyncio.Future[None]) -> None:
-        """Calls at the start of its own window, as cron does, or at the moment when the slowest clock gets there.
+        """Call the jobs in each window: either at its start by this host's clock, as cron does, or by the slowest
+        clock.
 
-        With cron alone the fastest clock would always win, and no two hosts would race.
+        If all hosts behaved like cron, the fastest clock would always win and the hosts would never race.
         """
         plan = self._plan
         window = int(time.time() / plan.every_s)
@@ -69,7 +70,7 @@ class Host:
                     for job in JOBS:
                         calls.create_task(self._call_until_answered(job, window))
                 else:
-                    # One process at a time: on a busy machine more would pile up and starve the holder among them.
+                    # Run one process at a time. On a busy machine, more would pile up and starve the holder.
                     await self._call_until_answered(JOBS[window % len(JOBS)], window)
 
     async def _call_until_answered(self, job: str, window: int) -> None:
@@ -119,7 +120,7 @@ class Host:
             raise holdfast.Unavailable(f"holdfast lock ended with code {process.returncode}")
 
     def _record(self, job: str, window_s: float | None, fails: bool) -> None:
-        """Raises :class:`JobFailed` if this run is to fail."""
+        """Append a run to the file. Raise :class:`JobFailed` if the run is meant to fail."""
         plan = self._plan
         window = int(time.time() / plan.every_s) if window_s is None else round(window_s / plan.every_s)
         with open(plan.file, "ab") as file:

@@ -1,4 +1,4 @@
-"""What a measurement found."""
+"""The results of a recipe measurement."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LATENCY_COLUMNS = ("p50 ms", "p99 ms", "max ms")
 class Report:
     tables: list[Table] = field(default_factory=list)
     broken: list[str] = field(default_factory=list)
-    """One line for each broken promise. Speed is no promise."""
+    """One message for each violated guarantee. Being slow is not a violation."""
 
     def add_table(self, title: str, labels: Sequence[str], figures: Sequence[str]) -> Table:
         table = table_of(title, labels)
@@ -27,6 +27,6 @@ class Report:
 
 
 def latencies(times_s: Iterable[float]) -> list[str]:
-    """The cells under ``LATENCY_COLUMNS``."""
+    """Format the table cells for ``LATENCY_COLUMNS``."""
     found = quantiles(sorted(times_s))
     return [f"{ms:,.2f}" for ms in (found.p50, found.p99, found.max)] if found else ["", "", ""]

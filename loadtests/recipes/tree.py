@@ -1,4 +1,4 @@
-"""One caller locks a file below several folders: as a tree lock, as a plain lock, and folder by folder."""
+"""Compare three ways to lock a file in nested folders: a tree lock, a plain lock, and a shared lock on each folder."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""How far one local cluster goes: what grows with waiters, sessions, leases that end at once, held locks and groups.
+"""Measure how the costs of a local cluster grow with waiters, sessions, expiring leases, held locks and groups.
 
-``make extent``, or one measurement of it: ``python -m loadtests.scale waiters``. Each prints a line for people on
-standard error and one JSON object on standard output.
+``make extent`` runs all measurements, and ``python -m loadtests.scale waiters`` runs one.
 """

@@ -1,6 +1,6 @@
-"""How far one local cluster goes. ``python -m loadtests.scale WHAT``: figures as JSON, and a line for people.
+"""Measure how a local cluster scales. Prints a summary line to standard error, and JSON to standard output.
 
-Have nothing else running: what is compared is taken in turn, but a loud neighbour is heard all the same.
+Run nothing else on the machine. The compared variants take turns, but other load still distorts the results.
 """
 
 from __future__ import annotations
@@ -24,11 +24,28 @@ from .rows import memory
 from .sessions import sessions
 from .waiters import waiters
 
+OPTION_HELP = {
+    "count": "number of names, sessions or locks",
+    "few": "the smaller number of waiters",
+    "many": "the larger number of waiters",
+    "long": "number of clients in the fairness run",
+    "long_seconds": "duration of the fairness run in seconds",
+    "repetitions": "number of times to repeat each measurement",
+    "rounds": "number of times to let the leases expire",
+    "seconds": "duration of each measurement in seconds",
+    "processes": "number of client processes",
+    "locks": "number of locks per process",
+    "ttl": "TTL of the leases in seconds",
+    "kills": "number of holders to kill",
+    "idle": "seconds for which to measure the idle cluster",
+    "nodes": "number of nodes",
+}
+
 
 class Figures(Protocol):
     @property
     def line(self) -> str:
-        """What people want to know first."""
+        """A one-line summary of the results."""
 
 
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
@@ -41,29 +58,38 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         one = every.add_parser(name, help=text, description=text)
         for option, value in defaults.items():
             kind = float if isinstance(value, float) else int
-            one.add_argument(f"--{option.replace('_', '-')}", type=kind, default=value, help=f"default: {value:,}")
+            one.add_argument(
+                f"--{option.replace('_', '-')}",
+                type=kind,
+                default=value,
+                help=f"{OPTION_HELP[option]} (default: {value:,})",
+            )
         return one
 
-    what("names", "ever new names, twice: what stays of them", count=1_000_000)
+    what("names", "measure the memory that remains after locking many distinct names", count=1_000_000)
     what(
-        "waiters", "few and many waiters on one name, and a long run of clients that come back",
+        "waiters", "measure hand-offs with few and with many waiters, and the fairness of the queue",
         few=10, many=1000, repetitions=5, seconds=4.0, long=50, long_seconds=30.0,
     )  # fmt: skip
-    what("sessions", "sessions that are only kept alive", count=100_000, processes=4, ttl=30.0, seconds=60.0)
-    what("expiring", "leases that run out within one second, beside others who cycle", count=10_000, rounds=5)
+    what("sessions", "measure the CPU cost of idle sessions", count=100_000, processes=4, ttl=30.0, seconds=60.0)
+    what("expiring", "measure the latency of other callers while many leases expire at once", count=10_000, rounds=5)
     what(
-        "agent", "idle processes that hold locks through an agent, and holders that are killed",
+        "agent", "measure the cost of idle holders behind an agent, and the hand-off from a killed holder",
         processes=64, locks=20, ttl=30.0, seconds=30.0, kills=30,
     )  # fmt: skip
-    what("rows", "memory of a held lock in a replica, compiled and pure", count=200_000)
-    what("million", "many locks held, and snapshots of them: the longest pauses", count=1_000_000)
-    levels = what("locks", "what a cycle costs beside ever more locks held", repetitions=3, seconds=4.0)
-    levels.add_argument("--levels", type=int, nargs="+", default=[10, 1000, 100_000, 1_000_000])
+    what("rows", "measure the memory that a held lock takes in a replica", count=200_000)
+    what("million", "measure the longest pauses while many locks are held and written to snapshots", count=1_000_000)
+    levels = what("locks", "measure the cost of a cycle as the number of held locks grows", repetitions=3, seconds=4.0)
+    levels.add_argument(
+        "--levels", type=int, nargs="+", default=[10, 1000, 100_000, 1_000_000], help="numbers of held locks"
+    )
     groups = what(
-        "groups", "what a cycle costs over ever more groups, 64 at once for each, and what idle ones cost",
+        "groups", "measure the cost of a cycle and of an idle node as the number of groups grows",
         repetitions=3, seconds=4.0, idle=20.0, nodes=3,
     )  # fmt: skip
-    groups.add_argument("--levels", type=int, nargs="+", default=[2, 4, 8, 16])
+    groups.add_argument(
+        "--levels", type=int, nargs="+", default=[2, 4, 8, 16], help="numbers of groups, each with 64 callers"
+    )
     return parser.parse_args(words)
 
 

@@ -1,4 +1,4 @@
-"""Processes behind an agent: what idle holders cost, and how soon the lock of one that is killed goes to the next."""
+"""Measure the CPU cost of idle holders behind an agent, and how soon a killed holder's lock goes to the next one."""
 
 from __future__ import annotations
 
@@ -21,12 +21,17 @@ from .sessions import RENEWALS_PER_TTL
 
 RESPONSE_TIMEOUT_S = 120.0
 QUIET_S = 0.1
-"""Before a kill, so that nobody is still busy with the start of the next process."""
+"""The pause before a kill, so that the start of the waiting process no longer uses CPU."""
 
 
 class BehindAgent(msgspec.Struct, frozen=True):
-    """``empty``, ``holding``: percent of a core, by part, without clients and while the locks are held.
-    ``next_ms``: from just before kill -9 of a holder until the acquire of the waiting process has returned."""
+    """The results of the agent measurement.
+
+    Attributes:
+        empty: The CPU usage of each part without clients, in percent of a core.
+        holding: The same while the locks are held.
+        next_ms: The times from just before a holder's SIGKILL until the waiting process has the lock.
+    """
 
     processes: int
     locks_each: int
@@ -55,16 +60,16 @@ def _hold(line: Connection, url: str, api_key: str, names: Sequence[str], ttl_s:
     client = holdfast.sync.connect(url, api_key)
     locks = [client.lock(name, ttl=ttl_s, wait=RESPONSE_TIMEOUT_S).acquire() for name in names]
     line.send(time.monotonic())
-    with suppress(EOFError):  # whoever measures is gone
+    with suppress(EOFError):  # The parent process has exited.
         line.recv()
         line.send(sum(lock.held for lock in locks))
 
 
 class _Holder:
-    """A process that acquires the names and then does nothing. Raises :class:`HoldersFailed`."""
+    """A process that acquires locks and then stays idle. Its methods raise :class:`HoldersFailed` if it fails."""
 
     def __init__(self, url: str, api_key: str, names: Sequence[str], ttl_s: float) -> None:
-        # Copies of one process start within milliseconds.
+        # A fork server starts each process within milliseconds.
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload([__name__, "holdfast._sync.agent_process"])
         self._line, theirs = context.Pipe()
@@ -73,7 +78,7 @@ class _Holder:
             self.process.start()
 
     def await_held(self) -> float:
-        """When it had them all, by CLOCK_MONOTONIC."""
+        """Wait until the process holds all its locks, and return that time of CLOCK_MONOTONIC."""
         return self._receive()
 
     def still_held(self) -> int:
@@ -84,7 +89,7 @@ class _Holder:
         with suppress(EOFError):
             if self._line.poll(RESPONSE_TIMEOUT_S):
                 return float(self._line.recv())
-        raise HoldersFailed("a process has ended or does not answer")
+        raise HoldersFailed("a holder process has exited or does not respond")
 
     def close(self) -> None:
         self.process.kill()
@@ -106,7 +111,7 @@ def _next_ms(client: holdfast.sync.Client, url: str, api_key: str, name: str, tt
             deadline = time.monotonic() + RESPONSE_TIMEOUT_S
             while not client.get(name).waiters:
                 if time.monotonic() > deadline:
-                    raise HoldersFailed("the next process does not wait")
+                    raise HoldersFailed("the second process did not join the lock's queue")
                 time.sleep(0.01)
             time.sleep(QUIET_S)
             killed = time.monotonic()
@@ -117,7 +122,7 @@ def _next_ms(client: holdfast.sync.Client, url: str, api_key: str, name: str, tt
 def behind_agent(
     cluster: LocalCluster, processes: int, locks: int, ttl_s: float, seconds: float, kills: int
 ) -> BehindAgent:
-    """Renewals come in bursts, so ``seconds`` should be a multiple of a third of the TTL."""
+    """Run the measurement. Renewals come in bursts, so ``seconds`` should be a multiple of a third of the TTL."""
     key, settle_s = cluster.api_key, ttl_s / RENEWALS_PER_TTL
     servers = {"router": [cluster.router.pid], "nodes": [node.pid for node in cluster.nodes.values()]}
     empty = _percent(servers, settle_s, seconds)

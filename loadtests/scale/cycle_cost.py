@@ -1,4 +1,4 @@
-"""What a cycle costs beside ever more locks that are held, and over ever more groups."""
+"""Measure how the cost of a lock cycle changes with the number of held locks and with the number of groups."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from .holders import Holders
 from .usage import Cores, Usage, memory_mib
 
 CONCURRENCY = 64
-"""At all of the groups together where locks grow, at each of the groups where these do."""
+"""The number of callers: in total when the held locks vary, and per group when the groups vary."""
 HOLD_S = 24 * 3600.0
 PROCESSES_PER_LOCKS = 250_000
 SETTLE_S = 2.0
 
 
 class Level(msgspec.Struct, frozen=True):
-    """``of``: locks held, or groups. Processor time of all for a cycle."""
+    """The results with ``of`` held locks or groups. ``cpu_us`` is the CPU time per cycle of all processes."""
 
     of: int
     cpu_us: Spread | None
     cycles_per_s: Spread | None
     operations_per_entry: Spread | None
     leaders: dict[int, int]
-    """Group -> node: where one node leads more than its part, commits are larger and cycles cheaper."""
+    """The leader node of each group. If one node leads more than its share, commits are larger and cycles cheaper."""
     memory_mib: dict[str, float]
 
 
@@ -37,17 +37,17 @@ class CostByLevel(msgspec.Struct, frozen=True):
     what: str
     levels: list[Level]
     again: Level | None = None
-    """The first level once more at the end: how far the machine itself has moved."""
+    """A repeat of the first level at the end. It shows how much the speed of the machine has drifted."""
 
     @property
     def line(self) -> str:
         costs = ", ".join(f"{_median(level)} at {level.of:,}" for level in self.levels)
         if self.again is None:
-            return f"CPU us for a cycle by {self.what}: {costs}"
+            return f"CPU µs per cycle by {self.what}: {costs}"
         again = f"{self.again.of:,} again at the end {_median(self.again)}"
         moved = any(level.leaders != self.again.leaders for level in self.levels)
-        doubt = "; LEADERS MOVED, which changes costs by itself: measure again" if moved else ""
-        return f"CPU us for a cycle by {self.what}: {costs}; {again}{doubt}"
+        doubt = "; LEADERS MOVED, which also changes the cost: measure again" if moved else ""
+        return f"CPU µs per cycle by {self.what}: {costs}; {again}{doubt}"
 
 
 def _median(level: Level) -> str:
@@ -71,7 +71,10 @@ def measured(cluster: LocalCluster, of: int, concurrency: int, repetitions: int,
 
 
 def by_locks(cluster: LocalCluster, levels: list[int], repetitions: int, seconds: float) -> CostByLevel:
-    """Locks with a lease of a day each, which nobody renews; levels ascending."""
+    """Measure cycles at each number of held locks in ``levels``, which must be ascending.
+
+    Each held lock has its own lease of one day, and is not renewed.
+    """
     done, crowds, held = [], [], 0
     try:
         for level in levels:
@@ -95,9 +98,9 @@ def by_locks(cluster: LocalCluster, levels: list[int], repetitions: int, seconds
 class Groups(msgspec.Struct, frozen=True):
     cost: CostByLevel
     idle: dict[int, Cores]
-    """By number of groups: processor time of a cluster that nobody uses."""
+    """The CPU usage of an idle cluster, by number of groups."""
     idle_node: dict[int, float]
-    """Of one node of it, in cores."""
+    """The cores that one idle node uses, by number of groups."""
 
     @property
     def line(self) -> str:
@@ -106,7 +109,7 @@ class Groups(msgspec.Struct, frozen=True):
 
 
 def by_groups(levels: list[int], repetitions: int, seconds: float, idle_s: float, nodes: int) -> Groups:
-    """A cluster for each level, with ``CONCURRENCY`` for each group; before, it is left alone for ``idle_s``."""
+    """Start a cluster with each number of groups. Measure it idle for ``idle_s``, and then under load."""
     done, idle, idle_node = [], {}, {}
     for level in levels:
         with LocalCluster(shape=Shape(nodes, level, 3)) as cluster:

@@ -1,4 +1,4 @@
-"""Leases that all run out within a second, because their holders were killed: what others notice."""
+"""Measure how other callers are affected when many leases of a killed holder expire within one second."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from .probe import Observation, Probe
 
 TTL_S = 4.0
 WITHIN_S = 0.95
-"""So that all run out within a second."""
+"""The time over which the locks are acquired, so that all their leases expire within one second."""
 WORKERS = 64
 WARM_UP_S = 2.0
 SETTLE_S = 1.0
 
 
 class Expiry(msgspec.Struct, frozen=True):
-    """Others, for a second before any holder came and for the second in which all leases ran out."""
+    """The other callers' cycles in the second before the holder started, and in the second when its leases expired."""
 
     before: Observation
     during: Observation
@@ -38,17 +38,17 @@ class Expiring(msgspec.Struct, frozen=True):
     rounds: list[Expiry]
     p99_ratio: Spread | None
     left_held: int
-    """Of the leases, once all was over: 0 or the measurement is worth nothing."""
+    """The number of locks that were still held at the end. The result is valid only if all the leases have expired."""
 
     @property
     def line(self) -> str:
         ratio = self.p99_ratio
         text = f"{ratio.median:.2f} ({ratio.min:.2f} to {ratio.max:.2f})" if ratio else "unknown"
-        return f"{self.leases:,} leases run out within a second: others' p99 is {text} times that before"
+        return f"{self.leases:,} leases expire within a second: the p99 of other callers is {text} times its baseline"
 
 
 def expiring(cluster: LocalCluster, count: int, rounds: int) -> Expiring:
-    """``WORKERS`` others cycle all the while."""
+    """Let ``count`` leases expire in each round, while ``WORKERS`` other callers acquire and release locks."""
     seen = []
     with Probe(cluster, WORKERS) as probe:
         time.sleep(WARM_UP_S)

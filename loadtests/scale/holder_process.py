@@ -1,7 +1,7 @@
-"""A process of clients that hold what a measurement wants held: ``python -m loadtests.scale.holder_process``.
+"""A client process that holds locks for a measurement: ``python -m loadtests.scale.holder_process``.
 
-Reads a `Holding` from standard input, says `Held` when all of it is held, and lets go when its input ends; then it says
-how many were still held.
+The process reads a `Holding` from standard input, and prints a `Held` once it holds all the locks. When its input is
+closed, it prints how many locks it still holds and releases them.
 """
 
 from __future__ import annotations
@@ -21,8 +21,13 @@ TIMEOUT_S = 60.0
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """``count`` locks, from number ``first`` on, ``per_session`` under one session; 0: each under a lease of its own,
-    which is not renewed. ``over_s``: begun evenly over so long, not as fast as can be."""
+    """The locks that a process should hold.
+
+    Attributes:
+        count: The number of locks. They are numbered from ``first``.
+        per_session: The number of locks in each session. At 0, each lock has its own lease, which is not renewed.
+        over_s: The time over which to spread the acquires. At 0, they run as fast as possible.
+    """
 
     url: str
     api_key: str
@@ -34,7 +39,7 @@ class Holding(msgspec.Struct, frozen=True):
 
 
 class Held(msgspec.Struct, frozen=True):
-    """Moments of CLOCK_MONOTONIC: when the first was asked for, when the last was had."""
+    """The times of CLOCK_MONOTONIC at which the first lock was requested and the last was granted."""
 
     first_at: float
     last_at: float
@@ -93,7 +98,7 @@ def _print(what: object) -> None:
 
 
 def main() -> None:
-    # It would walk hundreds of thousands of locks again and again, on cores that the service measured shares.
+    # The collector would repeatedly scan hundreds of thousands of locks, on cores that the cluster also needs.
     gc.disable()
     uvloop.run(hold(msgspec.json.decode(sys.stdin.buffer.readline(), type=Holding)))
 

@@ -1,4 +1,4 @@
-"""Starts processes that hold locks, and ends them: politely, or as a crash does."""
+"""Start processes that hold locks, and end them either cleanly or as in a crash."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ T = TypeVar("T")
 
 
 class HoldersFailed(Exception):
-    """A process of clients ended early; its own words are on standard error."""
+    """A holder process exited early. Its own error message is on standard error."""
 
 
 class Holders:
-    """``processes`` share ``count`` locks. Held when entered, let go when left."""
+    """A context manager in which ``processes`` client processes hold ``count`` locks between them."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Holders:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,
-            preexec_fn=self._cluster.guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
+            preexec_fn=self._cluster.guardian.enlist,  # noqa: PLW1509 - the hook takes no locks
         )
         self._processes.append(process)
         _pipe(process.stdin).write(msgspec.json.encode(share) + b"\n")
@@ -83,11 +83,11 @@ class Holders:
     def _receive(self, process: subprocess.Popen[bytes], shape: type[T]) -> T:
         line = _pipe(process.stdout).readline()
         if not line:
-            raise HoldersFailed(f"a process of clients ended with code {process.wait()}")
+            raise HoldersFailed(f"a holder process exited with code {process.wait()}")
         return msgspec.json.decode(line, type=shape)
 
     def release(self) -> int:
-        """Returns how many were still held."""
+        """Release the locks and end the processes. Return the number of locks that were still held."""
         for process in self._processes:
             _pipe(process.stdin).close()
         held = sum(self._receive(process, int) for process in self._processes)
@@ -97,7 +97,7 @@ class Holders:
         return held
 
     def kill(self) -> None:
-        """At once, as a crash does: what was held runs out."""
+        """Kill the processes without releasing their locks, so that the leases expire."""
         for process in self._processes:
             process.kill()
             self._cluster.guardian.drop(process.pid)
@@ -108,5 +108,5 @@ class Holders:
 
 
 def _pipe(stream: IO[bytes] | None) -> IO[bytes]:
-    assert stream is not None, "started with pipes"
+    assert stream is not None, "the process must be started with pipes"
     return stream

@@ -1,4 +1,4 @@
-"""A million locks held: that it works, snapshots included, and how long anybody has to wait meanwhile."""
+"""Hold a million locks, force snapshots of them, and measure the longest pauses that another caller sees."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TTL_S = 30.0
 PROCESSES = 4
 PRESSURE = 16
 PRESSURE_BYTES = 1000
-"""Metadata of the locks that are cycled to fill the log, so that a snapshot of everything becomes due."""
+"""The metadata size of the locks that are cycled to fill the log until a full snapshot is due."""
 SNAPSHOT_S_MAX = 120.0
 QUIET_S = 5.0
 
@@ -27,17 +27,23 @@ _SNAPSHOT = re.compile(r"snapshot-(\d+)-([0-9a-f]{16})\.snap")
 
 
 class Million(msgspec.Struct, frozen=True):
-    """``empty``, ``filling``, ``held``, ``pressed``: a probe of one lock at a time before anything is held, while the
-    locks are acquired, while they are only kept, and while the log fills until every replica has written a snapshot of
-    all; ``pressed_empty``: under the same load before anything was held."""
+    """The results of the measurement. Each observation comes from a probe with one caller.
+
+    Attributes:
+        empty: Before any lock is held.
+        pressed_empty: Before any lock is held, while extra load fills the log.
+        filling: While the locks are being acquired.
+        held: While the locks are held.
+        pressed: While the locks are held and extra load fills the log, until every replica has written a snapshot.
+    """
 
     locks: int
     seconds_to_acquire: float
     still_held: int
     snapshots: int
-    """Written by all replicas while all locks were held."""
+    """The number of replicas that wrote a snapshot while all locks were held."""
     snapshot_mib: float
-    """The largest."""
+    """The size of the largest snapshot."""
     empty: Observation
     pressed_empty: Observation
     filling: Observation
@@ -52,12 +58,12 @@ class Million(msgspec.Struct, frozen=True):
         empty = f"nothing held: {self.empty.pause_ms:g} ms, under the same load {self.pressed_empty.pause_ms:g} ms"
         return (
             f"{self.locks:,} locks held, acquired in {self.seconds_to_acquire:g} s; {self.snapshots} snapshots up to "
-            f"{self.snapshot_mib:g} MiB; {self.still_held:,} still held; longest without an answer: {text} ({empty})"
+            f"{self.snapshot_mib:g} MiB; {self.still_held:,} still held; longest pause: {text} ({empty})"
         )
 
 
 def _snapshots(cluster: LocalCluster) -> dict[tuple[str, str], tuple[str, int]]:
-    """(node, group) -> (index, bytes) of the newest, of groups that hold locks."""
+    """Return the index and size of the newest snapshot of each shard group, keyed by node and group."""
     found: dict[tuple[str, str], tuple[str, int]] = {}
     for path in cluster.directory.glob("node-*/snapshot-*.snap"):
         named = _SNAPSHOT.fullmatch(path.name)
@@ -74,7 +80,7 @@ def _wait(enough: Callable[[], bool], timeout_s: float) -> None:
 
 
 def million(cluster: LocalCluster, count: int) -> Million:
-    """Through sessions of ``PER_SESSION`` locks each."""
+    """Run the measurement with ``count`` locks, in sessions of ``PER_SESSION`` locks each."""
     replicas = cluster.shape.groups * cluster.shape.replicas
     with Probe(cluster) as probe:
         time.sleep(1.0)
@@ -91,7 +97,7 @@ def million(cluster: LocalCluster, count: int) -> Million:
                 return sum(before.get(at) != now for at, now in _snapshots(cluster).items())
 
             with Probe(cluster, PRESSURE, metadata=PRESSURE_BYTES, name="pressure"):
-                # The next ones may have been begun before all was held: the second of each is of everything.
+                # Wait until every replica has written a new snapshot.
                 _wait(lambda: renewed() == replicas, SNAPSHOT_S_MAX)
                 pressed = probe.observe(began, time.monotonic())
             written, memory, took_s = renewed(), memory_mib(cluster), holders.took_s

@@ -1,4 +1,4 @@
-"""Ever new names, acquired and released: nothing of them stays."""
+"""Check that locking and releasing many distinct names leaves nothing behind in memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SETTLE_S = 2.0
 
 
 class Names(msgspec.Struct, frozen=True):
-    """Memory of each process at the start, after a first round of names and after a second of as many others."""
+    """The memory of each process at the start, and after each of two rounds with different names."""
 
     names: int
     memory_mib: dict[str, dict[str, float]]
@@ -31,7 +31,10 @@ class Names(msgspec.Struct, frozen=True):
 
 
 async def names(cluster: LocalCluster, count: int) -> Names:
-    """The first round fills logs and allocators; what the second adds, grows with names."""
+    """Lock ``count`` names in each of two rounds.
+
+    The first round fills the logs and the allocators. Any growth in the second round is caused by the number of names.
+    """
     memory = {"start": memory_mib(cluster)}
     async with holdfast.connect(cluster.url, cluster.api_key, timeout=20) as client:
         for part in ("first", "second"):

@@ -1,4 +1,4 @@
-"""A client that cycles all the while, and remembers when each answer came."""
+"""A background client that acquires and releases locks continuously, and records when each cycle ends."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TIMEOUT_S = 30.0
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """What a probe saw in a time. ``pause_ms``: the longest in which no answer came."""
+    """A probe's results for one period. ``pause_ms`` is the longest time in which no cycle ended."""
 
     cycles: int
     cycle_ms: Quantiles | None
@@ -31,9 +31,9 @@ class Observation(msgspec.Struct, frozen=True):
 
 
 class Probe:
-    """``workers`` of one client, each with one lock at a time, in a thread of their own while it is entered.
+    """A context manager that runs ``workers`` callers on one client in a background thread.
 
-    ``metadata``: bytes to leave with each lock, which make the log grow.
+    ``metadata`` is the number of bytes to attach to each lock, which makes the log grow faster.
     """
 
     def __init__(self, cluster: LocalCluster, workers: int = 1, *, metadata: int = 0, name: str = "probe") -> None:
@@ -52,14 +52,14 @@ class Probe:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._log.stopping = True
         self._thread.join()
-        # What failed has measured nothing since: then the whole has failed.
+        # A probe that failed has measured nothing since then, so the whole measurement fails.
         if self._error is not None and error is None:
             raise self._error
 
     def _run(self) -> None:
         try:
             uvloop.run(self._cycles())
-        except BaseException as error:  # noqa: BLE001 - raised where the probe is left
+        except BaseException as error:  # noqa: BLE001 - __exit__ raises it
             self._error = error
 
     async def _cycles(self) -> None:
@@ -73,14 +73,14 @@ class Probe:
             )
 
     def observe(self, since: float, until: float) -> Observation:
-        """At the cycles that ended between two moments of CLOCK_MONOTONIC that have passed."""
+        """Summarise the cycles that ended between two past times of CLOCK_MONOTONIC."""
         cycles = self._log.between(since, until)
         moments = [since, *(cycle.ended for cycle in cycles), until]
         pause_s = max(after - before for before, after in itertools.pairwise(moments))
         return Observation(len(cycles), quantiles(sorted(cycle.cycle_s for cycle in cycles)), round(1000 * pause_s, 1))
 
     def watch(self, seconds: float) -> Observation:
-        """At the next ``seconds``."""
+        """Wait for ``seconds``, and summarise the cycles that ended in that time."""
         since = time.monotonic()
         time.sleep(seconds)
         return self.observe(since, time.monotonic())

@@ -1,6 +1,7 @@
-"""How many bytes a replica needs for a held lock, without cluster and log: ``python -m loadtests.scale rows``.
+"""Measure the memory that a held lock takes in a replica: ``python -m loadtests.scale rows``.
 
-A state machine of its own is filled by entries as a leader builds them; memory is the process's, before and after.
+No cluster or log is involved. A standalone state machine applies entries like those that a leader builds, and the
+memory of the process is read before and after.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ TTL_MS = 30_000
 
 
 class Rows(msgspec.Struct, frozen=True):
-    """Bytes for a lock under a lease of its own, and for one of a thousand under a session; names of some 12 bytes."""
+    """The bytes per lock with its own lease and in a large session, for names of about 12 bytes."""
 
     locks: int
     compiled: bool
@@ -41,14 +42,14 @@ class Memory(msgspec.Struct, frozen=True):
     @property
     def line(self) -> str:
         return "a held lock in a replica: " + "; ".join(
-            f"{rows.plain_bytes} bytes with a lease of its own, {rows.session_bytes} under a session "
+            f"{rows.plain_bytes} bytes with its own lease, {rows.session_bytes} in a session "
             f"({'compiled' if rows.compiled else 'pure'}, {rows.locks:,} held)"
             for rows in self.every
         )
 
 
 def memory(count: int) -> Memory:
-    """Each in a process of its own: compiled where that is installed, and from the sources."""
+    """Measure the installed build, and also the pure Python code if that build is compiled."""
     every = [_rows(count, "")]
     if every[0].compiled:
         every.append(_rows(count, "1"))
@@ -70,8 +71,8 @@ def _apart(count: int, shape: str, pure: str) -> tuple[int, bool]:
 
 
 def _filled(count: int, per_session: int) -> int:
-    """Bytes for each of ``count`` locks."""
-    from holdfast_shard.machine import Genesis, LockMachine, build_entry  # noqa: PLC0415 - who only starts it needs none
+    """Acquire ``count`` locks in a new state machine, and return the growth of memory in bytes per lock."""
+    from holdfast_shard.machine import Genesis, LockMachine, build_entry  # noqa: PLC0415 - only children need it
 
     quota_share = QuotaShare(TENANT, 1, QUOTA_MAX, QUOTA_MAX, QUOTA_MAX)
     machine = LockMachine(Genesis("extent", 1, tuple(range(SLOTS)), (quota_share,)))

@@ -1,4 +1,4 @@
-"""Many sessions that are only kept alive: what that costs."""
+"""Measure the CPU cost of keeping many idle sessions alive."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RENEWALS_PER_TTL = 3
 
 
 class Sessions(msgspec.Struct, frozen=True):
-    """``cores``: while nothing else was done for ``kept_s``."""
+    """The results of the measurement. ``cores`` is the CPU usage during ``kept_s`` seconds with only keepalives."""
 
     sessions: int
     processes: int
@@ -37,9 +37,9 @@ class Sessions(msgspec.Struct, frozen=True):
 
 
 def sessions(cluster: LocalCluster, count: int, processes: int, ttl_s: float, seconds: float) -> Sessions:
-    """Each session holds one lock. They are opened evenly over the time in which all are renewed once."""
+    """Open ``count`` sessions with one lock each, spread evenly over one renewal interval, and keep them alive."""
     with Holders(cluster, count, ttl_s, processes=processes, per_session=1, over_s=ttl_s / RENEWALS_PER_TTL) as holders:
-        # Until all have been renewed once.
+        # Wait until every session has been renewed once.
         time.sleep(ttl_s / RENEWALS_PER_TTL)
         usage = Usage(cluster, holders.pids)
         time.sleep(seconds)

@@ -1,4 +1,4 @@
-"""Processor time and memory of servers and clients, as the operating system counts them."""
+"""The CPU time and memory of servers and clients, as the operating system reports them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from loadtests.harness.cpu import CpuMeter
 
 
 class Cores(msgspec.Struct, frozen=True):
-    """Processor seconds for each second that passed."""
+    """CPU usage in cores, that is, CPU seconds per elapsed second."""
 
     clients: float
     router: float
@@ -25,7 +25,7 @@ class Cores(msgspec.Struct, frozen=True):
 
 
 class Usage:
-    """Of a cluster's processes and of ``clients`` (process ids), from when it was made."""
+    """The CPU time that a cluster and the processes in ``clients`` have used since this object was created."""
 
     def __init__(self, cluster: LocalCluster, clients: Iterable[int] = ()) -> None:
         nodes = [node.pid for node in cluster.nodes.values()]
@@ -35,7 +35,7 @@ class Usage:
         return Cores(*(round(meter.cores(), 4) for meter in self._meters))
 
     def us_per(self, count: int) -> float:
-        """Processor microseconds of all of them for each of ``count`` things that were done meanwhile."""
+        """Return the CPU microseconds of all the processes, divided by ``count``."""
         return round(1e6 * sum(meter.seconds() for meter in self._meters) / count, 1) if count else 0.0
 
 
@@ -44,5 +44,5 @@ def memory_mib(cluster: LocalCluster) -> dict[str, float]:
 
 
 def own_memory() -> int:
-    """Bytes of this process that are in memory."""
+    """Return the resident memory of this process in bytes."""
     return psutil.Process(os.getpid()).memory_info().rss

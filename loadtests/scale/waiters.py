@@ -1,4 +1,4 @@
-"""Few and many waiters on one name: what a hand-off costs and takes, and who gets how many turns."""
+"""Measure the cost, latency and fairness of hand-offs with few and with many waiters for one lock."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from .usage import Usage
 
 NAME = "one"
 CONNECTIONS = 10
-"""Shared by few and many waiters alike."""
+"""The number of connections that the waiters share, however many waiters there are."""
 TIMEOUT_S = 30.0
 
 
 class Turns(msgspec.Struct, frozen=True):
-    """``cpu_us``: of all processes, for a hand-off with the queueing of who comes back."""
+    """The results of one run. ``cpu_us`` is the CPU time of all processes per hand-off, including the requeueing."""
 
     waiters: int
     hand_offs_per_s: float
@@ -37,9 +37,9 @@ class Waiters(msgspec.Struct, frozen=True):
     few: list[Turns]
     many: list[Turns]
     cost_of_many: Spread | None
-    """Processor time of a hand-off with many waiters, divided by that with few; by repetition."""
+    """The CPU time of a hand-off with many waiters, divided by the time with few in the same repetition."""
     long: Turns
-    """A long run of clients with a connection each."""
+    """The results of a long run in which each client has its own connection."""
 
     @property
     def line(self) -> str:
@@ -47,13 +47,13 @@ class Waiters(msgspec.Struct, frozen=True):
         ratio = f"{self.cost_of_many.median:.2f}" if self.cost_of_many else "?"
         return (
             f"{self.many[0].waiters:,} waiters: a hand-off costs {ratio} of what it costs with {self.few[0].waiters}; "
-            f"{self.long.waiters} clients came back for {self.long.grants_min:,} to {self.long.grants_max:,} turns "
+            f"{self.long.waiters} clients got {self.long.grants_min:,} to {self.long.grants_max:,} turns "
             f"each ({100 * spread:.1f} % apart)"
         )
 
 
 class _Crowd:
-    """Clients that come back for the lock as soon as they have let it go."""
+    """Clients that queue for the lock again as soon as they have released it."""
 
     def __init__(self, count: int) -> None:
         self.grants = [0] * count
@@ -77,7 +77,7 @@ class _Crowd:
 
 
 async def turns(cluster: LocalCluster, count: int, seconds: float, connections: int) -> Turns:
-    """``count`` clients over so many connections, all in the queue when the time begins."""
+    """Measure ``count`` waiters that share ``connections``. Timing starts when all of them are queued."""
     opened = [
         await holdfast.connect(cluster.url, cluster.api_key, timeout=TIMEOUT_S) for _ in range(min(connections, count))
     ]
@@ -103,7 +103,7 @@ async def _until(client: holdfast.Client, enough: Callable[[int], bool]) -> None
 async def waiters(
     cluster: LocalCluster, few: int, many: int, repetitions: int, seconds: float, long: int, long_s: float
 ) -> Waiters:
-    """Few and many in turn; then the long run."""
+    """Measure few and many waiters alternately, and then do one long run."""
     of_few, of_many = [], []
     for _ in range(repetitions):
         of_few.append(await turns(cluster, few, seconds, CONNECTIONS))

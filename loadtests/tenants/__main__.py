@@ -1,7 +1,7 @@
-"""Measure how much a tenant of the free plan raises another tenant's p99. Exits with 1 if that is more than threefold.
+"""Measure how much a tenant on the free plan raises another tenant's p99. Exit with 1 if the factor is above 3.
 
-The other tenant acquires and releases locks at a fixed rate. Each load runs in a process of its own, between two
-baselines without it.
+The other tenant acquires and releases locks at a fixed rate. Each load runs in its own process, and a baseline without
+the load is measured before and after it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RATIO_MAX = 3.0
 CYCLES_PER_S = 200
 LIFTED = {"rate": 100_000, "burst": 100_000, "in_flight": 10_000}
 SETTLE_S = 0.3
-"""Time for a changed tenant to reach routers and groups."""
+"""The time that a change to a tenant needs to reach the routers and groups."""
 
 
 async def cycle_times(cluster: LocalCluster, seconds: float) -> list[float]:
@@ -43,7 +43,7 @@ async def cycle_times(cluster: LocalCluster, seconds: float) -> list[float]:
         times.append(1000 * (time.perf_counter() - began))
 
     async with holdfast.connect(cluster.url, cluster.api_key, timeout=30) as client:
-        await asyncio.gather(*(cycle(-number) for number in range(1, 33)))  # connects and registers
+        await asyncio.gather(*(cycle(-number) for number in range(1, 33)))  # Connect and register first.
         times.clear()
         began = time.perf_counter()
         async with asyncio.TaskGroup() as cycles:
@@ -54,7 +54,7 @@ async def cycle_times(cluster: LocalCluster, seconds: float) -> list[float]:
 
 
 async def run_load(pipe: Connection, cluster: LocalCluster, name: str, tenant: str, seconds: float) -> None:
-    """Run a load as a new tenant. The first message says that it has begun, the second that it has not failed."""
+    """Run a load as a new tenant. Send one message when the load starts, and another if it ends without an error."""
     async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
         key = (await admin.create_tenant(tenant, plan="free", **LIFTED)).api_key
         await asyncio.sleep(SETTLE_S)
@@ -71,7 +71,7 @@ async def run_load(pipe: Connection, cluster: LocalCluster, name: str, tenant: s
             load.result()
         await stopped
         pipe.send("ended")
-        await asyncio.Event().wait()  # until it is killed
+        await asyncio.Event().wait()  # Wait to be killed.
 
 
 def beside(cluster: LocalCluster, name: str, tenant: str, seconds: float) -> list[float]:
@@ -98,13 +98,11 @@ def measure(cluster: LocalCluster, names: list[str], seconds: float) -> bool:
     for number, name in enumerate(names):
         loaded.append(beside(cluster, name, f"free-{number}", seconds))
         baselines.append(uvloop.run(cycle_times(cluster, seconds / 3)))
-    # All baselines count together: one alone has too few cycles for a p99.
+    # Merge all baselines, because a single one has too few cycles for a p99.
     baseline = sorted(itertools.chain(*baselines))
-    table = table_of("A quiet tenant beside a tenant of the free plan", ["the free tenant"])
+    table = table_of("Latency of a quiet tenant next to a tenant on the free plan", ["load of the free tenant"])
     numbers(table, ["p50, ms", "p99, ms", "slowest, ms", "ratio of p99"])
-    for text, times in zip(
-        ["does nothing", *(LOADS[name].__doc__ for name in names)], [baseline, *loaded], strict=True
-    ):
+    for text, times in zip(["Do nothing.", *(LOADS[name].__doc__ for name in names)], [baseline, *loaded], strict=True):
         row = statistics.median(times), p99(times), times[-1], p99(times) / p99(baseline)
         table.add_row(text, *(f"{value:.2f}" for value in row))
     Console(width=160).print(table)

@@ -1,7 +1,4 @@
-"""Clients for load tests through HTTP, gRPC or the SDK: cycles and tallies as in ``lines.py``, one lock a cycle.
-
-A line has connections of its own, as many as it has requests under way.
-"""
+"""A load generator for HTTP, gRPC or the SDK. It counts results as `frame_line` does, with one lock per cycle."""
 
 from __future__ import annotations
 
@@ -15,11 +12,11 @@ from loadtests.harness.clients.base import LockClient, RequestFailed
 from .frame_line import JITTER, Tally
 
 UNDER_WAY_MAX = 256
-"""Of one line; what comes due beyond it is counted as refused by the client itself."""
+"""The most cycles that one line runs at once. Further cycles are counted as rejected with the code "not sent"."""
 
 
 class ClientLine:
-    """Runs each cycle in a task of its own, and counts the results in ``tally``."""
+    """A load generator for one client. It runs each cycle in its own task, and counts the results in ``tally``."""
 
     def __init__(self, client: LockClient, timeout_s: float) -> None:
         self._client = client
@@ -33,7 +30,7 @@ class ClientLine:
         self._failure: BaseException | None = None
 
     def begin(self, due: float) -> None:
-        """Raises what an earlier cycle failed of, other than a refusal."""
+        """Start a cycle that was due at ``due``. If an earlier cycle failed unexpectedly, raise its exception."""
         if self._failure is not None:
             raise self._failure
         if time.perf_counter() < self._blocked_until:

@@ -1,13 +1,14 @@
-"""A first tenant beside a second that asks at a hundred times its rate, against the same flood into a sink.
+"""Measure how much a tenant that floods the cluster with 100 times its quota slows down another tenant.
 
-Run: ``python -m loadtests.tenants.fairness [--through frames|http|grpc|sdk] [--pairs 10]``.
-In each pair the flood goes once
-to the cluster and once to a sink, a process of its own that refuses everything, in turn first and second; so what
-asking costs the machine is in both runs, and what being asked costs the first tenant is in one. A holder of each tenant
-has a lock all the while and renews it, at the cluster in both runs. With ``sdk`` the first tenant's cycles are those of
-the public SDK, and flood and holders come by frames. In the end the second tenant obeys Retry-After, and gets what its
-quota allows. Prints one JSON object; the figures that count are the median of the ratios of the first tenant's p99, and
-the renewals that were refused.
+Run ``python -m loadtests.tenants.fairness [--through frames|http|grpc|sdk] [--pairs 10]``. Each pair of runs sends the
+flood once to the cluster and once to a sink, a separate process that rejects everything. The cost of generating the
+flood is thus in both runs, and the cost of serving it is in only one. The order of the two runs alternates.
+
+Both tenants also hold one lock in the cluster, and keep renewing it. With ``--through sdk``, the first tenant's cycles
+use the SDK, while the flood and the holders use the frame protocol directly. In a final run, the flooding tenant obeys
+Retry-After and should get exactly its quota.
+
+The command prints one JSON object. Its main results are ``p99_ratio_median`` and ``renewals_refused``.
 """
 
 from __future__ import annotations
@@ -51,10 +52,10 @@ OBEYS_S = 10.0
 
 @dataclass(frozen=True)
 class FloodShape:
-    """How both tenants come. ``flood_size``: locks of a cycle of the flood; the first tenant's have one."""
+    """The size of the flood on one interface. ``flood_size`` is the number of locks in each of its cycles."""
 
     quota: int
-    """Operations a second that the second tenant may; it asks to acquire ``TIMES`` as many."""
+    """The second tenant's rate limit in operations per second. It sends ``TIMES`` as many acquires."""
     flood_size: int
 
 
@@ -86,7 +87,7 @@ def without_sdk(through: str) -> str:
 
 
 async def pace(lines: Sequence[FrameLine | ClientLine], rate: float, seconds: float, *, obeys: bool = False) -> Tally:
-    """Begin so many cycles a second, at moments of a Poisson process."""
+    """Start ``rate`` cycles per second on average, at the times of a Poisson process."""
     tally = Tally()
     for line in lines:
         line.tally = tally
@@ -116,7 +117,7 @@ async def open_lines(
 
 
 async def flood(through: str, target: list[str], seconds: float, *, obeys: bool) -> None:
-    """The second tenant, in a process of its own."""
+    """Generate the second tenant's load, and print a summary. This runs in a child process."""
     host, port, key, tenant = target
     shape = INTERFACES[through]
     lines = await open_lines(without_sdk(through), (host, int(port)), key, int(tenant), SECOND_LINES, shape.flood_size)
@@ -156,7 +157,7 @@ def next_line(process: subprocess.Popen[str]) -> str:
 async def run_once(
     first: Sequence[FrameLine | ClientLine], holders: dict[str, Holder], target: list[str], options: Options
 ) -> dict[str, object]:
-    """The first tenant's times, and both tenants' renewals, while the flood goes to ``target``."""
+    """Measure the first tenant's latency and both tenants' renewals while the flood goes to ``target``."""
     seconds = options.seconds + 2 * SETTLE_S
     arguments = ["--flood", *target, "--through", options.through, "--seconds", str(seconds)]
     with child(*arguments) as process:
@@ -179,7 +180,7 @@ async def run_once(
 
 
 async def obeying(target: list[str], options: Options) -> object:
-    """What the second tenant gets when it comes again when it was told to."""
+    """Return the second tenant's results when it obeys Retry-After."""
     with child("--flood", *target, "--through", options.through, "--seconds", str(OBEYS_S), "--obeys") as process:
         await asyncio.to_thread(next_line, process)
         return json.loads(await asyncio.to_thread(next_line, process))
@@ -192,7 +193,7 @@ async def measure(cluster: LocalCluster, options: Options) -> dict[str, object]:
         two = await admin.create_tenant("second", plan=PLAN, rate=shape.quota, burst=shape.quota)
     at = {"http": cluster.http_url[7:], "grpc": cluster.grpc_address}
     host, _, port = at.get(options.through, "{}:{}".format(*cluster.address)).rpartition(":")
-    await asyncio.sleep(SETTLE_S)  # until the router has heard of both
+    await asyncio.sleep(SETTLE_S)  # Wait until the router knows both tenants.
     address = host, int(port)
     first = await open_lines(options.through, address, one.api_key, one.tenant.number, FIRST_LINES, 1)
     holders = {}
@@ -210,7 +211,7 @@ async def measure(cluster: LocalCluster, options: Options) -> dict[str, object]:
             print(msgspec.json.encode(found).decode(), file=sys.stderr, flush=True)
             pairs.append(found)
     for holder in holders.values():
-        holder.end()  # what the second tenant's is charged is not part of what it gets when it obeys
+        holder.end()  # Renewals would use up part of the quota in the final run.
     ratios = {
         what: [round(float(str(pair["cluster"][what])) / float(str(pair["sink"][what])), 3) for pair in pairs]
         for what in ("p50_ms", "p99_ms")
@@ -246,10 +247,10 @@ class Options(argparse.Namespace):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--through", choices=INTERFACES, default="frames")
-    parser.add_argument("--pairs", type=int, default=10)
-    parser.add_argument("--seconds", type=float, default=15, help="of each run")
-    parser.add_argument("--rate", type=float, default=100, help="operations a second of the first tenant")
+    parser.add_argument("--through", choices=INTERFACES, default="frames", help="the interface that both tenants use")
+    parser.add_argument("--pairs", type=int, default=10, help="number of pairs of runs")
+    parser.add_argument("--seconds", type=float, default=15, help="duration of each run in seconds")
+    parser.add_argument("--rate", type=float, default=100, help="the first tenant's operations per second")
     parser.add_argument("--flood", nargs=4, metavar=("HOST", "PORT", "KEY", "TENANT"), help=argparse.SUPPRESS)
     parser.add_argument("--obeys", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--sink", action="store_true", help=argparse.SUPPRESS)

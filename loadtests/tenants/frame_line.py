@@ -1,7 +1,7 @@
-"""Clients for load tests: connections that share nothing, each with numbers of its own, speaking the frame stream.
+"""A load generator that uses the frame protocol directly. A *line* is one connection with its own client IDs.
 
-They do what an SDK does and no more, so that as little as possible of the machine is spent on asking: a *cycle* is a
-section that acquires several locks of its own, without waiting, and the section that releases what it got.
+It does only the necessary part of an SDK's work, so that it takes little CPU. A *cycle* is a batch that acquires
+several uncontended locks without waiting, followed by a batch that releases them.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from holdfast.protocol.stream import Connection
 
 TTL_MS = 10_000
 JITTER = 0.25
-"""Who obeys comes back after Retry-After and up to this part of it."""
+"""The largest random extra wait after a rejection, as a fraction of Retry-After."""
 
 
 @dataclass
 class Tally:
-    """What came of the cycles of one phase."""
+    """The results of the cycles in one phase of a test."""
 
     begun: int = 0
     done: int = 0
     late: int = 0
-    """Done, but after the caller's patience."""
+    """The number of cycles that completed after the caller's timeout."""
     refused: dict[str, int] = field(default_factory=dict)
-    """Acquires, by code."""
+    """The number of rejected acquires, by error code."""
     releases_refused: dict[str, int] = field(default_factory=dict)
     retry_after_ms: list[int] = field(default_factory=list)
     took_s: list[float] = field(default_factory=list)
-    """Of acquires that were answered, from the moment in which they were due."""
+    """The latency of each successful acquire, measured from the time at which it was due."""
     finished_at: list[float] = field(default_factory=list)
 
 
@@ -54,13 +54,13 @@ class _Cycle:
 
 
 class FrameLine:
-    """One connection. ``on_end(line)`` is called after each cycle, whatever came of it."""
+    """One connection that runs cycles. It calls ``on_end(line)`` after each cycle, whether or not it succeeded."""
 
     def __init__(self, number: int, size: int, timeout_s: float, on_end: Callable[[FrameLine], None]) -> None:
         self.tally = Tally()
         self.obeys = True
         self.blocked_until: dict[int, float] = {}
-        """By group: until then the router asked it not to come again."""
+        """For each group, the time until which Retry-After forbids new cycles."""
         self._number = number
         self._size = size
         self._timeout_s = timeout_s
@@ -71,7 +71,7 @@ class FrameLine:
         self._seqs: dict[int, int] = {}
         self._tags: dict[int, str] = {}
         self._owners: list[int] = []
-        """Group of each slot."""
+        """The group that owns each slot."""
         self._begun = 0
         self._ready = asyncio.Event()
         self._connection: Connection | None = None
@@ -94,7 +94,7 @@ class FrameLine:
         return list(self._clients)
 
     def begin(self, due: float) -> None:
-        """A cycle, in one group after the other; held back when that group asked not to be asked yet."""
+        """Start a cycle in the next group, unless that group's Retry-After has not passed yet."""
         group = self.groups[self._begun % len(self._clients)]
         self._begun += 1
         if time.perf_counter() < self.blocked_until.get(group, 0.0):
@@ -155,7 +155,7 @@ class FrameLine:
             self._request(group, _Cycle(group, [], 0.0), section)
 
     def place(self, tenant: int) -> None:
-        """Find names for each group: the tenant's number is part of the slot."""
+        """Find a name prefix for each group. The tenant's number is needed, because it affects a name's slot."""
         for group in self.groups:
             at = 0
             while self._owners[slot_of(tenant, f"{self._number}.{at}")] != group:
@@ -179,7 +179,7 @@ class FrameLine:
             return
         self.tally.took_s.append(now - cycle.due)
         if answers.statuses != bytes([Status.OK]) * self._size:
-            raise AssertionError(f"a lock of its own was not granted: {answers.statuses!r}")
+            raise AssertionError(f"an uncontended lock was not granted: {answers.statuses!r}")
         cycle.releases = True
         self._send(cycle, Kind.RELEASE, answers.tokens)
 

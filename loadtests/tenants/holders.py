@@ -1,6 +1,6 @@
-"""Holders for load tests: a lock each, renewed all the time, and how often the renewal was refused.
+"""Holders that keep renewing one lock each, and count how often a renewal is rejected.
 
-They use no SDK: what it does about a refusal would hide it.
+They do not use the SDK, because its retries would hide the rejections.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TIMEOUT_MS = 5_000
 
 
 class FrameClient:
-    """By the frame stream; one request at a time."""
+    """A load client that uses the frame protocol directly, and sends one request at a time."""
 
     def __init__(self, tenant: int) -> None:
         self._tenant = tenant
@@ -85,19 +85,19 @@ class FrameClient:
 
     def _on_closed(self, connection: Connection, error: Exception | None) -> None:
         if not self._response.done():
-            self._response.set_exception(error or ConnectionError("the router hung up"))
+            self._response.set_exception(error or ConnectionError("the router closed the connection"))
 
 
 @dataclass
 class Renewals:
     done: int = 0
     refused: dict[str, int] = field(default_factory=dict)
-    """By code; a lock that was lost, too."""
+    """The number of rejected renewals by error code. A lost lock is also counted here."""
     slowest_ms: float = 0.0
 
 
 class Holder:
-    """Holds a lock of its own from :meth:`begin` to :meth:`end`."""
+    """A client that holds and renews one lock between :meth:`begin` and :meth:`end`."""
 
     def __init__(self, client: LockClient) -> None:
         self._client = client
@@ -113,7 +113,7 @@ class Holder:
             self._task.cancel()
 
     def taken(self) -> Renewals:
-        """Those since this was last asked. Raises what renewing failed of, other than a refusal."""
+        """Return the counts since the last call, and reset them. Raise any unexpected error from the renewals."""
         if self._task is not None and self._task.done():
             self._task.result()
         taken, self._renewals = self._renewals, Renewals()

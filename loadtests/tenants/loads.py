@@ -1,6 +1,7 @@
-"""The costliest things that a tenant of the free plan can do.
+"""The most expensive things that a tenant on the free plan can do.
 
-Each load prepares what it needs, calls ``begin`` and then repeats its operation until it is cancelled.
+Each load prepares what it needs, calls ``begin`` and then repeats its operation until it is cancelled. The docstring of
+a load is its label in the table of results.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ class Tenant:
     api_key: str
     client: holdfast.Client
     seconds: float
-    """How long the measurement lasts."""
+    """The duration of the measurement."""
     begin: Callable[[], Awaitable[None]]
-    """Applies the rates of the free plan, which are lifted during the preparation, and starts the measurement."""
+    """A function that starts the measurement. It applies the free plan's rates, which are lifted until then."""
 
     def http(self) -> httpx.AsyncClient:
         headers = {"Authorization": f"Bearer {self.api_key}"}
@@ -55,7 +56,7 @@ class Tenant:
         await asyncio.gather(*(caller() for _ in range(callers)))
 
     async def send(self, kind: Kind, names: list[str]) -> None:
-        """Send an operation for each name, about a grant that does not exist. The SDK has no method for that."""
+        """Send an operation on a nonexistent grant for each name. The SDK has no public method for that."""
         waiters: list[asyncio.Future[Answer]] = [asyncio.get_running_loop().create_future() for _ in names]
         for name, waiter in zip(names, waiters, strict=True):
             Call(self.client._link.core, waiter, int(kind), name, 1, ttl_ms=1000)
@@ -67,24 +68,24 @@ def deep_names(count: int) -> list[str]:
 
 
 async def withdraw(tenant: Tenant) -> None:
-    """withdraws names that were never offered"""
+    """Withdraw names that were never offered."""
     await tenant.repeat(lambda: tenant.client.withdraw(*FULL_BATCH))
 
 
 async def renew(tenant: Tenant) -> None:
-    """renews 300 locks in a loop"""
+    """Renew 300 locks in a loop."""
     locks = await tenant.client.lock_all(FULL_BATCH[:300], ttl=600).acquire()
     await tenant.repeat(locks.renew)
 
 
 async def short_leases(tenant: Tenant) -> None:
-    """holds 900 locks with a TTL of 3 s"""
+    """Hold 900 locks with a TTL of 3 s."""
     await tenant.client.lock_all(FULL_BATCH[:900], ttl=3).acquire()
     await tenant.repeat(asyncio.Event().wait)
 
 
 async def shortest_leases(tenant: Tenant) -> None:
-    """holds as many locks as it can with a TTL of 0.15 s"""
+    """Hold as many locks as possible with a TTL of 0.15 s."""
     names = itertools.cycle(FULL_BATCH[: FREE.held])
     await tenant.repeat(lambda: asyncio.gather(*(hold(tenant.client, next(names), 0.15) for _ in range(FREE.burst))))
 
@@ -97,30 +98,30 @@ async def hold(client: holdfast.Client, name: str, ttl: float) -> None:
 
 
 async def release_batches(tenant: Tenant) -> None:
-    """releases what it does not hold, in full batches"""
+    """Release locks that are not held, in full batches."""
     await tenant.repeat(lambda: tenant.send(Kind.RELEASE, FULL_BATCH))
 
 
 async def release_singly(tenant: Tenant) -> None:
-    """releases what it does not hold, one by one"""
+    """Release locks that are not held, one by one."""
     await tenant.repeat(lambda: tenant.send(Kind.RELEASE, FULL_BATCH[:1]))
 
 
 async def other_priority(tenant: Tenant) -> None:
-    """sends the other priority operations in vain"""
+    """Send the other priority operations for grants that do not exist."""
     kinds = itertools.cycle([Kind.FINISH, Kind.SETTLE, Kind.CANCEL, Kind.END, Kind.KEEPALIVE, Kind.HOLDS, Kind.TICKETS])
     await tenant.repeat(lambda: tenant.send(next(kinds), FULL_BATCH[:100]))
 
 
 async def renew_over_http(tenant: Tenant) -> None:
-    """renews one lock in a loop, over HTTP"""
+    """Renew one lock in a loop over HTTP."""
     async with tenant.http() as http:
         grant = (await http.post("/v1/acquire", json={"name": "a", "ttl_ms": 600_000})).raise_for_status().json()
         await tenant.repeat(lambda: http.post("/v1/renew", json={"lock_id": grant["lock_id"]}), HTTP_CALLERS)
 
 
 async def kept_answers(tenant: Tenant) -> None:
-    """reads 200 holders with an Idempotency-Key"""
+    """Read a lock with 200 holders, using an Idempotency-Key."""
     metadata = "m" * FREE.metadata_bytes
     await asyncio.gather(
         *(tenant.client.lock("doc", shared=True, ttl=600, metadata=metadata).acquire() for _ in range(200))
@@ -137,7 +138,7 @@ async def kept_answers(tenant: Tenant) -> None:
 
 
 async def deep_offers(tenant: Tenant) -> None:
-    """offers and withdraws the longest and deepest names"""
+    """Offer and withdraw the longest and deepest names."""
     names = deep_names(FREE.held // 2)
 
     async def offer() -> None:
@@ -148,7 +149,7 @@ async def deep_offers(tenant: Tenant) -> None:
 
 
 async def tree_release(tenant: Tenant) -> None:
-    """releases a tree lock with 450 waiters at depth 31"""
+    """Release a tree lock that has 450 waiters at depth 31."""
     client = tenant.client
     root = await client.lock("{site}", tree=True, ttl=600).acquire()
     names = [f"{{site}}{'/dir' * (DEPTH_MAX - 2)}/{number}" for number in range(450)]
@@ -161,14 +162,14 @@ async def tree_release(tenant: Tenant) -> None:
 
 
 async def marks_expire(tenant: Tenant) -> None:
-    """lets 900 gates expire at once"""
+    """Let 900 gates expire at once."""
     end = time.monotonic() + 1 + tenant.seconds / 2
     await asyncio.gather(*(tenant.client.gate(name, 1, keep=end - time.monotonic()) for name in FULL_BATCH[:900]))
     await tenant.begin()
 
 
 async def deleted(tenant: Tenant) -> None:
-    """is deleted with 900 offers under one tag"""
+    """Delete the tenant while it has 900 offers under one tag."""
     await tenant.client.offer(*deep_names(900))
     await tenant.begin()
     async with holdfast.admin.connect(tenant.cluster.url, tenant.cluster.operator_key) as admin:

@@ -1,9 +1,9 @@
-"""Overload: three times what the groups can do, by clients that ignore Retry-After and by clients that obey it.
+"""Offer a cluster three times its peak load, from clients that ignore Retry-After and from clients that obey it.
 
-Run: ``python -m loadtests.tenants.overload [--seconds 60]``.
-Prints one JSON object. Goodput is cycles (several acquires and
-the releases of what they got) done within the callers' patience; CPU is the operating system's, of router and nodes.
-The peak is measured before and after each overload, which is compared with their mean; of several rounds the median.
+Run ``python -m loadtests.tenants.overload [--seconds 60]``. The command prints one JSON object with the medians of
+several rounds. Goodput counts the cycles that complete within the caller's timeout, where a cycle is a batch of
+acquires and their releases. CPU time covers the router and the nodes. Each overload is compared with the mean of the
+peaks measured before and after it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TIMEOUT_S = 1.0
 TICK_S = 0.005
 POLL_S = 0.5
 NORMAL_LOAD = 0.5
-"""Part of the peak, before and after an overload."""
+"""The load before and after an overload, as a fraction of the peak."""
 
 
 @dataclass
@@ -67,7 +67,7 @@ def quantile_ms(times_s: list[float], part: float) -> float | None:
 
 
 class Load:
-    """All lines; each phase has a tally of its own."""
+    """The load from all connections. Each phase of the test has its own tally."""
 
     def __init__(self, cluster: LocalCluster, lines: int, size: int) -> None:
         self._processes = {name: psutil.Process(pid) for name, pid in cluster.pids.items()}
@@ -84,7 +84,7 @@ class Load:
             line.begin(time.perf_counter())
 
     async def peak(self, seconds: float, at_once: int) -> Phase:
-        """As many cycles under way as are given to each line, one after the other."""
+        """Measure the peak throughput. Each connection keeps ``at_once`` cycles in flight."""
         self._closed_loop = True
         for line in self.lines:
             line.obeys, line.blocked_until = False, {}
@@ -97,7 +97,8 @@ class Load:
         return phase
 
     async def offered(self, seconds: float, rate: float, *, obeys: bool) -> Phase:
-        """So many cycles a second, whatever becomes of them; who obeys leaves out what it was told not to send."""
+        """Start ``rate`` cycles per second regardless of the responses. With ``obeys``, skip those within
+        Retry-After."""
         for line in self.lines:
             line.obeys, line.blocked_until = obeys, {}
         return await self._measure(seconds, self._pace(seconds, rate))
@@ -132,8 +133,11 @@ class Load:
 
 
 async def recovery_s(load: Load, rate: float, usual_s: float) -> float:
-    """Seconds after the end of an overload until, at a normal load and for half a second, nothing is refused and half
-    of the acquires take no longer than nearly all took before; infinite if that takes longer than 10 s."""
+    """Return the seconds that the cluster needs to recover from an overload, or infinity if it needs more than 10.
+
+    The cluster has recovered when, for half a second at normal load, it rejects nothing and the median latency is at
+    most ``usual_s``.
+    """
     began = time.perf_counter()
     good_since = None
     while (now := time.perf_counter()) < began + 10:
@@ -151,7 +155,7 @@ async def recovery_s(load: Load, rate: float, usual_s: float) -> float:
 async def overload(
     load: Load, peak: Phase, at_once: int, obeys: bool, options: argparse.Namespace
 ) -> dict[str, object]:
-    """One overload with what was before and after it."""
+    """Measure one overload, the normal load before it, the recovery, and the peak after it."""
     rate = peak.goodput
     normal = await load.offered(5, NORMAL_LOAD * rate, obeys=False)
     over = await load.offered(options.seconds, options.times * rate, obeys=obeys)
@@ -197,12 +201,12 @@ async def run(cluster: LocalCluster, options: argparse.Namespace) -> dict[str, o
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=60, help="of each overload")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--peak-seconds", type=float, default=10, help="before and after each")
-    parser.add_argument("--times", type=float, default=3, help="of the peak's goodput is offered")
-    parser.add_argument("--lines", type=int, default=64, help="connections")
-    parser.add_argument("--size", type=int, default=16, help="operations of a section")
+    parser.add_argument("--seconds", type=float, default=60, help="duration of each overload in seconds")
+    parser.add_argument("--rounds", type=int, default=3, help="number of overloads for each kind of client")
+    parser.add_argument("--peak-seconds", type=float, default=10, help="duration of each peak measurement in seconds")
+    parser.add_argument("--times", type=float, default=3, help="the offered load as a multiple of the peak goodput")
+    parser.add_argument("--lines", type=int, default=64, help="number of connections")
+    parser.add_argument("--size", type=int, default=16, help="number of operations in a batch")
     options = parser.parse_args()
     with LocalCluster() as cluster:
         print(json.dumps(uvloop.run(run(cluster, options)), indent=1))

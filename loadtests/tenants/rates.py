@@ -1,9 +1,8 @@
-"""One tenant's rate through three routers and one Redis, which is killed and comes back.
+"""Check that three routers enforce one tenant's rate limit while their shared Redis is killed and restarted.
 
-Run: ``python -m loadtests.tenants.rates [--window 30]``.
-Prints one JSON object: operations a second that callers got done, and
-that routers admitted, over windows of so many seconds: Redis there; killed in the middle; gone; started again (empty)
-in the middle; there again. Load, through the SDK, on all three routers, more than the quota in each window.
+Run ``python -m loadtests.tenants.rates [--window 30]``. SDK clients send more than the limit to all three routers. The
+command prints one JSON object with the rates of completed and admitted operations in five windows: Redis is running, is
+killed halfway through, is down, is restarted empty halfway through, and is running again.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ WORKERS_PER_CLIENT = 32
 
 
 class Processes:
-    """One node, three routers, one Redis."""
+    """The servers of the test: one node, three routers and one Redis."""
 
     def __init__(self, root: Path) -> None:
         self.redis_port, node_port = free_ports(2)
@@ -88,7 +87,7 @@ def _holdfast_shard(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def _limit(formation: Path) -> None:
-    """Give the default tenant the quota that is measured."""
+    """Set the default tenant's rate limit in a formation file."""
     content = json.loads(formation.read_text())
     for tenant in content["tenants"]:
         if tenant[0] == 1:
@@ -172,7 +171,7 @@ async def run(processes: Processes, window_s: float) -> dict[str, object]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--window", type=float, default=30.0, help="seconds")
+    parser.add_argument("--window", type=float, default=30.0, help="duration of each of the five windows in seconds")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as root:
         processes = Processes(Path(root))

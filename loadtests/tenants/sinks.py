@@ -1,4 +1,4 @@
-"""Servers that refuse whatever they are asked, in the words of the router: what a flood costs who sends it."""
+"""Servers that reject every request in the router's format. A flood sent to one shows the cost of sending it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ WHY = Throttled(MESSAGE, RETRY_AFTER_MS, "rate", 1)
 
 
 async def frames() -> None:
-    """Welcomes and registers everybody, and refuses the rest."""
+    """Serve the frame protocol. Accept every handshake and registration, and reject all other requests."""
     table = encode(SlotTable(1, (1).to_bytes(2, "little") * SLOTS))
     refusal = encode(Refusal(Code.THROTTLED, MESSAGE, RETRY_AFTER_MS, 0, "rate", 1))
     registered = encode(Answers(b"\x00", [1], [0], {}))
@@ -43,7 +43,7 @@ async def frames() -> None:
 
 
 class _HttpRefusal(asyncio.Protocol):
-    """Each request comes in one piece: its sender waits for the answer before it writes another."""
+    """An HTTP connection that rejects every request. It assumes that each request arrives in one piece."""
 
     def __init__(self) -> None:
         details = problem_details.details_of(WHY)
@@ -67,7 +67,7 @@ async def grpc_calls() -> None:
 
     async def refuse(message: bytes, context: Any) -> bytes:
         await context.abort(statuses.status_of(WHY), MESSAGE, details)
-        raise AssertionError("abort raises")
+        raise AssertionError("context.abort() must raise")
 
     class Refuses(grpc.GenericRpcHandler):
         def service(self, handler_call_details: object) -> grpc.RpcMethodHandler[Any, Any]:
@@ -87,4 +87,4 @@ async def _serve(protocol: Callable[[], asyncio.BaseProtocol]) -> None:
 
 
 SINKS: dict[str, Callable[[], Awaitable[None]]] = {"frames": frames, "http": http, "grpc": grpc_calls}
-"""Of what the flood comes by, as ``fairness.WAYS`` names it. Each prints its port first."""
+"""The sink for each interface that a flood can use. Each sink prints its port when it starts."""

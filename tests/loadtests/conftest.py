@@ -1,4 +1,4 @@
-"""Load tests run for a moment, many of them in the process of their test."""
+"""Fixtures for short runs of the load tests, many of which run inside the test process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture
 def cold(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """No figure is looked at: nothing needs to warm up. What a load test does at a signal ends with it."""
+    """Shorten the warm-ups, because no test checks speed. Restore the SIGTERM handler that a load test installs."""
     monkeypatch.setattr("holdfast.bench.harness.WARM_UP_S", 0.1)
     monkeypatch.setattr("loadtests.scale.expiring.WARM_UP_S", 0.3)
     monkeypatch.setattr("loadtests.compare.http_cost.WARM_UP_S", 0.05)

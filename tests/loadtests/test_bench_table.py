@@ -1,4 +1,4 @@
-"""``make bench``, for a moment: a cluster is loaded, every repetition kept, and one table printed."""
+"""A short run of ``make bench``, its option checks, and the counts that it reports per cycle."""
 
 from __future__ import annotations
 
@@ -21,19 +21,21 @@ OPTIONS = "--concurrency 1 8 --contended 2 --repetitions 2 --seconds 0.3"
 
 
 @pytest.mark.usefixtures("cold")
-@pytest.mark.skipif(sys.platform != "linux", reason="processes are measured by what Linux tells of them")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the CPU time of other processes")
 @pytest.mark.long
-def test_every_repetition_is_kept_and_their_medians_are_shown(
+def test_bench_saves_every_repetition_and_prints_medians(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bench, "FLAME_CONCURRENCY", 1)
     kept, flames = tmp_path / "kept" / "bench.json", tmp_path / "flames"
-    # Only root may look into processes that are not its own children.
+    # Only root may trace processes that are not its own children.
     bench.main([*OPTIONS.split(), "--json", str(kept), *(["--flame", str(flames)] if os.geteuid() == 0 else [])])
     shown = capsys.readouterr().out
     reports = msgspec.json.decode(kept.read_bytes(), type=list[Report])
     loads = [(report.spec.mode, report.spec.concurrency) for report in reports]
-    assert loads == 2 * [(Mode.CYCLE, 1), (Mode.CYCLE, 8), (Mode.CONTENDED, 2)], "round after round"
+    assert loads == 2 * [(Mode.CYCLE, 1), (Mode.CYCLE, 8), (Mode.CONTENDED, 2)], (
+        "each repetition runs all loads in turn"
+    )
     assert all(report.cycles and report.errors == {} and report.work is not None for report in reports)
     alone = [report.work for report in reports if report.spec == reports[0].spec]
     assert all(work is not None and 0.7 < (work.operations_per_entry or 0) < 1.3 for work in alone)
@@ -48,13 +50,13 @@ def test_every_repetition_is_kept_and_their_medians_are_shown(
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["--repetitions", "0"], "--repetitions and --processes are 1 or more"),
-        (["--processes", "-1"], "--repetitions and --processes are 1 or more"),
+        (["--repetitions", "0"], "--repetitions and --processes must be at least 1"),
+        (["--processes", "-1"], "--repetitions and --processes must be at least 1"),
         (["--concurrency", "0"], "concurrency must be between 1 and 100000, got 0"),
         (["--seconds", "0"], "seconds must be between 0.1 and 3600, got 0"),
     ],
 )
-def test_what_cannot_be_measured_is_told_before_anything_starts(
+def test_invalid_bench_option_is_rejected_before_the_cluster_starts(
     words: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
@@ -62,7 +64,7 @@ def test_what_cannot_be_measured_is_told_before_anything_starts(
     assert said in capsys.readouterr().err
 
 
-def test_a_flame_graph_needs_py_spy_and_says_so(
+def test_flame_option_without_py_spy_explains_how_to_install_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(flames, "PY_SPY", tmp_path / "py-spy")
@@ -80,22 +82,22 @@ def counts(at: float, *, pid: int = 7, up: bool = True, commit: int = 0, message
     return None if counted is None else msgspec.structs.replace(counted, at=at, moved=Moved(4 * commit, 100 * commit))
 
 
-def test_what_was_done_is_divided_by_the_cycles_of_the_time_between() -> None:
+def test_server_counters_are_divided_by_the_cycles_in_the_window() -> None:
     before, after = counts(10.0, commit=50, messages=1000), counts(12.0, commit=150, messages=1300)
     assert before is not None
     assert after is not None
     work = before.until(after, 1000.0)
-    # 2,000 cycles, 100 entries of the one group that holds locks, on two nodes.
+    # The window has 2,000 cycles, and 100 entries in the only shard group on each of two nodes.
     assert work is not None
     assert (work.operations_per_entry, work.syncs, work.messages) == (40.0, 0.1, 0.45)
     assert (work.calls, work.written_bytes) == (0.2, 5.0)
     assert before.until(after, 0.0) is None
 
 
-def test_what_was_not_counted_as_a_whole_is_not_told() -> None:
+def test_server_counters_are_omitted_if_a_node_was_down_or_restarted() -> None:
     before = counts(10.0, commit=50, messages=1000)
     assert before is not None
-    assert counts(12.0, up=False) is None, "a node did not answer"
+    assert counts(12.0, up=False) is None, "a node did not respond"
     restarted, reconnected = counts(12.0, pid=8, commit=150, messages=1300), counts(12.0, commit=150, messages=900)
     assert restarted is not None
     assert reconnected is not None

@@ -1,4 +1,4 @@
-"""The arithmetic of docs/operations/capacity.md, and that the page says what it gives."""
+"""The capacity model, and the tables that it generates in docs/operations/capacity.md."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COSTS = Costs(Cost(7, 70), Cost(0.6, 140), Cost(6, 750))
 
 
 def point(at_once: int) -> Point:
-    """Of a cycle, which is two operations."""
+    """Return a measurement that matches ``COSTS`` exactly. Its costs are per cycle, which is two operations."""
     together = at_once / 4
     client, router, nodes = (2 * cost.of(together) for cost in (COSTS.client, COSTS.router, COSTS.nodes))
     return Point(at_once, together, client, router, nodes, 1, 500)
@@ -29,7 +29,7 @@ def point(at_once: int) -> Point:
 MEASURED = Measured("made up", [point(at_once) for at_once in (4, 64, 1024)])
 
 
-def test_what_an_operation_costs_is_told_from_what_an_entry_costs() -> None:
+def test_fit_separates_cost_per_operation_from_cost_per_entry() -> None:
     found = capacity.costs_of(MEASURED)
     for tier, made in ((found.client, COSTS.client), (found.router, COSTS.router), (found.nodes, COSTS.nodes)):
         assert tier.each == pytest.approx(made.each)
@@ -37,7 +37,7 @@ def test_what_an_operation_costs_is_told_from_what_an_entry_costs() -> None:
         assert tier.of(10) == pytest.approx(made.each + made.batch / 10)
 
 
-def test_a_fleet_has_the_cores_that_its_operations_take() -> None:
+def test_fleet_has_enough_cores_for_its_operations() -> None:
     plan = Plan(per_section=10, per_frame=70, per_entry=75, busy=0.5, cores=8, gather_ms=100, bytes_each=100)
     fleet = capacity.fleet(COSTS, plan, 1e6)
     assert fleet.nodes == 32, "16 us each, of cores that are half busy"
@@ -49,7 +49,7 @@ def test_a_fleet_has_the_cores_that_its_operations_take() -> None:
     assert fleet.disk_mb_per_node_s == pytest.approx(1e6 * 100 * 3 / 32 / 1e6, abs=0.1)
 
 
-def test_a_cluster_ends_where_frames_would_gather_for_too_long() -> None:
+def test_cluster_size_is_limited_by_the_time_to_fill_a_group_request() -> None:
     plan = Plan()
     most = capacity.largest_cluster(COSTS, plan)
     assert capacity.fleet(COSTS, plan, 0.95 * most).clusters == 1
@@ -58,7 +58,7 @@ def test_a_cluster_ends_where_frames_would_gather_for_too_long() -> None:
     assert slower == pytest.approx(2 * most)
 
 
-def test_little_still_takes_three_nodes_and_two_routers() -> None:
+def test_smallest_fleet_has_three_nodes_and_two_routers() -> None:
     fleet = capacity.fleet(COSTS, Plan(), 10.0)
     assert (fleet.nodes, fleet.routers, fleet.machines) == (3, 2, 3)
 
@@ -72,7 +72,7 @@ def report(at_once: int, total_us: float, processes: int = 1) -> Report:
     )  # fmt: skip
 
 
-def test_figures_of_make_bench_flow_into_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keep_option_writes_bench_results_into_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bench, page, kept = (tmp_path / name for name in ("bench.json", "page.md", "kept.json"))
     reports = [report(4, 100.0), report(4, 300.0), report(4, 110.0), report(64, 50.0), report(64, 1.0, processes=2)]
     bench.write_bytes(msgspec.json.encode(reports))
@@ -88,25 +88,25 @@ def test_figures_of_make_bench_flow_into_the_page(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.parametrize("words", ["--operations-per-s 0", "--busy 2", "--bench /nowhere"])
-def test_what_cannot_be_planned_is_told(words: str) -> None:
+def test_invalid_capacity_option_exits_with_an_error(words: str) -> None:
     with pytest.raises(SystemExit) as ended:
         capacity.main(words.split())
     assert ended.value.code not in (0, None)
 
 
-def test_one_load_says_nothing_of_growth(tmp_path: Path) -> None:
+def test_bench_results_with_one_concurrency_level_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "bench.json"
     path.write_bytes(msgspec.json.encode([report(4, 100.0)]))
-    with pytest.raises(SystemExit, match="what grows shows from two on"):
+    with pytest.raises(SystemExit, match="at least 2 concurrency levels"):
         capacity.main(["--bench", str(path)])
 
 
-def test_the_page_has_the_tables_that_follow_from_the_figures_kept() -> None:
+def test_capacity_page_matches_the_saved_measurements() -> None:
     page = capacity.PAGE.read_text()
     assert page == capacity.page_with(page, capacity.kept()), "python -m loadtests.capacity --keep"
 
 
-def test_the_first_command_of_the_page_runs() -> None:
+def test_first_command_on_the_capacity_page_runs() -> None:
     line = next(line for line in capacity.PAGE.read_text().splitlines() if line.startswith(".venv/bin/python -m"))
     command = [sys.executable, *shlex.split(line)[1:]]
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""The comparison itself, for a moment: real servers, real clients, and nothing left of them."""
+"""Short runs of the comparison with real servers and clients, and its check for mutual exclusion."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ LIMIT_S = 100.0
 
 
 @needs_redis
-@pytest.mark.skipif(sys.platform != "linux", reason="processes are measured by what Linux tells of them")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the CPU time of other processes")
 @pytest.mark.long
-def test_holdfast_and_redis_are_compared_and_nothing_is_left(tmp_path: Path) -> None:
+def test_comparison_with_redis_completes_and_leaves_no_files_or_processes(tmp_path: Path) -> None:
     temporary, kept = tmp_path / "tmp", tmp_path / "kept.json"
     temporary.mkdir()
     done = subprocess.run(
@@ -66,7 +66,7 @@ def test_holdfast_and_redis_are_compared_and_nothing_is_left(tmp_path: Path) -> 
 
 
 @needs(module("matplotlib"))
-def test_saved_results_are_shown_and_drawn_again(tmp_path: Path) -> None:
+def test_again_option_prints_and_charts_saved_results(tmp_path: Path) -> None:
     chart = tmp_path / "chart.svg"
     command = [*COMPARE, "--again", "loadtests/compare/results.json", "--chart", str(chart)]
     done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, timeout=LIMIT_S, check=True)
@@ -79,15 +79,15 @@ def processes_that_name(path: str) -> list[list[str]]:
     return [line for line in lines if any(path in word for word in line)]
 
 
-def test_what_is_missing_is_said_in_a_line_that_names_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependency_message_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RedisInMemory, "needs", {"no-such-server": "some-package", "/no/such.jar": "another"})
     assert RedisInMemory.missing() == "servers missing: apt install another some-package"
     lacking = Kind("any", "any", needs=("no_such_library",))
     assert lacking.missing() == "no_such_library missing: pip install -c constraints.txt -e '.[load]'"
 
 
-class Book:
-    """A lock service of one process that may be wrong: ``doubles`` grants what is held, ``keeps`` never lets go."""
+class FakeService:
+    """A fake lock service. With ``doubles`` it grants held locks again, and with ``keeps`` it ignores releases."""
 
     ERRORS: tuple[type[Exception], ...] = ()
 
@@ -96,7 +96,7 @@ class Book:
         self._doubles = doubles
         self._keeps = keeps
 
-    async def connect(self, target: Mapping[str, Any], workers: int) -> Book:
+    async def connect(self, target: Mapping[str, Any], workers: int) -> FakeService:
         return self
 
     async def acquire(self, name: str) -> str:
@@ -113,15 +113,15 @@ class Book:
 PROOF = Part(Mode.PROOF, "any", threads=False, target={}, run="r")
 
 
-async def test_a_service_that_grants_once_and_lets_go_is_measured() -> None:
-    assert (await prove(Book(), PROOF)).errors == {}
+async def test_correct_service_passes_the_exclusion_check() -> None:
+    assert (await prove(FakeService(), PROOF)).errors == {}
 
 
-async def test_a_service_that_grants_twice_is_not_measured() -> None:
+async def test_service_that_grants_twice_fails_the_exclusion_check() -> None:
     with pytest.raises(NotExclusive):
-        await prove(Book(doubles=True), PROOF)
+        await prove(FakeService(doubles=True), PROOF)
 
 
-async def test_a_service_that_does_not_let_go_is_not_measured() -> None:
+async def test_service_that_ignores_releases_fails_the_exclusion_check() -> None:
     with pytest.raises(Refused):
-        await prove(Book(keeps=True), PROOF)
+        await prove(FakeService(keeps=True), PROOF)

@@ -1,4 +1,4 @@
-"""Figures, tables and charts of a comparison, from samples that are made up."""
+"""The ratios, tables and chart of a comparison, calculated from synthetic samples."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ def found() -> Comparison:
     return made
 
 
-def test_a_ratio_is_taken_within_a_repetition_and_its_median_shown(found: Comparison) -> None:
+def test_ratios_are_taken_within_each_repetition(found: Comparison) -> None:
     (ratio,) = ratios(found)
-    # Best of each: 10,000 by 1,000; 12,000 by 100, for its better cell failed; 30,000 by 1,500.
+    # The best results give 10,000 / 1,000, then 12,000 / 100 (etcd's better cell failed), then 30,000 / 1,500.
     assert ratio.throughput_best == Spread(20.0, 10.0, 120.0)
     assert ratio.throughput[1] == Spread(4.5, 4.0, 5.0)
     assert ratio.throughput[64] == Spread(15.0, 10.0, 20.0)
@@ -55,18 +55,18 @@ def test_a_ratio_is_taken_within_a_repetition_and_its_median_shown(found: Compar
     assert ratio.throughput_apart == {}
 
 
-def test_a_ratio_of_processor_time_compares_the_least_of_each(found: Comparison) -> None:
+def test_cpu_ratio_compares_the_lowest_cost_of_each_service(found: Comparison) -> None:
     (ratio,) = ratios(found)
     assert ratio.cpu[64] == Spread.of([150 / 1050, 150 / 600])
 
 
-def test_a_peer_is_also_measured_by_what_its_servers_would_do_with_clients_that_cost_nothing(found: Comparison) -> None:
+def test_server_only_ratio_ignores_the_cpu_time_of_the_peers_clients(found: Comparison) -> None:
     (ratio,) = ratios(found)
-    # Two cores at 100 µs, its cheapest cell, serve 20,000 a second.
+    # In its cheapest cell, etcd takes 100 µs per cycle, so two cores could serve 20,000 cycles per second.
     assert ratio.throughput_servers == Spread(0.6, 0.5, 1.5)
 
 
-def test_a_hand_off_is_compared_at_the_shortest_hold_that_both_have(found: Comparison) -> None:
+def test_hand_off_ratio_uses_the_shortest_common_hold_time(found: Comparison) -> None:
     found.hand_offs += [
         HandOffs("holdfast", "SDK", 0.02, [[0.001, 0.002, 0.003]]),
         HandOffs("holdfast", "SDK", 0.15, [[0.008]]),
@@ -78,7 +78,7 @@ def test_a_hand_off_is_compared_at_the_shortest_hold_that_both_have(found: Compa
     assert ratio.hand_off_p50.median == pytest.approx(0.025)
 
 
-def test_a_fail_over_is_compared_by_the_longest_that_one_client_waited(found: Comparison) -> None:
+def test_failover_ratio_uses_the_longest_gap_of_a_single_client(found: Comparison) -> None:
     found.fail_overs += [
         FailOvers("holdfast", "SDK", Fault.KILL, [Gap(0.01, 0.2)]),
         FailOvers("holdfast", "SDK", Fault.STOP, [Gap(0.5, 0.9)]),
@@ -88,18 +88,18 @@ def test_a_fail_over_is_compared_by_the_longest_that_one_client_waited(found: Co
     assert ratio.gaps == {Fault.KILL: pytest.approx(0.2)}
 
 
-def test_without_holdfast_there_are_no_ratios(found: Comparison) -> None:
+def test_comparison_without_holdfast_has_no_ratios(found: Comparison) -> None:
     found.cycles = [cycles for cycles in found.cycles if cycles.peer != "holdfast"]
     assert ratios(found) == []
 
 
-def test_a_gap_is_between_grants_and_ends_after_the_kill() -> None:
-    # The first worker has its longest before the kill; the second waits over it while the first goes on.
+def test_failover_gap_counts_only_intervals_that_end_after_the_fault() -> None:
+    # The first worker's longest interval is before the kill. The second worker's interval spans the kill.
     gap = gap_of([[0.0, 3.0, 3.5, 4.25, 5.0], [2.5, 5.5]], fault_at=4.0)
     assert gap == Gap(0.75, 3.0)
 
 
-def test_no_grant_after_the_kill_is_a_failure_and_no_short_gap() -> None:
+def test_failover_without_a_later_grant_is_an_error() -> None:
     with pytest.raises(LoadFailed):
         gap_of([[0.0, 1.0], [0.5, 1.5]], fault_at=2.0)
 
@@ -114,7 +114,7 @@ def test_workers_are_spread_over_processes_and_clients(clients_max: int, apart: 
     assert [part.clients for part in parts] == clients
 
 
-def test_a_kind_is_loaded_as_far_as_it_bears_and_a_second_process_needs_work() -> None:
+def test_loads_respect_the_worker_limit_and_the_minimum_per_process() -> None:
     options = Options(concurrency=(1, 64, 256, 1024), processes=(1, 2))
     cells = list(cells_of(Kind("any", "any", workers_max=256), options))
     assert cells == [
@@ -130,7 +130,7 @@ def test_a_kind_is_loaded_as_far_as_it_bears_and_a_second_process_needs_work() -
     assert list(cells_of(program, options)) == [Cell(1), Cell(64), Cell(256), Cell(1024)]
 
 
-def test_processes_with_one_caller_each_are_compared_among_themselves(found: Comparison) -> None:
+def test_single_caller_processes_are_compared_only_with_each_other(found: Comparison) -> None:
     alone = Kind("blocking", "any", alone=True)
     cells = list(cells_of(alone, Options(alone=(1, 8))))
     assert set(cells) == {
@@ -164,7 +164,7 @@ def test_tables_name_the_services_and_show_medians(found: Comparison) -> None:
 
 
 @needs(module("matplotlib"))
-def test_the_chart_is_well_formed_and_the_longest_bar_is_first(found: Comparison) -> None:
+def test_chart_is_valid_svg_with_the_longest_bar_first(found: Comparison) -> None:
     assert [bar[0] for bar in bars(found, TITLES)] == ["holdfast", "etcd"]
     drawn = ElementTree.fromstring(svg(found, TITLES))
     words = [element.text or "" for element in drawn.iter("{http://www.w3.org/2000/svg}text")]
@@ -172,6 +172,6 @@ def test_the_chart_is_well_formed_and_the_longest_bar_is_first(found: Comparison
     assert "12,000" in words
 
 
-def test_what_was_found_can_be_kept_and_shown_again(found: Comparison) -> None:
+def test_comparison_survives_a_json_round_trip(found: Comparison) -> None:
     again = msgspec.json.decode(msgspec.json.encode(found), type=Comparison)
     assert again == found

@@ -1,4 +1,4 @@
-"""What is counted as a failure and what is not: users of HTTP, and a service that refuses and breaks its promises."""
+"""How Locust's HTTP users count the responses of a fake service that rejects requests and violates guarantees."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TOKEN = 7
 
 
 class Service(BaseHTTPRequestHandler):
-    """Refuses one acquire in three, grants one with the same token as ever, and answers one with what is no grant."""
+    """A fake service whose acquires rotate between a 429, a grant with a constant token, and a malformed response."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -51,7 +51,7 @@ class Service(BaseHTTPRequestHandler):
         self.wfile.write(encoded)
 
     def log_request(self, code: object = "", size: object = "") -> None:
-        """Not written to standard error."""
+        """Suppress the access log."""
 
 
 @contextmanager
@@ -65,7 +65,7 @@ def serving() -> Iterator[str]:
 
 
 @pytest.mark.long
-def test_refusals_are_no_failures_but_broken_promises_and_answers_that_are_none_are(tmp_path: Path) -> None:
+def test_violations_and_malformed_responses_count_as_failures_but_rejections_do_not(tmp_path: Path) -> None:
     out = tmp_path / "figures.json"
     words = ["-f", str(LOCUSTFILE), "--headless", "-u", "1", "-t", "4s", "--rate", "100", "--figures", str(out)]
     with serving() as host:
@@ -85,11 +85,11 @@ def test_refusals_are_no_failures_but_broken_promises_and_answers_that_are_none_
     assert acquires.done
     assert not acquires.of(Outcome.FAILED)
     assert promises.of(Outcome.FAILED) == promises.asked
-    assert verbs["scenario"].of(Outcome.FAILED), "nobody counted a user that ended with an exception"
-    # The second if the release before was refused.
+    assert verbs["scenario"].of(Outcome.FAILED), "a user's exception must count as a failure"
+    # The second message appears if the preceding release was rejected.
     broken = (
-        f"the token fell: 'load/hot/0' has {TOKEN} after {TOKEN}",
-        f"granted twice: 'load/hot/0' under token {TOKEN}",
+        f"the token did not increase: 'load/hot/0' has {TOKEN} after {TOKEN}",
+        f"granted twice: 'load/hot/0' with token {TOKEN}",
     )
     assert any(fault in ran.stdout + ran.stderr for fault in broken)
     assert "acquire (refused 429)" in ran.stdout + ran.stderr

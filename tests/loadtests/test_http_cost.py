@@ -1,4 +1,4 @@
-"""``loadtests.compare.http_cost``, for a moment: the router's HTTP, a bare endpoint and the SDK are asked in turn."""
+"""A short run of ``loadtests.compare.http_cost``, and the ratios in its tables."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ OPTIONS = "--connections 2 --batches 1 --repetitions 2 --seconds 0.2"
 
 
 @pytest.mark.usefixtures("cold")
-@pytest.mark.skipif(sys.platform != "linux", reason="processes are measured by what Linux tells of them")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the CPU time of other processes")
 @pytest.mark.long
-def test_everything_is_asked_in_each_round_and_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_round_measures_bare_endpoint_http_batches_and_sdk(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     kept = tmp_path / "kept" / "http-cost.json"
     http_cost.main([*OPTIONS.split(), "--json", str(kept)])
     shown = capsys.readouterr().out
@@ -30,12 +32,12 @@ def test_everything_is_asked_in_each_round_and_shown(tmp_path: Path, capsys: pyt
     assert "/v1/batch of 100" in shown
 
 
-def test_ratios_are_those_of_a_round() -> None:
-    """And not of medians, which may be of different rounds: 50 of 500 requests a second would be 10 %."""
+def test_http_ratios_are_taken_within_each_round() -> None:
+    """The ratio of the medians would be 50 / 500 = 10 %, but those medians come from different rounds."""
     rounds = [
         [Measured(BARE, 1, bare, 10, 0, 5), Measured(HTTP, 1, http, 20, 0, 5), Measured(SDK, 1, 1, 1, 1, 1)]
         for bare, http in ((1000, 10), (500, 100), (200, 50))
     ]
     cells = [list(column.cells) for column in http_cost.one_by_one_table(rounds, [1]).columns]
     assert cells[:4] == [["1"], ["500"], ["50"], ["20 %"]]
-    assert cells[6] == ["50 %"], "of processor time: the bare server's by the router's"
+    assert cells[6] == ["50 %"], "the bare server's CPU time divided by the router's"

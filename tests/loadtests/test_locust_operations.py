@@ -1,4 +1,4 @@
-"""What counts as refused, as busy and as failed; and releases that are asked for again."""
+"""How errors are classified as rejected, busy or failed, and when a release is retried."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GRANT = Grant("a", 7, "hf1_x", 130.0)
 
 
 class Scripted(Operations):
-    """Answers as it was told to."""
+    """A user whose requests return or raise the given responses in order."""
 
     def __init__(self, *answers: object) -> None:
         self.checker = GrantChecker()
@@ -51,7 +51,7 @@ class Scripted(Operations):
         (OutcomeUnknown("late"), "outcome-unknown", Outcome.FAILED),
     ],
 )
-def test_errors_of_the_sdk_have_the_codes_of_the_fronts(error: Any, code: str, outcome: Outcome) -> None:
+def test_sdk_errors_map_to_the_service_error_codes(error: Any, code: str, outcome: Outcome) -> None:
     why = sdk_client.failure_of(error)
     assert (why.code, why.outcome) == (code, outcome)
     assert why.retry_after_ms == getattr(error, "retry_after_ms", 0)
@@ -67,7 +67,7 @@ def call_error(code: grpc.StatusCode, *details: Any) -> grpc.aio.AioRpcError:
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, "why")
 
 
-def test_errors_of_grpc_have_them_too() -> None:
+def test_grpc_errors_map_to_the_service_error_codes() -> None:
     retry = error_details_pb2.RetryInfo()
     retry.retry_delay.FromMilliseconds(70)
     error = call_error(grpc.StatusCode.RESOURCE_EXHAUSTED, error_details_pb2.ErrorInfo(reason="QUOTA_EXCEEDED"), retry)
@@ -77,13 +77,13 @@ def test_errors_of_grpc_have_them_too() -> None:
     assert grpc_client.failure_of(call_error(grpc.StatusCode.DEADLINE_EXCEEDED)).outcome is Outcome.FAILED
 
 
-def test_a_release_that_is_refused_is_asked_for_again() -> None:
+def test_rejected_release_is_retried() -> None:
     user = Scripted(GRANT, RequestFailed("overloaded"), RequestFailed("unavailable"), None)
     user.release(user.acquire("a"))
     assert user.asked == ["acquire", "release", "pause", "release", "pause", "release"]
 
 
-def test_a_release_that_fails_is_not() -> None:
+def test_failed_release_is_not_retried() -> None:
     user = Scripted(GRANT, RequestFailed("lock-lost"))
     grant = user.acquire("a")
     with pytest.raises(RequestFailed, match="lock-lost"):
@@ -91,7 +91,7 @@ def test_a_release_that_fails_is_not() -> None:
     assert user.asked == ["acquire", "release"]
 
 
-def test_what_cannot_be_granted_is_a_failure() -> None:
+def test_duplicate_grant_is_reported_as_a_violation() -> None:
     user = Scripted(GRANT, GRANT)
     user.acquire("a")
     user.acquire("a")

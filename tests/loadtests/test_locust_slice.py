@@ -1,7 +1,8 @@
-"""Locust itself, headless, for some seconds against a real cluster; it is in the extra ``dev`` for this."""
+"""A short headless Locust run against a real cluster, and the option checks of its runner."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import msgspec
@@ -15,7 +16,7 @@ SECONDS = 2
 
 
 @pytest.mark.long
-def test_two_scenarios_by_two_ways_leave_a_report_without_failures(tmp_path: Path) -> None:
+def test_two_scenarios_on_two_interfaces_produce_a_report_without_failures(tmp_path: Path) -> None:
     words = ["--scenario", "hot,sessions", "--through", "sdk,http", "--users", "8", "--seconds", str(SECONDS)]
     made = run.run(run.parse_options([*words, "--shape", "soak"]), tmp_path)
     figures = msgspec.json.decode((tmp_path / "figures.json").read_bytes(), type=Figures)
@@ -23,19 +24,19 @@ def test_two_scenarios_by_two_ways_leave_a_report_without_failures(tmp_path: Pat
     assert (figures.scenario, figures.through, figures.shape) == ("hot, sessions", "sdk, http", "soak")
     verbs = verbs_of(figures.rows)
     for verb in ("acquire", "release", "open session", "end session"):
-        assert verbs[verb].done, f"nobody did: {verb}"
+        assert verbs[verb].done, f"no user completed {verb}"
     seen = {each.process for each in figures.used}
     assert seen == {"router", "node 1", "node 2", "node 3", "locust 1", "clients 1", "others"}
     assert "<html" in (tmp_path / "locust.html").read_text()
 
 
-def test_the_noisy_scenario_needs_two_tenants(capsys: pytest.CaptureFixture[str]) -> None:
+def test_noisy_scenario_requires_two_tenants(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         run.parse_options(["--scenario", "noisy", "--tenants", "1"])
     assert "needs --tenants 2" in capsys.readouterr().err
 
 
-def test_a_scenario_that_there_is_not_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_scenario_is_named_in_the_error(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         run.parse_options(["--scenario", "hot,warm"])
-    assert "'warm' is none of uncontended, hot" in capsys.readouterr().err
+    assert re.search(r"list of uncontended, hot, .*, got 'warm'", capsys.readouterr().err)

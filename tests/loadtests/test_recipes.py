@@ -1,4 +1,4 @@
-"""``make recipes``, for a moment: the measurements run, and they notice a broken promise."""
+"""Short runs of ``make recipes``, and its checks for violated guarantees."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @needs_postgresql
 @pytest.mark.long
-def test_only_the_method_that_leaves_its_offers_is_blamed(
+def test_leftover_offers_are_reported_only_for_the_faulty_method(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done = Claim.done
@@ -37,7 +37,9 @@ def test_only_the_method_that_leaves_its_offers_is_blamed(
 
 
 @pytest.mark.long
-def test_sets_trees_and_leaders_are_measured(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lock_set_tree_and_leader_measurements_find_no_violations(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert show(lock_sets.measure(cluster, clients=3, processes=2, pools=[5], seconds=0.05)) == 0
     assert show(tree.measure(cluster, depth=1, turns=1)) == 0
     assert show(leader.measure(cluster, terminations=2, kills=0, ttl=60)) == 0
@@ -45,7 +47,7 @@ def test_sets_trees_and_leaders_are_measured(cluster: LocalCluster, capsys: pyte
     assert {"lock_all", "sorted by hand", "tree=True", "SIGTERM"} <= cells
 
 
-def test_a_window_needs_exactly_one_completed_run() -> None:
+def test_window_without_exactly_one_completed_run_is_reported() -> None:
     runs = [Run(job, host, 1, False) for job in (ONCE, TRY_LOCK) for host in (0, 1)]
     runs += [Run(ONCE, 0, 2, False), Run(RETRY, 0, 1, True), Run(RETRY, 1, 1, False), Run(RETRY, 0, 2, True)]
     report = once.violations(runs, range(1, 3), "")
@@ -53,11 +55,11 @@ def test_a_window_needs_exactly_one_completed_run() -> None:
     assert show(report) == 1
 
 
-def test_repeated_and_forgotten_orders_are_found() -> None:
+def test_repeated_and_missed_orders_are_reported() -> None:
     assert claims.violations([0, 2, 2], 3) == ["order 1 was handled 0 times", "order 2 was handled 2 times"]
 
 
-def test_overlaps_old_tokens_and_starvation_are_found() -> None:
+def test_overlapping_holds_stale_tokens_and_starvation_are_reported() -> None:
     greedy = [Grant(at, at, at + 0.5, {"a": at}) for at in range(99)]
     assert lock_sets.violations([greedy, [Grant(0, 3.1, 3.2, {"a": 3, "b": 1})]]) == [
         "a had two holders",
@@ -66,12 +68,12 @@ def test_overlaps_old_tokens_and_starvation_are_found() -> None:
     ]
 
 
-def test_early_and_late_leaders_are_found() -> None:
+def test_overlapping_and_late_leaders_are_reported() -> None:
     assert leader.violations(Term(0, 7), 2, Term(1, 6), 5) == ["there were two leaders", "token 6 came after 7"]
     assert leader.violations(Term(0, 7), 2, Term(8, 8), 5) == ["there was no leader for 6.0 s"]
 
 
-def test_a_run_without_windows_cannot_pass(capsys: pytest.CaptureFixture[str]) -> None:
+def test_once_measurement_rejects_zero_windows(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["once", "--windows", "0"])
     assert "above 0" in capsys.readouterr().err

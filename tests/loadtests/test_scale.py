@@ -1,4 +1,4 @@
-"""``make extent``, for a moment and with little: everything that it measures is measured, and adds up."""
+"""Short, small runs of every measurement of ``make extent``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def comes_to_hold(cluster: LocalCluster, most: int) -> bool:
-    """A follower hears with the next heartbeat what its leader has done."""
+    """Wait until at most ``most`` locks are held. A follower learns of a release only with the next heartbeat."""
     deadline = time.monotonic() + 5.0
     while sum(group.held for group in cluster.status().nodes[0].groups) > most:
         if time.monotonic() > deadline:
@@ -41,53 +41,53 @@ def comes_to_hold(cluster: LocalCluster, most: int) -> bool:
     return True
 
 
-async def test_nothing_of_many_names_is_held_afterwards(cluster: LocalCluster) -> None:
+async def test_names_measurement_leaves_no_lock_held(cluster: LocalCluster) -> None:
     seen = await names(cluster, 500)
     assert seen.held_afterwards == 0
     assert [*seen.memory_mib] == ["start", "first", "second"]
     assert "0 held afterwards" in seen.line
 
 
-async def test_all_waiters_have_as_many_turns(cluster: LocalCluster) -> None:
+async def test_all_waiters_get_the_same_number_of_turns(cluster: LocalCluster) -> None:
     seen = await waiters(cluster, few=2, many=20, repetitions=2, seconds=0.3, long=5, long_s=1.0)
     assert [turns.waiters for turns in (*seen.few, *seen.many)] == [2, 2, 20, 20]
     assert all(turns.cpu_us > 0 and turns.hand_off_ms for turns in (*seen.few, *seen.many))
     assert seen.long.grants_max - seen.long.grants_min <= 1, "first come, first served"
-    assert "5 clients came back" in seen.line
+    assert "5 clients got" in seen.line
 
 
 def test_sessions_are_kept_alive(cluster: LocalCluster) -> None:
     seen = sessions(cluster, 20, processes=2, ttl_s=3.0, seconds=3.5)
-    assert seen.still_held == 20, "which none is after three seconds without a keepalive"
+    assert seen.still_held == 20, "without keepalives, the sessions would expire after 3 s"
     assert seen.cores.total > 0
     assert comes_to_hold(cluster, 0)
     assert "20 still held after 3.5 s" in seen.line
 
 
-def test_an_agent_keeps_the_locks_of_idle_processes_and_passes_on_those_of_killed_ones() -> None:
+def test_agent_keeps_locks_of_idle_processes_and_releases_those_of_killed_ones() -> None:
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
         seen = behind_agent(cluster, processes=3, locks=2, ttl_s=2.0, seconds=0.7, kills=2)
     assert seen.still_held == 6
-    assert all(seen.holding[part] > 0 for part in ("router", "nodes", "agent")), "though it is less than a tick"
+    assert all(seen.holding[part] > 0 for part in ("router", "nodes", "agent")), "even below a clock tick"
     assert len(seen.next_ms) == 2
-    assert all(0 < took_ms < 1300 for took_ms in seen.next_ms), "sooner than a lease can run out"
+    assert all(0 < took_ms < 1300 for took_ms in seen.next_ms), "sooner than a lease can expire"
     assert "6 still held; from kill -9" in seen.line
 
 
-def test_all_leases_of_who_is_killed_run_out_within_the_second_that_is_looked_at(
+def test_leases_of_a_killed_holder_expire_within_the_observed_second(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("loadtests.scale.expiring.TTL_S", 1.0)
     monkeypatch.setattr("loadtests.scale.expiring.WITHIN_S", 0.5)
     seen = expiring(cluster, 50, rounds=1)
-    assert seen.left_held <= 64, "but for what others hold for the moment"
+    assert seen.left_held <= 64, "only the probe's 64 callers may hold locks"
     assert seen.rounds[0].before.cycles > 0
     assert seen.rounds[0].during.cycles > 0
     assert seen.p99_ratio is not None
-    assert "50 leases run out" in seen.line
+    assert "50 leases expire" in seen.line
 
 
-def test_a_cycle_is_measured_beside_what_is_held(cluster: LocalCluster) -> None:
+def test_cycle_cost_is_measured_at_each_number_of_held_locks(cluster: LocalCluster) -> None:
     seen = by_locks(cluster, [10, 30], repetitions=1, seconds=0.3)
     assert [level.of for level in seen.levels] == [10, 30]
     assert all(level.cpu_us and set(level.leaders) == {1, 2} for level in seen.levels)
@@ -96,7 +96,7 @@ def test_a_cycle_is_measured_beside_what_is_held(cluster: LocalCluster) -> None:
     assert "10 again at the end" in seen.line
 
 
-def test_costs_under_other_leaders_are_called_doubtful() -> None:
+def test_summary_warns_if_leaders_moved_between_levels() -> None:
     def level(of: int, leader: int) -> Level:
         return Level(of, Spread(50.0, 49.0, 51.0), None, None, {1: leader}, {})
 
@@ -106,13 +106,13 @@ def test_costs_under_other_leaders_are_called_doubtful() -> None:
     assert "LEADERS MOVED" in CostByLevel("locks held", [level(10, 1), level(20, 2)], level(10, 2)).line
 
 
-def test_pauses_are_seen_and_snapshots_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_million_measurement_reports_pauses_and_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(million, "QUIET_S", 0.3)
     monkeypatch.setattr(million, "SNAPSHOT_S_MAX", 0.5)
     with LocalCluster() as cluster:
         seen = million.million(cluster, 200)
     assert seen.still_held == 200
-    assert seen.snapshots == 0, "so little is not due within half a second"
+    assert seen.snapshots == 0, "no snapshot is due within half a second"
     for observation in (seen.empty, seen.pressed_empty, seen.held, seen.pressed):
         assert observation.cycles > 0
         assert observation.cycle_ms is not None
@@ -120,23 +120,23 @@ def test_pauses_are_seen_and_snapshots_counted(monkeypatch: pytest.MonkeyPatch) 
     assert "200 locks held" in seen.line
 
 
-def test_a_pause_is_the_longest_time_without_an_answer(cluster: LocalCluster) -> None:
+def test_probe_pause_is_the_longest_time_without_a_completed_cycle(cluster: LocalCluster) -> None:
     probe = Probe(cluster)
     for started, ended in ((9.9, 10.0), (10.0, 10.1), (10.1, 10.4)):
         probe._log.add(0, started, ended, ended)
-    assert probe.observe(10.0, 11.0).pause_ms == 600.0, "the end counts"
+    assert probe.observe(10.0, 11.0).pause_ms == 600.0, "the time after the last cycle counts too"
     assert probe.observe(9.9, 10.5).pause_ms == 300.0
     assert probe.observe(10.05, 10.5).cycles == 2
 
 
-def test_who_cannot_hold_ends_the_measurement(cluster: LocalCluster) -> None:
+def test_holder_process_that_cannot_acquire_fails_the_measurement(cluster: LocalCluster) -> None:
     holders = Holders(cluster, 10, ttl_s=0.001)
     with pytest.raises(HoldersFailed), holders:
         pytest.fail("no lease is that short")
     assert holders.pids == []
 
 
-def test_a_held_lock_costs_less_than_700_bytes_compiled_and_pure() -> None:
+def test_held_lock_takes_less_than_700_bytes_compiled_and_pure() -> None:
     seen = memory(70_000)  # between two doublings of the tables
     assert not seen.every[-1].compiled
     for rows in seen.every:
@@ -156,7 +156,7 @@ def test_groups_are_measured_idle_and_busy(capsys: pytest.CaptureFixture[str]) -
 
 
 @pytest.mark.parametrize("words", ["names --count x", "everything", ""])
-def test_what_cannot_be_measured_is_told(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_scale_arguments_exit_with_usage(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         scale.parse_options(words.split())
     assert ended.value.code == 2

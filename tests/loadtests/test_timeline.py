@@ -1,4 +1,4 @@
-"""Counting by second, and adding up what several processes counted."""
+"""Counting requests per second, and merging the counts of several processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from loadtests.harness.clients.base import Outcome
 from loadtests.locust.timeline import GROWTH, Cell, Row, Timeline, period_of, together
 
 
-def test_quantiles_are_right_within_a_bucket() -> None:
+def test_quantiles_are_accurate_to_one_bucket() -> None:
     rng = random.Random(3)
     times = sorted(rng.lognormvariate(2, 1) for _ in range(999))
     cell = Cell()
@@ -21,12 +21,12 @@ def test_quantiles_are_right_within_a_bucket() -> None:
         assert cell.quantile_ms(part) == pytest.approx(times[int(part * 999)], rel=GROWTH - 1 + 0.001)
 
 
-def test_nothing_done_has_no_quantile_and_no_share() -> None:
+def test_empty_cell_has_no_quantile_and_no_rejections() -> None:
     assert Cell().quantile_ms(0.5) is None
     assert Cell().refused_share == 0.0
 
 
-def test_what_was_not_done_is_counted_and_not_timed() -> None:
+def test_unsuccessful_requests_are_counted_but_not_timed() -> None:
     cell = Cell()
     cell.note(Outcome.DONE, 5.0)
     for outcome in (Outcome.BUSY, Outcome.TOO_MUCH, Outcome.NOT_NOW, Outcome.FAILED):
@@ -35,7 +35,7 @@ def test_what_was_not_done_is_counted_and_not_timed() -> None:
     assert cell.quantile_ms(0.99) == pytest.approx(5.0, rel=0.03)
 
 
-def test_two_processes_together_are_one() -> None:
+def test_merged_timelines_equal_a_single_timeline() -> None:
     one, two, both = Timeline(), Timeline(), Timeline()
     for number in range(200):
         second, took_ms = 1000 + number % 3, 1.0 + number
@@ -48,7 +48,7 @@ def test_two_processes_together_are_one() -> None:
     assert together(two.rows()).quantile_ms(0.5) == together(both.rows()).quantile_ms(0.5)
 
 
-def test_who_is_there_to_disturb_is_kept_apart() -> None:
+def test_requests_of_the_flooding_tenant_get_separate_rows() -> None:
     timeline = Timeline()
     timeline.note(1, "acquire", True, Outcome.DONE, 1.0)
     timeline.note(1, "acquire", False, Outcome.TOO_MUCH, 1.0)

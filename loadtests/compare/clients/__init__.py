@@ -1,5 +1,8 @@
-"""Clients of the peers. A module has ``connect(target, workers)`` and ``ERRORS``, what its calls raise when a peer
-fails; only load processes import it, so that nobody needs a library of a peer that is not asked for."""
+"""The clients of the compared services, one module for each client library.
+
+Each module defines ``connect(target, workers)`` and ``ERRORS``, the exceptions that its calls raise when the service
+fails. Only load processes import these modules, so a library is needed only if its service is measured.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from loadtests.harness.cycles import ThreadClient
 
 
 class Refused(Exception):
-    """A name is another's, and this kind of client does not wait."""
+    """The lock is held by another client, and this client does not wait for locks."""
 
 
 class ClientModule(Protocol):
@@ -26,7 +29,7 @@ def module_of(name: str) -> ClientModule:
 
 
 class InThreads:
-    """A client that blocks, for whoever awaits."""
+    """An asyncio wrapper that runs the calls of a blocking client in threads."""
 
     def __init__(self, client: ThreadClient) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""PostgreSQL's advisory locks with asyncpg: a lock is the connection's, so each worker has a connection."""
+"""PostgreSQL's advisory locks through asyncpg. A lock belongs to a connection, so each worker has its own."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Advisory:
 
     async def release(self, held: int) -> None:
         released = await self._connection.fetchval("SELECT pg_advisory_unlock($1)", held)
-        assert released, "the lock was not this connection's"
+        assert released, "this connection did not hold the lock"
 
 
 async def connect(target: Mapping[str, Any], workers: int) -> Advisory:

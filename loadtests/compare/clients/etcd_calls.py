@@ -1,4 +1,4 @@
-"""Calls of etcd over grpcio, with messages made from ``etcd.proto`` when this is imported, and a lease kept alive."""
+"""A gRPC session with etcd. The message classes are generated from ``etcd.proto`` when this module is imported."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MESSAGES: Any = grpc.protos("loadtests/compare/clients/etcd.proto")
 
 
 class Session:
-    """A connection and a lease, which all locks taken through it share."""
+    """A connection to etcd, and a lease that is kept alive for all locks acquired through the connection."""
 
     def __init__(self, channel: grpc.aio.Channel, call_timeout_s: float) -> None:
         self._channel = channel
@@ -43,9 +43,9 @@ class Session:
         while True:
             try:
                 async for response in keep(self._beats(), wait_for_ready=True):
-                    assert response.TTL > 0, "etcd let the lease end"
+                    assert response.TTL > 0, "the etcd lease has expired"
             except grpc.aio.AioRpcError:
-                pass  # the member is gone; the next one takes over
+                pass  # The member is down, and the channel moves to the next one.
             await asyncio.sleep(0.1)
 
     async def _beats(self) -> AsyncIterator[Any]:
@@ -55,7 +55,7 @@ class Session:
 
 
 async def session(target: Mapping[str, Any]) -> Session:
-    # Each session its own connection: equal channels of a process would share one.
+    # Give each session its own connection. By default, identical channels in a process share one.
     options = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_reconnect_backoff_ms", 100)]
     options += [("grpc.initial_reconnect_backoff_ms", 50), ("grpc.min_reconnect_backoff_ms", 50)]
     members = ",".join(f"127.0.0.1:{port}" for port in target["ports"])

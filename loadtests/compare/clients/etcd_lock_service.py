@@ -1,4 +1,4 @@
-"""etcd's own lock service: Lock waits for its turn, Unlock deletes the key that Lock gave."""
+"""etcd's built-in lock service. Lock waits for its turn, and Unlock deletes the key that Lock returned."""
 
 from __future__ import annotations
 

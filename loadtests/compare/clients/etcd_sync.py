@@ -1,4 +1,4 @@
-"""The transactions of `etcd_transaction`, with calls that block."""
+"""A blocking client for the transactions of `etcd_transaction`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .etcd_calls import MESSAGES
 from .etcd_transaction import deleting, putting
 
 TTL_S = 600
-"""As long as a load process may live, so that it needs no thread to keep its lease alive."""
+"""The TTL of the lease. It equals the maximum lifetime of a load process, so no keepalive thread is needed."""
 ERRORS = (grpc.RpcError,)
 
 

@@ -1,4 +1,8 @@
-"""The leanest lock on etcd: one transaction puts a key under the lease unless it is there, one deletes it if ours."""
+"""The cheapest possible lock on etcd.
+
+One transaction creates a key under the lease unless the key exists. Another deletes the key if it is still the one that
+this client created.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Holdfast's SDK: one client of the tasks of a process, as its users have it."""
+"""Holdfast's asyncio SDK. All tasks of a process share one client, as they do in an application."""
 
 from __future__ import annotations
 

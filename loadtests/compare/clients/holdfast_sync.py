@@ -1,11 +1,11 @@
-"""``holdfast.sync``, as programs without asyncio have it."""
+"""Holdfast's blocking SDK, ``holdfast.sync``."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-import holdfast._sync.agent_process  # once, and not by each forked process when it connects
+import holdfast._sync.agent_process  # Import it before the fork, so that the children do not each import it.
 import holdfast.sync
 
 TTL_S = 30.0

@@ -1,4 +1,4 @@
-"""kazoo's Lock: an ephemeral, numbered node below the lock's, and a watch on the one before."""
+"""kazoo's Lock. It creates an ephemeral sequential node under the lock's node, and watches the preceding one."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from kazoo.retry import KazooRetry
 SESSION_TIMEOUT_S = 20.0
 ERRORS = (KazooException, KazooTimeoutError)
 
-logging.getLogger("kazoo").setLevel(logging.ERROR)  # it tells of every connection that a killed server ended
+logging.getLogger("kazoo").setLevel(logging.ERROR)  # It warns about every connection to a killed server.
 
 
 class Kazoo:
     def __init__(self, hosts: str) -> None:
-        # It looks for another server at once, not after seconds: the gap of a fail-over is to be the servers'.
+        # Reconnect at once instead of after seconds, so that the failover gap measures the servers and not the client.
         again = KazooRetry(max_tries=-1, delay=0.02, backoff=1, max_jitter=0.0)
         self._client = KazooClient(hosts, timeout=SESSION_TIMEOUT_S, connection_retry=again)
         self._client.start()

@@ -1,4 +1,4 @@
-"""pottery's Redlock, asyncio: each lock is asked for at all masters, and a majority grants it."""
+"""pottery's Redlock for asyncio. It requests each lock from all masters, and needs a majority of them."""
 
 from __future__ import annotations
 

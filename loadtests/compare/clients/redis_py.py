@@ -1,4 +1,4 @@
-"""redis-py's Lock, asyncio: SET NX PX and a script for the release; who waits asks again every 0.1 s."""
+"""redis-py's Lock for asyncio. It acquires with SET NX PX, releases with a script, and polls every 0.1 s to wait."""
 
 from __future__ import annotations
 
@@ -27,5 +27,5 @@ class RedisPy:
 
 
 async def connect(target: Mapping[str, Any], workers: int) -> RedisPy:
-    # Its pool refuses what goes beyond, by default a hundred.
+    # The pool rejects calls beyond max_connections, which is 100 by default.
     return RedisPy(Redis(host="127.0.0.1", port=target["ports"][0], max_connections=workers))

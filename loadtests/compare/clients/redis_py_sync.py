@@ -1,4 +1,4 @@
-"""redis-py's Lock, with calls that block."""
+"""redis-py's blocking Lock."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class RedisPy:
         self._redis = redis
 
     def acquire(self, name: str) -> Lock:
-        # Whoever proves that it excludes releases it from any thread.
+        # The exclusion check may release the lock from another thread.
         lock = self._redis.lock(name, timeout=TTL_S, thread_local=False)
         lock.acquire()
         return lock

@@ -1,4 +1,4 @@
-"""All peers, in the order in which they are shown."""
+"""The servers of the compared services. ``PEERS`` lists them in the order in which they are shown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a lock service has to offer to be compared: servers of its own, and clients of one or more kinds."""
+"""The interface that each compared service implements: its servers, and one or more kinds of client."""
 
 from __future__ import annotations
 
@@ -16,26 +16,29 @@ from holdfast.cluster import Guardian
 from loadtests.harness.servers import Fault, PeerFailed, Server
 
 Target = Mapping[str, Any]
-"""What a client needs to know to reach a peer; becomes JSON."""
+"""The addresses and keys that a client needs to reach a peer. It must be serialisable as JSON."""
 
 
 class Shape(enum.StrEnum):
     TASKS = "tasks"
-    """`connect(target, workers)` is awaited and gives a client whose `acquire` and `release` are awaited."""
+    """Each worker is an asyncio task. ``connect``, ``acquire`` and ``release`` are awaited."""
     THREADS = "threads"
-    """The same, with calls that block; each worker is a thread."""
+    """Each worker is a thread, and the client's calls block."""
     PROGRAM = "program"
-    """`rawload.c`, compiled by the harness; ``module`` is its protocol."""
+    """The workers run in the C client, `rawload.c`. ``Kind.module`` names the protocol that it uses."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One way to use a peer from a client. ``module``: of `loadtests.compare.clients`.
+    """One kind of client for a peer.
 
-    ``needs``: the Python modules that must be there, all in the extra ``load``. ``clients_max``: how many clients
-    (connections, sessions) the workers of a process share; a worker has one of its own when this is large.
-    ``workers_max``: beyond this the peer does not bear it. ``waits``: acquire waits for its turn, so that a hand-off
-    can be measured; other kinds are refused. ``alone``: each worker is a process, as in web servers and job queues.
+    Attributes:
+        module: The module in `loadtests.compare.clients` that implements the client.
+        needs: The Python modules that the client requires. The ``load`` extra installs all of them.
+        clients_max: The most connections or sessions per process. If it is large, each worker has its own.
+        workers_max: The most workers that the peer can handle with this client.
+        waits: Whether an acquire waits for a held lock, which the hand-off test requires.
+        alone: Whether each worker is a separate process, as in web servers and job queues.
     """
 
     name: str
@@ -47,10 +50,10 @@ class Kind:
     waits: bool = True
     alone: bool = False
     library: str = ""
-    """Whose version is written beside the figures."""
+    """The Python package whose version is recorded with the results."""
 
     def missing(self) -> str:
-        """Empty, or one line that says what to install."""
+        """Return a message that says what to install, or an empty string if nothing is missing."""
         if self.shape is Shape.PROGRAM:
             return "" if shutil.which("cc") else "a C compiler is missing: apt install gcc libc6-dev"
         absent = [name for name in self.needs if importlib.util.find_spec(name) is None]
@@ -58,17 +61,17 @@ class Kind:
 
 
 class Peer(ABC):
-    """The servers of one service, on free ports of 127.0.0.1, in a directory of their own that ends with them."""
+    """The servers of one service. They listen on free ports of 127.0.0.1 and use a temporary directory."""
 
     name: ClassVar[str]
     title: ClassVar[str]
     kinds: ClassVar[tuple[Kind, ...]]
     needs: ClassVar[Mapping[str, str]] = {}
-    """Program or file -> the Debian package that has it."""
+    """The programs or files that the servers require, each mapped to the Debian package that provides it."""
     warm_up_s: ClassVar[float] = 1.0
-    """Under load after each start, before anything counts; of each kind of client an equal part."""
+    """The seconds of load after each start before measuring begins, divided equally among the kinds of client."""
     fails_over: ClassVar[Kind | None] = None
-    """How clients cycle while leaders are killed or stopped; None where there is no leader to lose."""
+    """The kind of client for the failover test, or None if the service has no leader."""
 
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix=f"holdfast-compare-{self.name}-"))
@@ -77,32 +80,32 @@ class Peer(ABC):
 
     @classmethod
     def missing(cls) -> str:
-        """Empty, or one line that names the Debian packages to install."""
+        """Return a message that names the Debian packages to install, or an empty string if none is missing."""
         absent = sorted({package for program, package in cls.needs.items() if not _found(program)})
         return f"servers missing: apt install {' '.join(absent)}" if absent else ""
 
     @abstractmethod
     def start(self) -> None:
-        """Returns when it serves. Raises :class:`PeerFailed`."""
+        """Start the servers, and wait until they are ready. Raises :class:`PeerFailed`."""
 
     @abstractmethod
     def target(self, kind: Kind) -> Target:
-        """Where clients of that kind find it now, in the way that is best for the peer."""
+        """Return the addresses that this kind of client should use now, chosen to favour the peer."""
 
     @abstractmethod
     def version(self) -> str:
-        """Of its servers, as they say it."""
+        """Return the version that the servers report."""
 
     def pids(self) -> list[int]:
-        """Of the servers that run; what they started besides belongs to them."""
+        """Return the process IDs of the running servers. Their child processes are measured with them."""
         return [server.pid for server in self.servers if server.running()]
 
     def fail_leader(self, number: int, fault: Fault) -> None:
-        """``number`` counts the fail-overs, for services that have more than one leader."""
+        """Kill or suspend a leader. ``number`` counts the failovers, and selects the leader if there are several."""
         raise NotImplementedError(f"{self.name} has no leader")
 
     def restore(self) -> None:
-        """Start what was killed, continue what was stopped; returns when all serve. Raises :class:`PeerFailed`."""
+        """Restart killed servers, resume suspended ones, and wait until all are ready. Raises :class:`PeerFailed`."""
         for server in self.servers:
             if server.running():
                 server.resume()
@@ -112,10 +115,10 @@ class Peer(ABC):
 
     @abstractmethod
     def await_serving(self) -> None:
-        """Returns when every server serves. Raises :class:`PeerFailed`."""
+        """Wait until every server is ready. Raises :class:`PeerFailed`."""
 
     def stop(self) -> None:
-        """Leaves no process and no file."""
+        """Stop the servers and delete their files."""
         for server in self.servers:
             server.stop()
         self.guardian.close()

@@ -1,4 +1,4 @@
-"""etcd, three members (``etcd-server``), as it comes: every write synced, heartbeats 100 ms, elections 1,000 ms."""
+"""Three etcd members with default settings: every write synced, 100 ms heartbeats, a 1,000 ms election timeout."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
 MEMBERS = 3
 CALL_TIMEOUT_S = 30.0
 FAIL_OVER_CALL_TIMEOUT_S = 0.2
-"""So that a gap is known to a fifth of a second when a call was sent into it."""
+"""The call timeout during failovers. It is short, so that a lost call lengthens the measured gap by at most 0.2 s."""
 NEEDS = ("grpc", "grpc_tools")
 TRANSACTION = Kind("transaction", "etcd_transaction", needs=NEEDS, waits=False, library="grpcio")
 ALONE = replace(TRANSACTION, name="transaction, a process each", module="etcd_sync", shape=Shape.THREADS, alone=True)
@@ -55,7 +55,7 @@ class Etcd(Peer):
             server.wait_until(partial(_knows_leader, port))
 
     def target(self, kind: Kind) -> Target:
-        """The leader itself, which spares a hop; while leaders are hurt, a follower first, which is not."""
+        """Return the leader, which saves a hop. For the failover test, return the followers, which stay up."""
         leader = self._leader()
         if kind is not self.fails_over:
             return {"ports": [self._clients[leader]], "call_timeout_s": CALL_TIMEOUT_S}
@@ -82,7 +82,7 @@ def _knows_leader(port: int) -> bool:
 
 
 def _status(port: int) -> dict[str, Any]:
-    """Of one member. Raises OSError."""
+    """Return the status of one member. Raises OSError if it is unreachable."""
     url = f"http://127.0.0.1:{port}/v3/maintenance/status"
     with urllib.request.urlopen(url, data=b"{}", timeout=2) as response:
         found: dict[str, Any] = json.load(response)

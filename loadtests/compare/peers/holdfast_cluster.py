@@ -1,4 +1,4 @@
-"""Holdfast as everybody starts it: three nodes, two groups of three replicas, every commit on disk, one router."""
+"""Holdfast in its default shape: three nodes, two groups of three replicas and one router, with every commit synced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""PostgreSQL's advisory locks (``postgresql``): one server, a lock as long as its connection; no lease and no token."""
+"""One PostgreSQL server for advisory locks. A lock lasts as long as its connection, and has no lease or token."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EACH_ITS_OWN = 1 << 20
 
 
 def program(name: str) -> str | None:
-    """Debian keeps them off PATH; of several versions the newest."""
+    """Return the path of the newest version of a PostgreSQL program. Debian does not put these on PATH."""
     versions = sorted(DEBIAN_PROGRAMS.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     return str(versions[-1]) if versions else shutil.which(name)
 
@@ -43,7 +43,7 @@ class PostgreSQL(Peer):
 
     def start(self) -> None:
         (self._port,) = free_ports(1)
-        # It refuses to be root; Debian's package has made it a user.
+        # PostgreSQL refuses to run as root. Debian's package creates a user for it.
         user = "postgres" if os.geteuid() == 0 else None
         if user:
             shutil.chown(self.directory, user)

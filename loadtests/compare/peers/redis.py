@@ -1,4 +1,4 @@
-"""Redis 7, one server and no replica (``redis-server``): all in memory, and with every write synced to the disk."""
+"""One Redis 7 server without a replica, either purely in memory or with every write synced to disk."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LEAN = Kind("lean C", "redis", shape=Shape.PROGRAM, clients_max=1 << 20, waits=F
 
 
 def redis_server(peer: Peer, port: int, persistence: list[str]) -> Server:
-    """Not started. Nothing is ever dumped, and the log never rewritten, while it is measured."""
+    """Create a Redis server without starting it. Snapshots and log rewrites are disabled."""
     directory = peer.directory / str(port)
     directory.mkdir()
     command = [shutil.which("redis-server") or "redis-server", "--bind", "127.0.0.1", "--port", str(port)]

@@ -1,4 +1,4 @@
-"""Redlock over five unreplicated Redis in memory (``redis-server``), with pottery."""
+"""Five independent in-memory Redis servers for Redlock, with pottery as the client."""
 
 from __future__ import annotations
 

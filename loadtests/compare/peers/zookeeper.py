@@ -1,4 +1,4 @@
-"""ZooKeeper, three servers (``zookeeper``, ``default-jre-headless``): writes synced, ticks of 500 ms."""
+"""Three ZooKeeper servers with synced writes and a tick time of 500 ms."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SERVERS = 3
 JAR = "/usr/share/java/zookeeper.jar"
 TICK_MS = 500
 SESSIONS_MAX = 6
-"""Of one process: two for each server."""
+"""The most sessions per client process: two for each server."""
 KAZOO_LOCK = Kind(
     "kazoo Lock",
     "kazoo_lock",
@@ -34,7 +34,7 @@ class ZooKeeper(Peer):
     title = "ZooKeeper, 3 servers"
     kinds = (LEAN, KAZOO_LOCK, KAZOO_ALONE)
     needs: ClassVar = {JAR: "zookeeper", "java": "default-jre-headless"}
-    warm_up_s = 40.0  # until its compiler is done; measured cold it makes half as many cycles
+    warm_up_s = 40.0  # The JIT compiler needs this long. A cold server has half the throughput.
     fails_over = replace(KAZOO_LOCK, name="kazoo Lock, at followers")
 
     def start(self) -> None:
@@ -65,7 +65,7 @@ class ZooKeeper(Peer):
             server.wait_until(partial(_is_in_a_mode, port))
 
     def target(self, kind: Kind) -> Target:
-        """All servers; while leaders are hurt, the followers, which are not."""
+        """Return all servers. For the failover test, return the followers, which stay up."""
         if kind is not self.fails_over:
             return {"ports": self._clients}
         leader = self._leader()
@@ -89,6 +89,6 @@ def _is_in_a_mode(port: int) -> bool:
 
 
 def _server_stats(port: int) -> dict[str, str]:
-    """What a server says of itself; empty while it serves nobody. Raises OSError."""
+    """Return the output of the ``srvr`` command. It is empty until the server is ready. Raises OSError."""
     lines = query(port, b"srvr").decode(errors="replace").splitlines()
     return {key: value.strip() for key, found, value in (line.partition(":") for line in lines) if found}

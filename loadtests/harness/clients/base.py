@@ -12,23 +12,23 @@ TTL_MS: Final = int(1000 * TTL_S)
 LISTED_MAX: Final = 100
 
 TOO_MUCH: Final = frozenset({"throttled", "quota-exceeded"})
-"""Refused with 429: the tenant has used up what is its own."""
+"""The error codes with HTTP status 429: the tenant has exceeded one of its quotas."""
 NOT_NOW: Final = frozenset({"overloaded", "unavailable", "rejected"})
-"""Refused with 503: the service cannot at the moment, and did nothing."""
+"""The error codes with HTTP status 503: the service is temporarily unavailable, and the request had no effect."""
 BUSY: Final = frozenset({"lock-timeout"})
 
 
 class Outcome(enum.StrEnum):
     DONE = "done"
     BUSY = "busy"
-    """Others held the lock for as long as the user would wait: an answer like any other."""
+    """Another client held the lock for the whole wait. This is a normal response and not a failure."""
     TOO_MUCH = "refused 429"
     NOT_NOW = "refused 503"
     FAILED = "failed"
 
 
 class RequestFailed(Exception):
-    """``code`` is the service's stable code of an error, the same whatever way it came."""
+    """A request that was not carried out. ``code`` is the service's error code, which is the same on all interfaces."""
 
     def __init__(self, code: str, text: str = "", retry_after_ms: int = 0) -> None:
         super().__init__(f"{code}: {text}" if text else code)
@@ -53,8 +53,7 @@ class Grant(msgspec.Struct, frozen=True):
     token: int
     lock_id: str
     until_s: float
-    """Until when it was believed held at the time of the grant, of CLOCK_MONOTONIC, which all processes of a machine
-    share."""
+    """The time of CLOCK_MONOTONIC until which the holder may rely on the grant, without renewals."""
 
 
 class LockClient(Protocol):

@@ -1,4 +1,4 @@
-"""The vocabulary, carried out over gRPC (holdfast.v1). Runs in the process ``host``."""
+"""The load client for the gRPC interface (holdfast.v1)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from holdfast.v1.sessions_pb2_grpc import SessionServiceStub
 from .base import LISTED_MAX, TTL_S, Grant, RequestFailed
 
 TIMEOUT_S: Final = 5.0
-"""Deadline of a call, beyond what it may wait for a lock."""
+"""The deadline of a call, in addition to the time that it may wait for a lock."""
 WITHOUT_REASON: Final = {grpc.StatusCode.RESOURCE_EXHAUSTED: "throttled", grpc.StatusCode.UNAVAILABLE: "unavailable"}
-"""What gRPC itself refuses with at its limits, and when there is nobody to call."""
+"""The error codes for statuses that come from gRPC itself, at its own limits or when no server is reachable."""
 
 
 class GrpcClient:
-    """On a channel that shares its connection with no other."""
+    """A gRPC client. Its channel does not share a connection with any other channel."""
 
     def __init__(self, channel: grpc.aio.Channel, api_key: str) -> None:
         self._channel = channel

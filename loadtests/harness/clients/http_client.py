@@ -1,4 +1,4 @@
-"""HTTP written and read by hand, for a library would cost more than the router does."""
+"""The load client for the HTTP interface. It uses no HTTP library, which would take more CPU than the router does."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .base import TTL_MS, Grant, RequestFailed
 
 
 class HttpConnection(asyncio.Protocol):
-    """One request at a time; answers have a length."""
+    """A connection that carries one request at a time. Responses must have a Content-Length header."""
 
     def __init__(self) -> None:
         self._transport: Any = None
@@ -22,7 +22,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport = transport
 
     async def request(self, request: bytes) -> tuple[int, bytes]:
-        """Status and body of the answer. Raises what broke the connection before it came."""
+        """Send a request, and return the status and body of the response. Raises OSError if the connection breaks."""
         self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)
         return await self._response
@@ -39,13 +39,13 @@ class HttpConnection(asyncio.Protocol):
         if len(body) < length:
             return
         self._received = b""
-        assert self._response is not None, "nothing is sent before it is asked for"
-        if not self._response.done():  # nobody waits any more when the run is over
+        assert self._response is not None, "the server sent a response without a request"
+        if not self._response.done():  # The caller is cancelled when the run ends.
             self._response.set_result((int(head[9:12]), body))
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._response is not None and not self._response.done():
-            self._response.set_exception(error or ConnectionError("the server hung up"))
+            self._response.set_exception(error or ConnectionError("the server closed the connection"))
 
 
 class HttpClient:

@@ -1,4 +1,4 @@
-"""The vocabulary, carried out by the asyncio SDK. Runs in the process ``host``."""
+"""The load client for the asyncio SDK."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class SdkClient:
 
     @_translating
     async def release(self, name: str, token: int, lock_id: str) -> None:
-        # Asked again, there is nothing to do: a release that got no answer is carried on by the SDK itself.
+        # A retry has nothing to do, because the SDK itself retries a release that got no response.
         if lock := self._locks.pop((name, token), None):
             await lock.release()
 
@@ -102,6 +102,6 @@ async def connect(address: str, api_key: str) -> SdkClient:
 
 
 def failure_of(error: HoldfastError) -> RequestFailed:
-    """Codes are the names of the SDK's errors, written with hyphens."""
+    """Convert an SDK error. The code is the name of its class in lower case with hyphens."""
     code = re.sub(r"(?<=[a-z])(?=[A-Z])", "-", type(error).__name__).lower()
     return RequestFailed(code, str(error), getattr(error, "retry_after_ms", 0))
