@@ -1,4 +1,4 @@
-"""HOST:PORT, as far as it can be read, and nothing else."""
+"""Tests the parsing of HOST:PORT addresses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.protocol.addresses import join_address, split_address
         ("::1:7001", ("::1", 7001)),
     ],
 )
-def test_host_and_port(text: str, parts: tuple[str, int]) -> None:
+def test_address_is_split_into_host_and_port(text: str, parts: tuple[str, int]) -> None:
     assert split_address(text) == parts
     assert split_address(join_address(*parts)) == parts
 
@@ -24,12 +24,12 @@ def test_host_and_port(text: str, parts: tuple[str, int]) -> None:
 @pytest.mark.parametrize(
     "text", ["", "host", ":1", "[]:1", "host:", "host:0", "host:65536", "host:-1", "host:1a", "h:\u0661"]
 )
-def test_what_is_no_address(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not HOST:PORT"):
         split_address(text)
 
 
-def test_port_0_is_for_listening_alone() -> None:
+def test_port_0_is_allowed_for_listening() -> None:
     assert split_address("127.0.0.1:0", port_min=0) == ("127.0.0.1", 0)
     with pytest.raises(ValueError, match="0 to 65535"):
         split_address("127.0.0.1:65536", port_min=0)

@@ -1,4 +1,4 @@
-"""The tables of what each version of Python finds printable or decimal."""
+"""Tests the tables of the characters that each Python version considers printable or decimal."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_tables_agree_with_the_running_interpreter(tables, method):
     assert listed == accepted if RUNNING in PYTHONS else listed <= accepted
 
 
-def test_characters_that_are_never_printable_include_all_that_the_interpreter_knows():
+def test_never_printable_table_covers_all_assigned_unprintable_characters():
     never = set(characters_of(NEVER_PRINTABLE))
     assert not any(map(str.isprintable, never))
     if RUNNING in PYTHONS:
@@ -53,7 +53,7 @@ def test_string_is_printable_from_the_version_of_its_newest_character(text, olde
 
 
 @pytest.mark.parametrize("character", ["\n", "\xa0", "\u200d", "\ud800", "\ue000", "\uffff", "\U0010ffff"])
-def test_string_with_a_character_that_no_version_prints_is_undisputed(character):
+def test_string_with_never_printable_character_is_rejected_by_all_versions(character):
     assert printable_in(f"\U0001fa77{character}") == ()
 
 

@@ -1,4 +1,4 @@
-"""What API keys may do. ``tests/router/sdk/test_request_checker.py`` has every kind of operation."""
+"""Tests the permissions of API keys. ``tests/router/sdk/test_request_checker.py`` covers every kind of operation."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from ..sdk.world import World
     ("role", "needed"),
     [(KeyRole.READ, KeyRole.LOCKS), (KeyRole.READ, KeyRole.ADMIN), (KeyRole.LOCKS, KeyRole.ADMIN)],
 )
-def test_a_role_may_do_what_lower_ones_may(role: KeyRole, needed: KeyRole) -> None:
+def test_role_includes_lower_roles_only(role: KeyRole, needed: KeyRole) -> None:
     check_permission(Principal(1, "key", needed), role)
-    with pytest.raises(Forbidden, match=f"has the role {role}, but this needs {needed}"):
+    with pytest.raises(Forbidden, match=f"has the role {role}, but the request needs {needed}"):
         check_permission(Principal(1, "key", role), needed)
 
 
-def test_a_prefix_is_asked_of_every_name() -> None:
+def test_key_prefix_is_checked_for_every_name() -> None:
     key = Principal(1, "key", KeyRole.ADMIN, "orders/")
     check_permission(key, KeyRole.READ)
     check_permission(key, KeyRole.READ, "orders/", "orders/1")
-    with pytest.raises(Forbidden, match="begin with 'orders/', not for 'order'"):
+    with pytest.raises(Forbidden, match="start with 'orders/', got 'order'"):
         check_permission(key, KeyRole.READ, "orders/1", "order")
-    with pytest.raises(Forbidden, match="not for all"):
+    with pytest.raises(Forbidden, match="got all"):
         check_permission(key, KeyRole.READ, "")
 
 
@@ -41,7 +41,9 @@ def test_a_prefix_is_asked_of_every_name() -> None:
         ("admin", "orders/", Kind.ACQUIRE, None),
     ],
 )
-def test_the_sdk_refuses_before_it_sends(role: str, prefix: str, kind: Kind, options: Options | None) -> None:
+def test_sdk_rejects_forbidden_operation_before_sending(
+    role: str, prefix: str, kind: Kind, options: Options | None
+) -> None:
     core = World().peer().core
     core.start(1, role=role, prefix=prefix)
     with pytest.raises(Forbidden):
@@ -54,7 +56,7 @@ def test_the_sdk_refuses_before_it_sends(role: str, prefix: str, kind: Kind, opt
     core.check_acquire("name", options)
 
 
-def test_a_role_of_a_newer_release_is_left_to_the_router() -> None:
+def test_sdk_leaves_unknown_role_for_router_to_check() -> None:
     core = World().peer().core
     core.start(1, role="curator")
     core.check_permission(Kind.FORCE, "name", None)

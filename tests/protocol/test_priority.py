@@ -1,4 +1,4 @@
-"""What is never refused for load, and what only looks like it."""
+"""Tests which operations have priority and are therefore never rejected because of load."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ANOTHERS = Options(session=bytes(16))
 
 
 @pytest.mark.parametrize("kind", list(Kind))
-def test_what_gives_back_or_keeps_has_priority_and_nothing_else(kind: Kind) -> None:
+def test_only_operations_that_holders_need_have_priority(kind: Kind) -> None:
     named = {Kind.RELEASE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.HOLDS, Kind.TICKETS, Kind.SETTLE}
     named |= {Kind.WITHDRAW, Kind.FINISH}
     assert is_priority(kind, None) == all_priority(bytes([kind]), {}) == (kind in named)
@@ -23,7 +23,7 @@ def test_withdrawal_has_priority_only_with_a_token() -> None:
     assert is_priority(Kind.KEEPALIVE, None, token=0)
 
 
-def test_only_the_end_of_anothers_session_is_not() -> None:
+def test_ending_another_clients_session_has_no_priority() -> None:
     for kind in PRIORITY:
         assert is_priority(kind, Options(reason="done"))
         assert is_priority(kind, ANOTHERS) == (kind != Kind.END)
@@ -36,5 +36,5 @@ def test_only_the_end_of_anothers_session_is_not() -> None:
 
 
 @pytest.mark.parametrize("at", [-1, 1, 1 << 62])
-def test_options_of_no_operation_count_for_nothing(at: int) -> None:
+def test_options_at_invalid_position_are_ignored(at: int) -> None:
     assert all_priority(bytes([Kind.END]), {at: ANOTHERS})

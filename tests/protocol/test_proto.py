@@ -1,4 +1,4 @@
-"""The .proto files keep the rules that buf's STANDARD and COMMENTS categories ask for, and the stubs are theirs."""
+"""Checks the .proto files against buf's STANDARD and COMMENTS lint rules, and that the stubs are up to date."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, FileDescriptorP
 
 
 def elements(file: FileDescriptorProto) -> Iterator[tuple[str, Path_]]:
-    """Everything that has a name, with its path as in SourceCodeInfo."""
+    """Yield every named element with its SourceCodeInfo path."""
     for at, message in enumerate(file.message_type):
         yield from of_message(message, (4, at))
     for at, enum in enumerate(file.enum_type):
@@ -71,7 +71,7 @@ def of_message(message: DescriptorProto, path: Path_) -> Iterator[tuple[str, Pat
 
 
 def written_oneofs(message: DescriptorProto) -> list[str]:
-    """Without those that the compiler makes of optional fields, which come last."""
+    """Return the names of the declared oneofs, without those that protoc generates for optional fields."""
     made = {field.oneof_index for field in message.field if field.proto3_optional}
     return [one.name for at, one in enumerate(message.oneof_decl) if at not in made]
 
@@ -92,7 +92,7 @@ def test_package_version_and_folder_agree(files: dict[str, FileDescriptorProto])
         assert "import weak" not in text
 
 
-def test_services_and_their_messages_are_named_by_rule(files: dict[str, FileDescriptorProto]) -> None:
+def test_service_and_rpc_names_follow_buf_rules(files: dict[str, FileDescriptorProto]) -> None:
     services: list[ServiceDescriptorProto] = [service for file in files.values() for service in file.service]
     assert services
     used: list[str] = []
@@ -107,7 +107,7 @@ def test_services_and_their_messages_are_named_by_rule(files: dict[str, FileDesc
     assert len(used) == len(set(used))
 
 
-def test_names_are_spelt_by_rule(files: dict[str, FileDescriptorProto]) -> None:
+def test_message_and_field_names_follow_buf_rules(files: dict[str, FileDescriptorProto]) -> None:
     for file in files.values():
         for message in file.message_type:
             assert PASCAL.fullmatch(message.name)
@@ -116,7 +116,7 @@ def test_names_are_spelt_by_rule(files: dict[str, FileDescriptorProto]) -> None:
             assert [name for name in names if not SNAKE.fullmatch(name) or name in ("descriptor", "required")] == []
 
 
-def test_enums_begin_with_zero_unspecified_and_carry_their_names(files: dict[str, FileDescriptorProto]) -> None:
+def test_enum_values_are_prefixed_and_start_with_unspecified(files: dict[str, FileDescriptorProto]) -> None:
     enums = [enum for file in files.values() for enum in file.enum_type]
     assert enums
     for enum in enums:
@@ -148,7 +148,7 @@ def test_every_import_is_used(files: dict[str, FileDescriptorProto]) -> None:
                 assert used & {f".holdfast.v1.{name}" for name in names}, imported
 
 
-def test_the_committed_stubs_are_what_the_files_make(tmp_path: Path) -> None:
+def test_committed_stubs_match_protoc_output(tmp_path: Path) -> None:
     protoc(f"--python_out={tmp_path}", f"--pyi_out={tmp_path}", f"--grpc_python_out={tmp_path}")
     committed = sorted((ROOT / FOLDER).glob("*_pb2*"))
     assert len(committed) == 3 * len(NAMES) - 1  # types.proto has no service

@@ -1,4 +1,4 @@
-"""The stream: any cutting of the bytes gives the same messages; what cannot be ends it."""
+"""Tests that the stream yields the same messages however it is fragmented, and that invalid input closes it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ messages = st.lists(
 
 
 @given(messages, st.lists(st.integers(1, 40), max_size=40))
-def test_any_cutting_gives_the_same_messages(sent: list[tuple[int, int, int, bytes]], cuts: list[int]) -> None:
+def test_fragmentation_does_not_change_messages(sent: list[tuple[int, int, int, bytes]], cuts: list[int]) -> None:
     data = b"".join(pack(*message) for message in sent)
     splitter, got, at = Splitter(), [], 0
     for cut in [*cuts, len(data) or 1]:
@@ -34,7 +34,7 @@ def test_any_cutting_gives_the_same_messages(sent: list[tuple[int, int, int, byt
 
 
 @given(messages, st.integers(1, 30), st.integers(0, 40))
-def test_a_body_over_the_limit_is_skipped_and_the_stream_goes_on(
+def test_oversized_body_is_skipped_and_stream_continues(
     sent: list[tuple[int, int, int, bytes]], cut: int, limit: int
 ) -> None:
     data = b"".join(pack(*message) for message in sent)
@@ -45,14 +45,14 @@ def test_a_body_over_the_limit_is_skipped_and_the_stream_goes_on(
 
 
 @given(st.binary(min_size=HEADER_BYTES, max_size=200))
-def test_random_bytes_end_in_messages_or_a_typed_error(data: bytes) -> None:
+def test_random_bytes_yield_messages_or_protocol_error(data: bytes) -> None:
     try:
         list(Splitter(100).feed(data))
     except (BadMessage, TooLarge):
         pass
 
 
-def test_a_header_that_cannot_be_ends_the_stream() -> None:
+def test_invalid_header_raises_protocol_error() -> None:
     with pytest.raises((BadMessage, TooLarge)):
         list(Splitter().feed(b"GET / HTTP/1.1\r\n"))
     with pytest.raises(BadMessage, match="another protocol"):
@@ -62,7 +62,7 @@ def test_a_header_that_cannot_be_ends_the_stream() -> None:
     assert list(Splitter().feed(struct.pack("<IBHI", MESSAGE_BYTES_MAX, 1, 0, 0))) == []
 
 
-def test_an_unfinished_message_is_all_that_is_kept() -> None:
+def test_oversized_body_is_not_buffered() -> None:
     splitter = Splitter(1000)
     list(splitter.feed(struct.pack("<IBHI", 10_000_000, 1, 0, 0)))
     for _ in range(9):
@@ -70,7 +70,7 @@ def test_an_unfinished_message_is_all_that_is_kept() -> None:
     assert len(splitter._buffer) == 0
 
 
-def test_a_body_that_trickles_in_costs_no_copy_of_what_is_held() -> None:
+def test_body_arriving_bytewise_does_not_copy_buffer() -> None:
     def seconds(held: int) -> float:
         splitter = Splitter()
         message = pack(4, 1, 1, bytes(held))
@@ -111,7 +111,7 @@ async def until(condition: object) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_messages_cross_a_socket_in_order_and_large_ones_are_reported() -> None:
+async def test_messages_arrive_in_order_and_oversized_bodies_are_none() -> None:
     server, client, _, got = await pair()
     for request in range(100):
         client.send(1, 0, request, bytes(request * 2))
@@ -121,7 +121,7 @@ async def test_messages_cross_a_socket_in_order_and_large_ones_are_reported() ->
     server.close()
 
 
-async def test_closing_sends_what_is_queued_and_is_told_once() -> None:
+async def test_close_flushes_queued_messages_and_is_idempotent() -> None:
     server, client, accepted, got = await pair()
     other = await accepted
     client.send(1, 0, 7, b"last")
@@ -134,7 +134,7 @@ async def test_closing_sends_what_is_queued_and_is_told_once() -> None:
 
 
 async def refusing(garbage: bytes) -> tuple[list[tuple[int, int, int, bytes | None]], Exception | None]:
-    """What a server says to this, before it ends the connection; and what its owner is told."""
+    """Send ``garbage`` to a server. Return its responses and the error passed to its ``on_closed``."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[Exception | None] = loop.create_future()
     server = await loop.create_server(
@@ -157,7 +157,7 @@ async def refusing(garbage: bytes) -> tuple[list[tuple[int, int, int, bytes | No
         (pack(Msg.PING, 0, 1, b"") + bytes(64), Code.BAD_MESSAGE),
     ],
 )
-async def test_a_stream_out_of_step_is_told_what_is_expected_and_ends(garbage: bytes, code: Code) -> None:
+async def test_out_of_sync_peer_is_refused_with_protocol_hint(garbage: bytes, code: Code) -> None:
     ((kind, _, request, body),), error = await refusing(garbage)
     assert (kind, request) == (Msg.REFUSED, 0)
     refusal = decode_refusal(body or b"")
@@ -168,7 +168,7 @@ async def test_a_stream_out_of_step_is_told_what_is_expected_and_ends(garbage: b
     assert error.code == code
 
 
-async def test_a_receiver_gets_its_kind_from_the_next_message_on_and_ends_what_it_cannot_decode() -> None:
+async def test_receiver_handles_later_messages_and_decode_error_closes_connection() -> None:
     loop = asyncio.get_running_loop()
     asked: list[int] = []
     received: list[bytes] = []
@@ -191,13 +191,13 @@ async def test_a_receiver_gets_its_kind_from_the_next_message_on_and_ends_what_i
     writer.write(b"".join(pack(2, 0, request, body) for request, body in enumerate(bodies)))
     async with asyncio.timeout(10):
         assert isinstance(await ended, BadMessage)
-    assert asked == [0, 2], "the first came before, and of one that is too long there is no body"
+    assert asked == [0, 2], "on_message gets the first message and the oversized one"
     assert received == [good, b"nonsense"]
     writer.close()
     server.close()
 
 
-async def test_what_follows_in_the_same_read_is_not_dispatched_after_close() -> None:
+async def test_remaining_messages_of_read_are_dropped_after_close() -> None:
     loop = asyncio.get_running_loop()
     got: list[int] = []
 
@@ -216,7 +216,7 @@ async def test_what_follows_in_the_same_read_is_not_dispatched_after_close() -> 
     server.close()
 
 
-async def test_a_peer_that_does_not_read_keeps_no_closing_connection_open(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_close_times_out_if_peer_does_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "CLOSING_S", 0.05)
     loop = asyncio.get_running_loop()
     accepted: asyncio.Future[Connection] = loop.create_future()
@@ -237,7 +237,7 @@ async def test_a_peer_that_does_not_read_keeps_no_closing_connection_open(monkey
     assert reader is not None
 
 
-async def test_the_limit_of_a_body_can_change_between_two_messages_of_one_read() -> None:
+async def test_body_limit_can_change_between_messages_of_one_read() -> None:
     loop = asyncio.get_running_loop()
     got: list[int | None] = []
 
@@ -254,7 +254,7 @@ async def test_the_limit_of_a_body_can_change_between_two_messages_of_one_read()
     server.close()
 
 
-async def test_a_peer_that_does_not_read_is_cut_off_before_memory_grows() -> None:
+async def test_peer_that_does_not_read_is_disconnected_at_buffer_limit() -> None:
     loop = asyncio.get_running_loop()
     accepted: asyncio.Future[Connection] = loop.create_future()
     closed: asyncio.Future[Exception | None] = loop.create_future()

@@ -1,4 +1,4 @@
-"""Contexts from files, and connections that fail their handshake."""
+"""Tests the loading and reloading of TLS contexts, and connections whose handshake fails."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def dial(address: str, security: LinkTls | None) -> tuple[Connection, asyn
     return connection, heard, closed
 
 
-async def test_both_sides_see_the_others_name_and_what_is_sent_at_once_arrives(made: Path) -> None:
+async def test_mutual_tls_exposes_peer_names_and_delivers_first_message(made: Path) -> None:
     async with listening(Certificates(files(made, "node-1"))) as server:
         certificates = Certificates(files(made, "router"))
         connection, heard, _ = await dial(server.address, certificates.toward(node_name(1, CLUSTER)))
@@ -98,7 +98,7 @@ async def test_both_sides_see_the_others_name_and_what_is_sent_at_once_arrives(m
         accepted.abort()
 
 
-async def test_a_server_with_another_name_is_not_told_anything(made: Path) -> None:
+async def test_server_with_wrong_name_fails_verification(made: Path) -> None:
     async with listening(Certificates(files(made, "node-2"))) as server:
         certificates = Certificates(files(made, "router"))
         with pytest.raises(ssl.SSLCertVerificationError):
@@ -106,7 +106,7 @@ async def test_a_server_with_another_name_is_not_told_anything(made: Path) -> No
         assert server.accepted.empty()
 
 
-async def test_who_shows_no_certificate_or_a_strangers_is_told_of(made: Path, tmp_path: Path) -> None:
+async def test_client_with_missing_or_foreign_certificate_is_rejected_and_reported(made: Path, tmp_path: Path) -> None:
     foreign = tmp_path / "foreign"
     make_certificates(foreign, CLUSTER, [2])
     bare = ssl.create_default_context(cafile=made / "authority.pem")
@@ -115,7 +115,7 @@ async def test_who_shows_no_certificate_or_a_strangers_is_told_of(made: Path, tm
     async with listening(Certificates(files(made, "node-1"))) as server:
         for context in (bare, stranger):
             with suppress(OSError):
-                # With TLS 1.3 the dialling side is done before the other has looked at its certificate.
+                # With TLS 1.3, the client finishes its handshake before the server has checked its certificate.
                 _, _, closed = await dial(server.address, LinkTls(context, node_name(1, CLUSTER)))
                 async with asyncio.timeout(10):
                     await closed.wait()
@@ -127,9 +127,7 @@ async def test_who_shows_no_certificate_or_a_strangers_is_told_of(made: Path, tm
         assert all(why.startswith("TLS: ") for _, why in server.failed)
 
 
-async def test_a_handshake_has_a_time_and_callers_that_just_leave_are_not_told_of(
-    made: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_stalled_handshake_times_out_and_is_reported(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "TLS_HANDSHAKE_S", 0.1)
     async with listening(Certificates(files(made, "node-1"))) as server:
         host, _, port = server.address.rpartition(":")
@@ -142,7 +140,7 @@ async def test_a_handshake_has_a_time_and_callers_that_just_leave_are_not_told_o
 
 
 async def silent(address: str, origin: str) -> socket.socket:
-    """A connection from a loopback address of its own, on which nothing is said."""
+    """Open a connection from the loopback address ``origin`` and send nothing."""
     host, _, port = address.rpartition(":")
     found = socket.socket()
     found.setblocking(False)
@@ -155,7 +153,7 @@ async def silent(address: str, origin: str) -> socket.socket:
     ("limit", "kept_out"),
     [("HANDSHAKES_PER_ADDRESS_MAX", ["127.0.0.1"]), ("HANDSHAKES_MAX", ["127.0.0.2", "127.0.0.1"])],
 )
-async def test_so_many_handshakes_of_an_address_and_in_all_and_room_again_when_one_ends(
+async def test_concurrent_handshakes_are_limited_per_address_and_in_total(
     made: Path, monkeypatch: pytest.MonkeyPatch, limit: str, kept_out: list[str]
 ) -> None:
     monkeypatch.setattr(connections, limit, 2)
@@ -177,7 +175,7 @@ async def test_so_many_handshakes_of_an_address_and_in_all_and_room_again_when_o
                     (await dial(server.address, security))[0].abort()
 
 
-def test_files_are_read_again_when_they_change_and_kept_when_they_cannot_be_used(made: Path) -> None:
+def test_changed_certificates_are_reloaded_unless_unusable(made: Path) -> None:
     certificates = Certificates(files(made, "node-1"))
     first = certificates.listening
     assert not certificates.refresh()
@@ -197,7 +195,7 @@ def test_files_are_read_again_when_they_change_and_kept_when_they_cannot_be_used
     assert certificates.refresh()
 
 
-async def test_an_authority_that_is_taken_away_is_not_trusted_any_more(made: Path, tmp_path: Path) -> None:
+async def test_replaced_ca_is_no_longer_trusted(made: Path, tmp_path: Path) -> None:
     certificates = Certificates(files(made, "node-1"))
     old = Certificates(files(made, "router"))
     link = old.toward(node_name(1, CLUSTER))
@@ -216,7 +214,7 @@ async def test_an_authority_that_is_taken_away_is_not_trusted_any_more(made: Pat
         assert server.accepted.empty()
 
 
-async def test_a_signal_has_the_files_looked_at_at_once(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reload_event_checks_certificates_immediately(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls, "TLS_LOOK_S", 1000)
     certificates = Certificates(files(made, "node-1"))
     loaded, now, troubles = asyncio.Event(), asyncio.Event(), asyncio.Queue[str]()
@@ -229,11 +227,11 @@ async def test_a_signal_has_the_files_looked_at_at_once(made: Path, monkeypatch:
         await loaded.wait()
         (made / "node-1.pem").write_text("none")
         now.set()
-        assert "stays in force" in await troubles.get()
+        assert "stay in use" in await troubles.get()
     watching.cancel()
 
 
-def test_what_cannot_be_used_names_the_file(made: Path) -> None:
+def test_tls_error_names_unusable_file(made: Path) -> None:
     with pytest.raises(TlsUnusable, match=r"absent\.pem"):
         Certificates(files(made, "absent"))
     with pytest.raises(TlsUnusable, match="tls-ca"):
@@ -243,7 +241,7 @@ def test_what_cannot_be_used_names_the_file(made: Path) -> None:
         Certificates(files(made, "router"))
 
 
-def test_what_only_this_machine_reaches() -> None:
+def test_plaintext_is_allowed_only_on_loopback_by_default() -> None:
     assert all(is_loopback(host) for host in ("127.0.0.1", "127.9.9.9", "::1", "localhost"))
     assert not any(is_loopback(host) for host in ("0.0.0.0", "::", "10.0.0.1", "no.such.host.invalid"))
     check_plaintext("127.0.0.1:1", allowed=False)

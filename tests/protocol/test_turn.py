@@ -1,4 +1,4 @@
-"""The end of a turn of the loop: everybody's work, then everybody's messages, in one callback."""
+"""Tests that a single callback at the end of an event loop turn runs deferred work and then flushes connections."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ async def next_turn() -> None:
 
 
 def flush(end: TurnEnd, call: Callable[[], None]) -> None:
-    """As connections do."""
+    """Register a flush callback in the way that ``Connection.send`` does."""
     end.flushes.append(call)
     if not end.is_scheduled:
         end.schedule()
 
 
-async def test_work_comes_before_messages_and_what_it_sends_leaves_with_the_rest() -> None:
+async def test_deferred_work_runs_before_flushes_including_its_own() -> None:
     end, done = turn_end(), list[str]()
 
     def work() -> None:
@@ -37,7 +37,7 @@ async def test_work_comes_before_messages_and_what_it_sends_leaves_with_the_rest
     assert done == ["work", "first", "of the work"]
 
 
-async def test_work_put_off_during_work_belongs_to_the_next_turn() -> None:
+async def test_work_deferred_by_work_runs_in_next_turn() -> None:
     end, done = turn_end(), list[str]()
     end.put_off(lambda: end.put_off(lambda: done.append("next")))
     flush(end, lambda: done.append("flushed"))
@@ -47,7 +47,7 @@ async def test_work_put_off_during_work_belongs_to_the_next_turn() -> None:
     assert done == ["flushed", "next"]
 
 
-async def test_what_is_put_off_while_messages_leave_is_done_once() -> None:
+async def test_work_deferred_during_flush_runs_once() -> None:
     end, done = turn_end(), list[str]()
     flush(end, lambda: end.put_off(lambda: done.append("later")))
     await next_turn()
@@ -56,7 +56,7 @@ async def test_what_is_put_off_while_messages_leave_is_done_once() -> None:
     assert done == ["later"]
 
 
-async def test_one_that_fails_keeps_nothing_back() -> None:
+async def test_failing_callback_does_not_block_others() -> None:
     told: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: told.append(context))
     end, done = turn_end(), list[str]()
@@ -74,7 +74,7 @@ async def test_one_that_fails_keeps_nothing_back() -> None:
     assert [context["exception"] for context in told] == [error, error]
 
 
-def test_an_interrupt_loses_only_what_it_interrupted() -> None:
+def test_keyboard_interrupt_loses_only_interrupted_callback() -> None:
     done: list[str] = []
 
     def interrupt() -> None:
@@ -105,7 +105,7 @@ def test_an_interrupt_loses_only_what_it_interrupted() -> None:
     assert done == ["work", "messages", "more"]
 
 
-def test_every_loop_has_its_own() -> None:
+def test_each_event_loop_has_its_own_turn_end() -> None:
     async def mine() -> int:
         assert turn_end() is turn_end()
         done = asyncio.Event()
@@ -116,7 +116,7 @@ def test_every_loop_has_its_own() -> None:
     assert [asyncio.run(mine()) for _ in range(3)] == [1, 1, 1]
 
 
-def test_an_event_loop_that_has_ended_is_not_kept_by_what_it_left_open() -> None:
+def test_closed_loop_is_garbage_collected_despite_open_connections() -> None:
     async def leave() -> weakref.ref[asyncio.AbstractEventLoop]:
         loop = asyncio.get_running_loop()
         loop.left = turn_end()  # type: ignore[attr-defined]  # as connections refer to it

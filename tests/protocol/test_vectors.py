@@ -1,4 +1,4 @@
-"""docs/internals/protocol.md tells the truth: its vectors, numbers and fields are those of the code."""
+"""Checks that the test vectors, numbers and fields in docs/internals/protocol.md match the code."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ TWO = OperationBatch(
 SLOTS = b"".join(slot_of(1, name).to_bytes(2, "little") for name in TWO.names)
 
 
-def test_the_vectors_of_the_page() -> None:
+def test_documented_message_vectors_match_encoder() -> None:
     made = [
-        pack(Msg.HELLO, 0, 0, encode(msgspec.structs.astuple(Hello(1, "client", "hf_x"))[:7])),  # the rest is servers'
+        # Only servers send the other fields.
+        pack(Msg.HELLO, 0, 0, encode(msgspec.structs.astuple(Hello(1, "client", "hf_x"))[:7])),
         pack(Msg.OPS, 2, 1, encode(Request(5000, msgspec.Raw(encode(REGISTER))))),
         encode(TWO),
         encode(Answers(b"\x00\x00", [42, 0], [10_000, 0], {})),
@@ -49,11 +50,11 @@ def test_the_vectors_of_the_page() -> None:
     assert [f"`{data.hex()}`" in PAGE for data in made] == [True] * len(made)
 
 
-def test_the_lock_id_of_the_page() -> None:
+def test_documented_lock_id_matches_encoder() -> None:
     assert f"`{LockID(1, 'orders/7', 42).text(bytes(range(32)))}`" in PAGE
 
 
-def test_the_slots_of_the_page() -> None:
+def test_documented_slots_match_hash() -> None:
     row = PAGE[PAGE.index("| slots of tenant 1 |") :].splitlines()[0]
     found = re.findall(r"`([^`]+)` (\d+)", row)
     assert found == [(name, str(slot_of(1, name))) for name, _ in found]
@@ -73,13 +74,13 @@ def section(head: str) -> str:
         ("Refusals", Code, 15),
     ],
 )
-def test_the_numbers_of_the_page(head: str, numbers: type[enum.IntEnum], count: int) -> None:
+def test_documented_numbers_match_enums(head: str, numbers: type[enum.IntEnum], count: int) -> None:
     found = re.findall(r"^\| (\d+) \| ([A-Z_]+) \|", section(head), re.MULTILINE)
     assert [(name, int(number)) for number, name in found] == [(name, numbers[name].value) for _, name in found]
     assert len(found) == count
 
 
-def test_the_fields_of_the_page() -> None:
+def test_documented_fields_match_structs() -> None:
     rows = re.findall(r"^\| `(\w+)` \|.*\| `\[(.*)\]` \|$", section("Views"), re.MULTILINE)
     assert len(rows) == 12
     for name, fields in rows:

@@ -1,4 +1,4 @@
-"""Names, LockIDs, errors and frames: limits at and beyond, round trips, and any bytes."""
+"""Tests names, LockIDs, errors and frames with boundary values, round trips and arbitrary input."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ KEY = signing_key("secret", 1)
 @pytest.mark.parametrize(
     "name", ["a", "a" * NAME_BYTES_MAX, "ü" * (NAME_BYTES_MAX // 2), " ", "a b/c:d", "🔒", "a\u00a0b"]
 )
-def test_good_names(name: str) -> None:
+def test_valid_name_is_accepted(name: str) -> None:
     check_name(name)
     assert 0 <= slot_of(1, name) < SLOTS
 
@@ -62,13 +62,13 @@ def test_good_names(name: str) -> None:
         None,
     ],
 )
-def test_bad_names_are_refused(name: str) -> None:
+def test_invalid_name_is_rejected(name: str) -> None:
     with pytest.raises(InvalidName):
         check_name(name)
 
 
 @given(st.text())
-def test_any_text_is_a_name_or_refused(name: str) -> None:
+def test_arbitrary_string_is_valid_name_or_raises_invalid_name(name: str) -> None:
     try:
         check_name(name)
     except InvalidName:
@@ -86,7 +86,7 @@ def test_tags_follow_redis_cluster(name: str, tag: str) -> None:
     assert slot_of(1, name) == slot_of(1, tag) or "{" in tag
 
 
-def test_slots_spread_and_tenants_differ() -> None:
+def test_slots_are_well_spread_and_depend_on_tenant() -> None:
     slots = {slot_of(1, f"orders/{n}") for n in range(20_000)}
     assert len(slots) > SLOTS * 0.95
     assert any(slot_of(1, f"n{n}") != slot_of(2, f"n{n}") for n in range(10))
@@ -103,29 +103,29 @@ def test_slots_spread_and_tenants_differ() -> None:
         st.integers(1, TOKEN_MAX),
     )
 )
-def test_lock_ids_go_there_and_back(lock_id: LockID) -> None:
+def test_lock_id_round_trips(lock_id: LockID) -> None:
     assert parse_lock_id(lock_id.text(KEY), lock_id.tenant, KEY) == lock_id
 
 
 @given(st.text(max_size=60), st.booleans())
-def test_any_other_text_is_no_lock_id(text: str, prefixed: bool) -> None:
+def test_arbitrary_string_is_rejected_as_lock_id(text: str, prefixed: bool) -> None:
     with pytest.raises(InvalidLockID):
         parse_lock_id("hf1_" + text if prefixed else text, 1, KEY)
 
 
-def test_a_mistyped_lock_id_is_refused() -> None:
+def test_mistyped_lock_id_is_rejected() -> None:
     text = LockID(1, "a", 7).text(KEY)
     for at in range(4, len(text)):
         changed = text[:at] + ("A" if text[at] != "A" else "B") + text[at + 1 :]
         try:
-            # The last character may differ in bits that stand for nothing.
+            # The last character may differ in its unused padding bits.
             assert parse_lock_id(changed, 1, KEY) == LockID(1, "a", 7)
             assert at == len(text) - 1
         except InvalidLockID:
             pass
 
 
-def test_lock_ids_of_other_tenants_made_up_and_damaged_are_told_alike() -> None:
+def test_foreign_forged_and_damaged_lock_ids_give_same_error() -> None:
     key_of_2 = signing_key("secret", 2)
     texts = {
         "another tenant's": LockID(2, "a", 7).text(key_of_2),
@@ -144,12 +144,12 @@ def test_lock_ids_of_other_tenants_made_up_and_damaged_are_told_alike() -> None:
     assert len(told) == 1
 
 
-def test_keys_differ_by_tenant_and_by_cluster() -> None:
+def test_signing_keys_differ_by_tenant_and_cluster() -> None:
     assert len({signing_key(secret, tenant) for secret in ("a", "b") for tenant in (0, 1, 2**31)}) == 6
 
 
-def test_a_lock_id_nested_without_end_is_no_lock_id() -> None:
-    """Fields that were skipped unread once took the reader's stack, far down in a program also a small one."""
+def test_deeply_nested_lock_id_is_rejected() -> None:
+    """Skipping unknown fields is recursive, so it could overflow the stack of a caller that is already deep."""
     body = b"\x94\x01\xa1a\x07" + b"\x91" * 700 + b"\xc0"
     text = signed(KEY, b"lock id", body)
 
@@ -166,7 +166,7 @@ def test_a_lock_id_nested_without_end_is_no_lock_id() -> None:
 # Errors.
 
 
-def test_every_code_has_its_error_and_an_unknown_one_is_read_as_unknown_outcome() -> None:
+def test_every_code_maps_to_error_and_unknown_code_to_outcome_unknown() -> None:
     for code in Code:
         error = error_of(code, "why")
         assert error.code == code
@@ -192,12 +192,12 @@ sections = st.integers(0, 6).flatmap(
 
 
 @given(sections)
-def test_sections_go_there_and_back_and_their_shape_is_a_prefix(section: OperationBatch) -> None:
+def test_batch_round_trips(section: OperationBatch) -> None:
     data = encode(section)
     assert decode_batch(data) == section
 
 
-def test_answers_and_events_go_there_and_back() -> None:
+def test_responses_and_events_round_trip() -> None:
     answers = Answers(b"\x00\x01", [7, 0], [10_000, 0], {1: [3, 500, 0]})
     assert decode_answers(encode(answers)) == answers
     events = [Event(1, 1, 3, 2, 2, "a", 9, 0, 1, 3, "deploy")]
@@ -212,11 +212,11 @@ DECODERS = (
 
 
 @given(st.binary(max_size=200))
-@example(encode([1, 1, b"", [], ["x"]]).replace(b"\xa1x", b"\xa1\xff"))  # a name that is no UTF-8
+@example(encode([1, 1, b"", [], ["x"]]).replace(b"\xa1x", b"\xa1\xff"))  # a name that is not UTF-8
 @example(encode([1, 1, b"", [], ["xyz"]]).replace(b"\xa3xyz", b"\xa3\xed\xa0\x80"))  # a lone surrogate
 @example(b"\x9f" + encode(1) * 2 + b"\x91" * 100_000)  # nested deeper than any stack
-@example(b"\xdd\xff\xff\xff\xff")  # announces more than there is
-def test_decoders_raise_nothing_but_decode_errors(data: bytes) -> None:
+@example(b"\xdd\xff\xff\xff\xff")  # announces more items than it contains
+def test_decoders_raise_only_decode_errors(data: bytes) -> None:
     for decode in DECODERS:
         try:
             decode(data)
@@ -224,7 +224,7 @@ def test_decoders_raise_nothing_but_decode_errors(data: bytes) -> None:
             pass
 
 
-def test_text_that_is_no_utf8_and_nesting_without_end_are_decode_errors() -> None:
+def test_invalid_utf8_and_deep_nesting_are_decode_errors() -> None:
     section = OperationBatch(1, 1, b"\x03", [1], ["x"], [0], [0], [0], [0], {})
     with pytest.raises(UNREADABLE):
         decode_batch(encode(section).replace(b"\xa1x", b"\xa1\xff"))
@@ -235,8 +235,8 @@ def test_text_that_is_no_utf8_and_nesting_without_end_are_decode_errors() -> Non
             decode(deeper)
 
 
-def test_a_section_skips_nothing_unread() -> None:
-    """What is skipped is skipped by recursion, whose depth may differ from replica to replica."""
+def test_batch_with_unknown_field_is_rejected() -> None:
+    """Skipping a field is recursive, and the maximum depth may differ between replicas."""
     section = encode(OperationBatch(1, 1, b"", [], [], [], [], [], [], {}))
     with pytest.raises(msgspec.ValidationError):
         decode_batch(b"\x9b" + section[1:] + encode([[]]))

@@ -1,5 +1,5 @@
-"""The protocol: names, limits, errors, frames and the stream that carries them.
+"""The wire protocol: lock names, limits, errors, frames and the stream that carries them.
 
-Everything that crosses between two Holdfast processes is defined here and nowhere else; ``docs/internals/protocol.md``
-says what it means. The package imports nothing of Holdfast's, so that SDK, router and nodes can all use it.
+Everything that one Holdfast process sends to another is defined here, and ``docs/internals/protocol.md`` explains it.
+The package imports no other part of Holdfast, so the SDK, routers and nodes can all use it.
 """

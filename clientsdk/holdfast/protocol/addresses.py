@@ -1,4 +1,4 @@
-"""Addresses as formations and META hold them and servers are given them: ``HOST:PORT``."""
+"""Parses and checks the ``HOST:PORT`` addresses used in formations, META messages and server options."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ matches the part of the name after ``HOLDFAST_``."""
 
 
 def split_address(text: str, *, port_min: int = 1) -> tuple[str, int]:
-    """Host, without the brackets of IPv6, and port. Raises ``ValueError`` that says what is wrong.
+    """Split an address into its host, without IPv6 brackets, and its port. Raises ``ValueError`` if it is invalid.
 
-    ``port_min=0`` is for listening, where 0 takes a free port.
+    Pass ``port_min=0`` for a listening address, where 0 selects a free port.
     """
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or not (port.isascii() and port.isdecimal()):
         raise ValueError(f"{text!r} is not HOST:PORT")
     if not port_min <= int(port) < 65536:
-        raise ValueError(f"{text!r} is not HOST:PORT: a port is {port_min} to 65535")
+        raise ValueError(f"{text!r} is not HOST:PORT: the port must be {port_min} to 65535")
     return host, int(port)
 
 
 def join_address(host: str, port: int) -> str:
-    """HOST:PORT, with the brackets of IPv6."""
+    """Return ``HOST:PORT``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can be meant. A name is looked up; one that is unknown is not."""
+    """Return whether the host resolves only to loopback addresses. A name that does not resolve gives False."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -44,9 +44,9 @@ def is_loopback(host: str) -> bool:
 
 
 def check_plaintext(address: str, *, allowed: bool) -> None:
-    """Raise ``ValueError`` when this address would carry secrets in the clear beyond this machine, unasked."""
+    """Raise ``ValueError`` if other machines can reach this plaintext address, unless that is ``allowed``."""
     if not allowed and not is_loopback(split_address(address, port_min=0)[0]):
         raise ValueError(
-            f"{address} is reached from other machines, and without TLS keys and locks would pass in the clear: give "
-            "--tls-cert and --tls-key, or say --plaintext if the network itself is safe"
+            f"{address} is reachable from other machines, and without TLS, API keys would be sent unencrypted: pass "
+            "--tls-cert and --tls-key, or --plaintext if the network is trusted"
         )

@@ -1,7 +1,7 @@
-"""What administrators ask of a router, and what they are answered: maps with names, which read as JSON too.
+"""Administrative requests to a router and their results. They are encoded as maps, so they also work as JSON.
 
-``tenant`` is a tenant's id; empty means that of the caller's own key. Times are Unix milliseconds.
-Requests that the meta group's log keeps as they are stand in ``changes``.
+``tenant`` is a tenant id; an empty string means the tenant of the caller's key. Timestamps are Unix milliseconds.
+Requests that are written unchanged to the meta group's log are defined in ``changes``.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from msgspec import Meta, Struct
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
 from .frames import decoder
 from .limits import TOKEN_MAX
+from .redact import redacted
 from .tenants import DEFAULT_PLAN, ApiKey, KeyRole, Tenant
 
 Whole = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
-"""What may travel; what it may be is decided where it is used."""
+"""A non-negative integer that the wire format can carry. Each handler checks its own, narrower range."""
 
 
 class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fields=True):
-    """Answered with :class:`TenantMade`. Quotas that are not named are the plan's."""
+    """Create a tenant. Quotas that are not given come from the plan. Returns :class:`TenantMade`."""
 
     id: str
     display: str = ""
@@ -31,23 +32,23 @@ class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fiel
 
 
 class ListTenants(Struct, frozen=True, tag="tenant.list", forbid_unknown_fields=True):
-    """Answered with :class:`TenantPage`, by id; ``cursor`` is that of the page before."""
+    """List tenants in order of id. ``cursor`` comes from the previous page. Returns :class:`TenantPage`."""
 
     cursor: str = ""
     limit: Whole = 100
 
 
 class ShowTenant(Struct, frozen=True, tag="tenant.show", forbid_unknown_fields=True):
-    """Answered with :class:`TenantInfo`."""
+    """Read one tenant. Returns :class:`TenantInfo`."""
 
     tenant: str = ""
 
 
 class SetTenant(Struct, frozen=True, tag="tenant.set", forbid_unknown_fields=True):
-    """What is not named stays; another plan brings its weight and quotas, but for those named here. Answered with
-    :class:`TenantInfo`.
+    """Change a tenant. Omitted fields keep their values. Returns :class:`TenantInfo`.
 
-    ``version`` is that of the tenant as it was looked at: should it have changed since, nothing is done (CONFLICT).
+    A new plan sets the weight and all quotas, except those given here. If ``version`` is not 0 and the tenant has
+    changed since that version, the request fails with CONFLICT.
     """
 
     tenant: str
@@ -59,7 +60,7 @@ class SetTenant(Struct, frozen=True, tag="tenant.set", forbid_unknown_fields=Tru
 
 
 class CreateKey(Struct, frozen=True, tag="key.create", forbid_unknown_fields=True):
-    """Answered with :class:`KeyMade`: the only time that the key is shown."""
+    """Create an API key. Returns :class:`KeyMade`, the only response that contains the key's secret."""
 
     tenant: str = ""
     name: str = ""
@@ -68,13 +69,13 @@ class CreateKey(Struct, frozen=True, tag="key.create", forbid_unknown_fields=Tru
 
 
 class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=True):
-    """Another key in the place of this one, which ends at once. Answered with :class:`KeyMade`."""
+    """Replace a key with a new one, and revoke the old key immediately. Returns :class:`KeyMade`."""
 
     key: str
 
 
 class ListLocks(Struct, frozen=True, tag="lock.list", forbid_unknown_fields=True):
-    """Answered with :class:`LockList`."""
+    """List the locks in use whose names start with ``prefix``. Returns :class:`LockList`."""
 
     tenant: str = ""
     prefix: str = ""
@@ -83,25 +84,26 @@ class ListLocks(Struct, frozen=True, tag="lock.list", forbid_unknown_fields=True
 
 
 class ShowLock(Struct, frozen=True, tag="lock.show", forbid_unknown_fields=True):
-    """Answered with :class:`LockDetail`."""
+    """Read one lock. Returns :class:`LockDetail`."""
 
     name: str
     tenant: str = ""
 
 
 class BreakLock(Struct, frozen=True, tag="lock.break", forbid_unknown_fields=True):
-    """Take it from its holder; ``token`` 0 means whoever holds it. Answered with :class:`Done`."""
+    """Take a lock from the holder with ``token``, or from any holder if that is 0. Returns :class:`Done`."""
 
     name: str
     tenant: str = ""
     token: Whole = 0
     reason: str = ""
     now: bool = False
-    """Do not wait until the holder has let go: only tokens protect then."""
+    """Whether to free the lock without waiting for the holder to stop. Only fencing tokens then protect the
+    resource."""
 
 
 class ListSessions(Struct, frozen=True, tag="session.list", forbid_unknown_fields=True):
-    """Answered with :class:`SessionList`."""
+    """List the sessions of a tenant. Returns :class:`SessionList`."""
 
     tenant: str = ""
     cursor: str = ""
@@ -109,46 +111,63 @@ class ListSessions(Struct, frozen=True, tag="session.list", forbid_unknown_field
 
 
 class UpgradeCluster(Struct, frozen=True, tag="cluster.upgrade", forbid_unknown_fields=True):
-    """Raise the cluster to the newest level that all its servers know; no older release takes part from then on. The
-    operator's to ask. Answered with :class:`ClusterLevel`."""
+    """Raise the cluster to the newest level that all its servers support. Returns :class:`ClusterLevel`.
+
+    This requires the operator key. Afterwards, servers of older releases cannot join.
+    """
 
 
 class EndSession(Struct, frozen=True, tag="session.end", forbid_unknown_fields=True):
-    """All its locks are released as they would be at its end. Answered with :class:`Done`."""
+    """End a session and release all its locks. Returns :class:`Done`."""
 
     session: str
-    """32 hexadecimal digits."""
+    """The session id, as 32 hexadecimal digits."""
     tenant: str = ""
     reason: str = ""
 
 
 class ListAudit(Struct, frozen=True, tag="audit.list", forbid_unknown_fields=True):
-    """Newest first. Answered with :class:`AuditList`; the next page is asked with its ``cursor``. What is empty or 0
-    does not matter; a text has at most 1,024 characters."""
+    """List audit records, newest first. Returns :class:`AuditList`, whose ``cursor`` requests the next page.
+
+    Filters that are empty or 0 are ignored. A string filter may have at most 1,024 characters.
+    """
 
     cursor: Whole = 0
     limit: Whole = 100
     tenant: Annotated[
         str,
         Meta(
-            description="Whom it is about, or with whose keys it was done; also one that was deleted. Empty means all "
-            "for the operator.",
+            description="Only records about this tenant or made with its keys. The tenant may have been deleted. For "
+            "the operator, an empty string means all tenants.",
             examples=["shop"],
         ),
     ] = ""
     action: Annotated[
-        str, Meta(description="As it stands there, or what is before its dot.", examples=["key.revoke", "lock"])
+        str,
+        Meta(
+            description="Only this action, or all actions with this part before the dot.",
+            examples=["key.revoke", "lock"],
+        ),
     ] = ""
     target: Annotated[
-        str, Meta(description="A lock, a session, the id of a tenant or key.", examples=["orders/7", "shop"])
+        str,
+        Meta(
+            description="Only records about this lock name, session id, tenant id or key id.",
+            examples=["orders/7", "shop"],
+        ),
     ] = ""
-    key: Annotated[str, Meta(description="Id of the key with which it was done.", examples=["abcdefghijkl"])] = ""
-    since_ms: Annotated[Whole, Meta(description="From then on.", examples=[1_790_000_000_000])] = 0
-    until_ms: Annotated[Whole, Meta(description="Before then.", examples=[1_790_086_400_000])] = 0
+    key: Annotated[str, Meta(description="Only actions made with this key id.", examples=["abcdefghijkl"])] = ""
+    since_ms: Annotated[
+        Whole,
+        Meta(description="Only records at or after this Unix time, in milliseconds.", examples=[1_790_000_000_000]),
+    ] = 0
+    until_ms: Annotated[
+        Whole, Meta(description="Only records before this Unix time, in milliseconds.", examples=[1_790_086_400_000])
+    ] = 0
 
 
 class ListUsage(Struct, frozen=True, tag="usage.list", forbid_unknown_fields=True):
-    """Answered with :class:`UsageList`, by id. For the operator, an empty ``tenant`` means all."""
+    """List usage in order of tenant id. For the operator, an empty ``tenant`` means all. Returns :class:`UsageList`."""
 
     tenant: str = ""
     cursor: str = ""
@@ -156,13 +175,13 @@ class ListUsage(Struct, frozen=True, tag="usage.list", forbid_unknown_fields=Tru
 
 
 class ListKeyUsage(Struct, frozen=True, tag="key.usage", forbid_unknown_fields=True):
-    """Of the caller's own key and of those that it manages. Answered with :class:`KeyUsageList`."""
+    """List the usage of the caller's key and of the keys that it manages. Returns :class:`KeyUsageList`."""
 
     tenant: str = ""
 
 
 class ShowHistory(Struct, frozen=True, tag="lock.history", forbid_unknown_fields=True):
-    """Answered with :class:`LockHistory`; ``limit`` counts the holds that have ended."""
+    """Read a lock with its waiters and up to ``limit`` past holds. Returns :class:`LockHistory`."""
 
     name: str
     tenant: str = ""
@@ -170,7 +189,7 @@ class ShowHistory(Struct, frozen=True, tag="lock.history", forbid_unknown_fields
 
 
 class ListContended(Struct, frozen=True, tag="lock.contended", forbid_unknown_fields=True):
-    """The names that callers waited for most in the last minute. Answered with :class:`ContendedList`."""
+    """List the locks that callers waited for most in the last minute. Returns :class:`ContendedList`."""
 
     tenant: str = ""
     prefix: str = ""
@@ -178,7 +197,7 @@ class ListContended(Struct, frozen=True, tag="lock.contended", forbid_unknown_fi
 
 
 class UnmarkLock(Struct, frozen=True, tag="lock.unmark", forbid_unknown_fields=True):
-    """Remove the gate, window and offer marks of a name. Answered with :class:`Done`."""
+    """Remove the gate, window and offer marks of a name. Returns :class:`Done`."""
 
     name: str
     tenant: str = ""
@@ -222,253 +241,391 @@ LOOKS = (
     ShowHistory,
     ListContended,
 )
-"""Those that change nothing."""
+"""The read-only request types."""
 
 
 class KeyInfo(Struct, frozen=True):
+    """An API key, without its secret."""
+
     id: str
+    """The public id: the middle part of ``hf_ID_SECRET``."""
     name: str
+    """The human-readable name."""
     role: str
+    """The role: ``read``, ``locks`` or ``admin``."""
     prefix: str
+    """The prefix of the lock names that the key may use, or empty for all names."""
     created_ms: int
+    """The creation time in Unix milliseconds."""
 
 
 class TenantInfo(Struct, frozen=True):
+    """A tenant with its quotas and keys."""
+
     id: str
+    """The tenant id, such as ``shop``."""
     number: int
+    """The internal tenant number. A deleted tenant's number is not reused."""
     display: str
+    """The human-readable name."""
     state: str
+    """The state: ``active`` or ``suspended``."""
     plan: str
+    """The name of the plan."""
     weight: int
+    """The tenant's share of a busy group relative to other tenants, from 1 to 1,000."""
     quotas: dict[str, int]
+    """The limit of each quota, by name."""
     keys: list[KeyInfo]
+    """The tenant's API keys."""
     created_ms: int
+    """The creation time in Unix milliseconds."""
     changed_ms: int
+    """The time of the last change in Unix milliseconds."""
     version: int
+    """A number that increases with every change, for conditional updates."""
 
 
 class TenantPage(Struct, frozen=True):
+    """One page of tenants."""
+
     tenants: list[TenantInfo]
     cursor: str
-    """Empty on the last page, as everywhere."""
+    """The cursor for the next page, or empty on the last page."""
 
 
 class TenantMade(Struct, frozen=True):
+    """A newly created tenant and its first API key."""
+
     tenant: TenantInfo
+    """The new tenant."""
     api_key: str
-    """Its first, with role admin; shown only here."""
+    """The tenant's first API key, with the admin role. It cannot be retrieved later."""
+
+    def __repr__(self) -> str:
+        return redacted(self, "api_key")
 
 
 class KeyMade(Struct, frozen=True):
+    """A newly created API key."""
+
     key: KeyInfo
+    """The key's id, name, role and prefix."""
     api_key: str
+    """The complete key, including its secret. It cannot be retrieved later."""
+
+    def __repr__(self) -> str:
+        return redacted(self, "api_key")
 
 
 class Done(Struct, frozen=True):
+    """The result of a request that returns no data. ``target`` names the object that was changed."""
+
     target: str
 
 
 class HolderDetail(Struct, frozen=True):
+    """One current holder of a lock."""
+
     token: int
+    """The fencing token."""
     mode: str
+    """The lock mode, such as ``exclusive`` or ``shared``."""
     permits: int
+    """The number of semaphore permits held."""
     session: str
+    """The session id in hexadecimal, or empty if the lock has its own lease."""
     metadata: str
+    """The metadata that the holder supplied."""
     held_ms: int
+    """The time since the grant, in milliseconds."""
     remaining_ms: int
+    """The time until the lease expires, in milliseconds."""
     leaving: str
+    """The reason for which the hold is being revoked, or empty if it is not."""
     why: str = ""
-    """How it was acquired: free, queued or stolen."""
+    """The way the lock was acquired: ``free``, ``queued`` or ``stolen``."""
     count: int = 1
-    """How many times its session holds it."""
+    """The number of times that the session has acquired the lock reentrantly."""
     delegated: bool = False
-    """An agent has it that has not said who uses it, or whether anybody does."""
+    """Whether an agent holds the lock and has not reported which process, if any, is using it."""
     tree: bool = False
+    """Whether this is a tree lock."""
     client: int = 0
-    """Its number in the lock's group."""
+    """The client's number in the lock's group."""
     key: str = ""
-    """Id of the API key that acquired it. Empty below level 4, like the address."""
+    """The id of the API key that acquired the lock. Empty below level 4."""
     key_name: str = ""
-    """Empty once the key is revoked."""
+    """The name of that key, or empty if the key has been revoked."""
     address: str = ""
+    """The network address of the holder. Empty below level 4."""
 
 
 class MarkDetail(Struct, frozen=True):
+    """A mark that is stored with a lock name."""
+
     kind: str
-    """gate, window or offer."""
+    """The kind of mark: ``gate``, ``window`` or ``offer``."""
     value: int
+    """The mark's value, such as the highest token of a gate or the start of a window."""
     remaining_ms: int
-    """0: it is kept for ever."""
+    """The time until the mark expires, in milliseconds, or 0 if it never does."""
 
 
 class LockDetail(Struct, frozen=True):
+    """The current state of a lock."""
+
     name: str
+    """The lock name."""
     capacity: int
+    """The capacity of a semaphore, or 0 for other locks."""
     waiters: int
+    """The number of waiters."""
     holder_count: int
+    """The total number of holders."""
     holders: list[HolderDetail]
+    """The first 256 holders."""
     closed_ms: int
+    """The remaining lock delay in milliseconds."""
     marks: list[MarkDetail] = []
+    """The marks that are stored with the name."""
 
 
 class WaiterDetail(Struct, frozen=True):
+    """One waiter in the queue of a lock."""
+
     mode: str
+    """The requested lock mode."""
     permits: int
+    """The number of semaphore permits requested."""
     session: str
+    """The session id in hexadecimal, or empty if the waiter has its own lease."""
     metadata: str
+    """The metadata that the waiter supplied."""
     waited_ms: int
+    """The time spent waiting so far, in milliseconds."""
     tree: bool
+    """Whether the waiter requested a tree lock."""
     client: int
+    """The client's number in the lock's group."""
     key: str
+    """The id of the waiter's API key."""
     key_name: str
+    """The name of that key, or empty if the key has been revoked."""
     address: str
+    """The network address of the waiter."""
 
 
 class PastHoldDetail(Struct, frozen=True):
+    """A hold that has ended."""
+
     token: int
+    """The fencing token."""
     mode: str
+    """The lock mode."""
     waited_ms: int
+    """The time that the holder waited for the lock, in milliseconds."""
     held_ms: int
+    """The duration of the hold in milliseconds."""
     ago_ms: int
-    """Since its end."""
+    """The time since the hold ended, in milliseconds."""
     reason: str
-    """Why it ended: released, expired, stolen, forced, session_ended, ..."""
+    """The reason it ended, such as ``released``, ``expired``, ``stolen``, ``forced`` or ``session_ended``."""
     text: str
-    """What whoever ended it said."""
+    """The explanation given by the caller that ended the hold."""
     delegated: bool
-    """An agent had it, and may have granted it to many processes."""
+    """Whether an agent held the lock, in which case it may have granted it to many processes."""
     client: int
+    """The client's number in the lock's group."""
     key: str
+    """The id of the holder's API key."""
     key_name: str
+    """The name of that key, or empty if the key has been revoked."""
     address: str
+    """The network address of the holder."""
 
 
 class LockHistory(Struct, frozen=True):
+    """A lock with its waiters and its recent holds."""
+
     tenant: str
+    """The tenant id."""
     at_ms: int
-    """When it was read, by the router's clock."""
+    """The time of the reading in Unix milliseconds, by the router's clock."""
     lock: LockDetail
+    """The current state of the lock."""
     waiters: list[WaiterDetail]
-    """The first 256, in the order of the queue."""
+    """The first 256 waiters, in queue order."""
     past: list[PastHoldDetail]
-    """Newest first."""
+    """The holds that have ended, newest first."""
 
 
 class ContendedLock(Struct, frozen=True):
+    """A lock and its contention in the last minute."""
+
     lock: LockDetail
-    """With its first few holders."""
+    """The current state of the lock, with its first few holders."""
     waits: int
-    """Acquires that have waited, or still do."""
+    """The number of acquires that waited or are still waiting."""
     waited_ms: int
-    """Of all of them together."""
+    """The total waiting time of those acquires, in milliseconds."""
     busy: int
-    """Tries that failed."""
+    """The number of non-waiting acquires that failed because the lock was held."""
 
 
 class ContendedList(Struct, frozen=True):
+    """The most contended locks of a tenant."""
+
     tenant: str
+    """The tenant id."""
     locks: list[ContendedLock]
+    """The locks, most contended first."""
     missing_groups: list[int]
-    """They did not answer: their names are missing."""
+    """The groups that did not respond. Their locks are missing from the list."""
 
 
 class LockList(Struct, frozen=True):
+    """One page of locks. ``cursor`` is empty on the last page."""
+
     locks: list[LockDetail]
     cursor: str
 
 
 class SessionDetail(Struct, frozen=True):
-    """Of one group: a session has a part in each group in which it was used."""
+    """The part of a session in one group. A session has a part in every group that it has used."""
 
     session: str
+    """The session id in hexadecimal."""
     group: int
+    """The group number."""
     ttl_ms: int
+    """The lease duration in milliseconds."""
     remaining_ms: int
+    """The time until the lease expires, in milliseconds."""
     held: int
+    """The number of locks held in this group."""
     waiting: int
+    """The number of acquires waiting in this group."""
     metadata: str
+    """The metadata that the session's owner supplied."""
 
 
 class SessionList(Struct, frozen=True):
+    """One page of sessions. ``cursor`` is empty on the last page."""
+
     sessions: list[SessionDetail]
     cursor: str
 
 
 class AuditList(Struct, frozen=True):
+    """One page of audit records, newest first."""
+
     records: list[dict[str, Any]]
     cursor: int
-    """0 on the last page; a page before may have fewer records than its limit, or none."""
+    """The cursor for the next page, or 0 on the last page. Earlier pages may be short or even empty."""
 
 
 class ClusterLevel(Struct, frozen=True):
+    """The result of a cluster upgrade."""
+
     level: int
-    """At which every group is now."""
+    """The level that every group has now reached."""
     before: int
-    """At which the last of them was."""
+    """The lowest level of any group before the upgrade."""
 
 
 class QuotaUse(Struct, frozen=True):
+    """The current use of one quota."""
+
     used: int
+    """The amount in use."""
     limit: int
+    """The tenant's limit."""
 
 
 class Percentiles(Struct, frozen=True):
-    """Upper bounds of a histogram's buckets; 0 without a sample."""
+    """Percentiles of a duration, given as upper bounds of histogram buckets. They are 0 if there are no samples."""
 
     count: int
+    """The number of samples."""
     p50_ms: float
+    """The median in milliseconds."""
     p99_ms: float
+    """The 99th percentile in milliseconds."""
 
 
 class TenantUsage(Struct, frozen=True):
-    """Since the tenant's creation or the upgrade to level 4. Counts never fall: bill the difference of two."""
+    """A tenant's usage since its creation or the upgrade to level 4.
+
+    The counters never decrease, so bill the difference between two readings.
+    """
 
     tenant: str
+    """The tenant id."""
     number: int
-    """Differs when an id is used again after a deletion."""
+    """The internal tenant number. It changes when an id is reused after a deletion."""
     lock_ms: int
-    """The time of all holds together, those that still last included."""
+    """The total duration of all holds, including current ones, in milliseconds."""
     grants: int
+    """The number of locks granted."""
     writes: int
+    """The number of write operations."""
     reads: int
+    """The number of read operations."""
     quotas: dict[str, QuotaUse]
-    """Now: held, waiters, sessions and rate."""
+    """The current use of the quotas ``held``, ``waiters``, ``sessions`` and ``rate``."""
     refusals: dict[str, int]
-    """By quota, and ``overloaded`` and ``forbidden``."""
+    """The number of rejections, keyed by quota name, ``overloaded`` or ``forbidden``."""
     ended: dict[str, int]
-    """Holds, by the reason."""
+    """The number of holds that have ended, by reason."""
     wait: Percentiles
+    """The time that acquires waited."""
     hold: Percentiles
+    """The duration of holds."""
     handover: Percentiles
-    """Of the nodes that answer, since their start."""
+    """The time from a release to the next grant. It covers the nodes that responded, since their last start."""
 
 
 class UsageList(Struct, frozen=True):
+    """One page of tenant usage. ``cursor`` is empty on the last page."""
+
     tenants: list[TenantUsage]
     cursor: str
 
 
 class AddressUse(Struct, frozen=True):
+    """A network address from which an API key was used."""
+
     address: str
+    """The client's address."""
     last_used_ms: int
+    """The time of the last use from this address, in Unix milliseconds."""
 
 
 class KeyUsage(Struct, frozen=True):
+    """The usage of one API key."""
+
     key: str
+    """The key id."""
     revoked: bool
+    """Whether the key has been revoked."""
     last_used_ms: int
-    """0: never."""
+    """The time of the last use in Unix milliseconds, or 0 if the key was never used."""
     reads: int
+    """The number of read operations that routers admitted."""
     writes: int
-    """Operations that routers admitted, like ``reads``."""
+    """The number of write operations that routers admitted."""
     administration: int
+    """The number of administrative requests."""
     refused: int
-    """Requests that routers refused by a quota, for load or for lack of rights."""
+    """The number of requests that routers rejected because of a quota, overload or missing permissions."""
     addresses: list[AddressUse]
-    """The last ones, newest first."""
+    """The most recent client addresses, newest first."""
 
 
 class KeyUsageList(Struct, frozen=True):
+    """The usage of a tenant's API keys."""
+
     keys: list[KeyUsage]
 
 
@@ -491,7 +648,7 @@ AdminResult = (
 
 
 class AdminCall(Struct, frozen=True):
-    """Body of ADMIN from its asker. ``id``: 16 bytes, its own for each thing to be done; the same when asked again."""
+    """The body of an ADMIN request. ``id`` is 16 bytes that are unique per request and stay the same on a retry."""
 
     id: bytes
     request: AdminRequest
@@ -501,7 +658,7 @@ decode_call = decoder(AdminCall)
 
 
 def decode_result(body: bytes, kind: type[Any]) -> Any:
-    """The answer to a request. Raises as decoders do."""
+    """Decode the result of a request as the type ``kind``. Raises one of ``UNREADABLE`` if it is malformed."""
     return msgspec.msgpack.decode(body, type=kind)
 
 

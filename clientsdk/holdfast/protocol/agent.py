@@ -1,7 +1,7 @@
-"""Messages between a process and the agent of its machine (``docs/internals/agent-protocol.md``).
+"""Messages between a process and the agent on its machine (``docs/internals/agent-protocol.md``).
 
-The stream is that of :mod:`holdfast.protocol.stream`, on a Unix socket. HELLO, WELCOME, REFUSED, PING and PONG are
-those of :mod:`holdfast.protocol.messages`; the others have kinds of their own from 32 on.
+They use the framing of :mod:`holdfast.protocol.stream` on a Unix socket. HELLO, WELCOME, REFUSED, PING and PONG come
+from :mod:`holdfast.protocol.messages`. The agent's own message kinds start at 32.
 """
 
 from __future__ import annotations
@@ -17,65 +17,65 @@ from holdfast.protocol.messages import Refusal
 Struct = msgspec.Struct
 
 CLAIMS_MAX: Final = 1_000
-"""Holds that one CLAIM names; who has more sends several."""
+"""The most holds in one CLAIM. A process with more holds sends several messages."""
 MAX_HOLD_MS_DEFAULT: Final = 24 * 3600 * 1000
-"""How long the agent renews a lock after the last sign of life that its process gave for it."""
+"""The default time for which the agent keeps renewing a lock after the process last showed that it is using it."""
 MAX_HOLD_MS_MAX: Final = 365 * 24 * 3600 * 1000
 IDLE_LOCKS: Final = 1_000
-"""Kept for each API key, if the agent was told nothing else."""
+"""The default number of released locks that the agent keeps for reuse, per API key."""
 
 
 class AgentMsg(enum.IntEnum):
-    """Kinds of messages: direction and body."""
+    """The kinds of agent messages, with the direction and body of each."""
 
     ACQUIRE = 32
-    """Process to agent: :class:`Acquire`. Answered with HELD, or with REFUSED and a :class:`LockRefusal`."""
+    """Process to agent: :class:`Acquire`. The response is HELD, or REFUSED with a :class:`LockRefusal`."""
     HELD = 33
     """Agent to process: :class:`Held`."""
     RELEASE = 34
-    """Process to agent: :class:`Release`. Answered with DONE or REFUSED."""
+    """Process to agent: :class:`Release`. The response is DONE or REFUSED."""
     DONE = 35
     """Agent to process; the body is empty."""
     CANCEL = 36
-    """Process to agent: the id of an ACQUIRE, which comes to nothing whatever has become of it. Answered with DONE."""
+    """Process to agent: the id of an ACQUIRE to cancel, or to undo if it was granted. The response is DONE."""
     LOOK = 37
-    """Process to agent: :class:`Look`. Answered with HELD or REFUSED."""
+    """Process to agent: :class:`Look`. The response is HELD or REFUSED."""
     LISTEN = 38
-    """Process to agent: :class:`Listen`, or empty. Answered with DONE; from then on this connection receives LOST for
-    the whole process."""
+    """Process to agent: :class:`Listen`, or an empty body. The response is DONE, after which this connection receives
+    the LOST messages of the whole process."""
     LOST = 39
-    """Agent to process, unasked, under the request number of the LISTEN: :class:`Lost`."""
+    """Agent to process: :class:`Lost`. The agent pushes it with the request id of the LISTEN."""
     CLAIM = 40
-    """Process to agent: :class:`Claim`. Answered with CLAIMED or REFUSED."""
+    """Process to agent: :class:`Claim`. The response is CLAIMED or REFUSED."""
     CLAIMED = 41
     """Agent to process: ``list[Claimed]``, one for each hold that was claimed."""
     GET = 42
-    """Process to agent: a name. Answered with SEEN or REFUSED; "not held" may come from the agent's cache."""
+    """Process to agent: a lock name. The response is SEEN or REFUSED; "not held" may come from the agent's cache."""
     SEEN = 43
     """Agent to process: :class:`holdfast.protocol.frames.LockView`."""
     HAND_OVER = 44
     """Process to agent: ``list[Release]``. The process stops relying on these locks and leaves them to callers that
-    know their LockIDs. Answered with DONE when the service has recorded that, or with REFUSED."""
+    know their LockIDs. The response is DONE once the service has recorded that, or REFUSED."""
 
 
 class Acquire(Struct, array_like=True, gc=False):
     id: int
-    """Chosen by the process, which uses it once; the same on all its connections."""
+    """A request id that the process chooses. It is unique across all connections of the process."""
     name: str
     ttl_ms: int
     wait_ms: int
-    """0: try once."""
+    """The time to wait for the lock, or 0 to try once."""
     max_hold_ms: int = 0
-    """0: ``MAX_HOLD_MS_DEFAULT``."""
+    """The time for which the agent renews the lock for a silent process, or 0 for ``MAX_HOLD_MS_DEFAULT``."""
     options: Options | None = None
     renews: bool = True
-    """False: only a LOOK with ``renew`` renews it."""
+    """Whether the agent renews the lease automatically. If false, only a LOOK with ``renew`` does."""
 
 
 class Held(Struct, array_like=True, gc=False):
     token: int
     remaining_ms: int
-    """Add it to what your clock said *before* you sent the request: until then the lock is yours."""
+    """The time for which the lock is valid, counted from a clock reading taken *before* the request was sent."""
 
 
 class Release(Struct, array_like=True, gc=False):
@@ -84,18 +84,19 @@ class Release(Struct, array_like=True, gc=False):
 
 
 class Look(Struct, array_like=True, gc=False):
-    """Until when may I rely on the lock? It counts as a sign of life for this lock."""
+    """A request for the remaining validity of a lock. It also shows the agent that the process is still using it."""
 
     name: str
     token: int
     renew: bool = False
-    """Answer only when the service has renewed the lease."""
+    """Whether the agent responds only after the service has renewed the lease."""
     ttl_ms: int = 0
-    """Renew it for so long, now and later; 0: as before."""
+    """The new TTL for this and later renewals, or 0 to keep the current one."""
 
 
 class TracedAcquire(Acquire, array_like=True, gc=False):
-    """As the agent reads it, like the next two. The context is decoded apart, so that a bad one fails no request."""
+    """An :class:`Acquire` as the agent decodes it. The trace context stays raw, so a bad one cannot fail the
+    request."""
 
     traced: msgspec.Raw = msgspec.Raw()
     """A :class:`holdfast.protocol.tracing.Traced`; empty unless the call is sampled."""
@@ -126,7 +127,7 @@ class Lost(Struct, array_like=True, gc=False):
 
 
 class ClaimedHold(Struct, array_like=True, gc=False):
-    """What the process holds, as it asked for it."""
+    """A hold of the process, with the options that it was acquired with."""
 
     name: str
     token: int
@@ -136,37 +137,38 @@ class ClaimedHold(Struct, array_like=True, gc=False):
     renews: bool = True
     metadata: bytes = b""
     is_released: bool = False
-    """Whether its RELEASE was sent, and not answered: the process does not rely on it, and sends the RELEASE again."""
+    """Whether a RELEASE is pending. The process then no longer relies on the hold, and will resend the RELEASE."""
 
 
 class Claim(Struct, array_like=True, gc=False):
     """Holds that a process still relies on. A new agent adopts them; the one that has them reports their deadlines."""
 
     instance: str
-    """The instance of the agent that had them, from its WELCOME."""
+    """The instance id of the agent that granted the holds, from its WELCOME."""
     holds: list[ClaimedHold]
-    """At most ``CLAIMS_MAX``."""
+    """The holds, at most ``CLAIMS_MAX``."""
     passive: bool = False
-    """Whether a timer sent this and not the program. It is no sign of life then."""
+    """Whether a timer sent this message rather than the application. It then does not count as activity."""
     partial: bool = False
-    """Whether the agent may answer before the service has confirmed every hold."""
+    """Whether the agent may respond before the service has confirmed every hold."""
 
 
 class Claimed(Struct, array_like=True, gc=False):
     remaining_ms: int
-    """As in :class:`Held`; 0 with a reason: it is lost. 0 without one: it is not confirmed yet."""
+    """The validity, as in :class:`Held`. If it is 0, the hold is lost if ``reason`` is set, and unconfirmed
+    otherwise."""
     reason: int = 0
-    """Why; a :class:`holdfast.protocol.frames.Reason`."""
+    """The :class:`holdfast.protocol.frames.Reason` for which the hold was lost."""
     text: str = ""
 
 
 class LockRefusal(Refusal, array_like=True):
-    """A :class:`Refusal` with all that the SDK's exception says (``holdfast.core.agent_refusals``)."""
+    """A :class:`Refusal` that carries enough detail to rebuild the SDK's exception."""
 
     exception: str = ""
-    """Its name; empty when code and message say it all."""
+    """The name of the exception class, or empty if the code and message are enough."""
     details: dict[str, Any] = {}  # noqa: RUF012 - msgspec copies it
-    """Its attributes."""
+    """The attributes of the exception."""
 
 
 decode_acquire = decoder(TracedAcquire)

@@ -1,10 +1,11 @@
-"""Changes of tenants and keys as the meta group applies them, and the audit records that they leave.
+"""Changes to tenants and keys as the meta group applies them, and the audit records that they produce.
 
-A change is decided by the state that it is applied to, the actor's own right to make it included; a router that knows
-an older state cannot let anything through. Salts, secrets and wall-clock times are made before and carried as data.
+The meta group validates each change, including the actor's permissions, against its current state, so a router with
+stale state cannot let an invalid change through. Salts, secrets and wall-clock times are generated beforehand and
+carried in the change.
 
-Where an administrator's request says all that a change needs, the change is the request itself. ``administration`` has
-the other requests, and the answers.
+If an administrative request already contains everything that the change needs, one class serves as both. The other
+requests and all results are in ``administration``.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fiel
     weight: int
     quotas: Quotas
     key: ApiKey | None = None
-    """Its first."""
+    """The tenant's first API key."""
 
 
 class SetTenant(Struct, frozen=True, tag="tenant.set", forbid_unknown_fields=True):
-    """What is None, and each quota that is not named, stays."""
+    """A change to a tenant. Fields that are None, and quotas that are not listed, keep their values."""
 
     tenant: str
     display: str | None = None
@@ -40,20 +41,20 @@ class SetTenant(Struct, frozen=True, tag="tenant.set", forbid_unknown_fields=Tru
 
 
 class SuspendTenant(Struct, frozen=True, tag="tenant.suspend", forbid_unknown_fields=True):
-    """Its connections are closed and it is admitted nowhere; what it holds runs out. Answered with
+    """Suspend a tenant: close its connections, reject its requests, and let its leases expire. Returns
     :class:`TenantInfo`."""
 
     tenant: str
 
 
 class ResumeTenant(Struct, frozen=True, tag="tenant.resume", forbid_unknown_fields=True):
-    """A suspended one. Answered with :class:`TenantInfo`."""
+    """Resume a suspended tenant. Returns :class:`TenantInfo`."""
 
     tenant: str
 
 
 class DeleteTenant(Struct, frozen=True, tag="tenant.delete", forbid_unknown_fields=True):
-    """A suspended one. Answered with :class:`Done`."""
+    """Delete a suspended tenant. Returns :class:`Done`."""
 
     tenant: str
 
@@ -64,7 +65,7 @@ class CreateKey(Struct, frozen=True, tag="key.create", forbid_unknown_fields=Tru
 
 
 class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=True):
-    """Another key with the name, role and prefix of the one with id ``old``, which ends."""
+    """A change that revokes the key ``old`` and creates a new key with the same name, role and prefix."""
 
     old: str
     id: str
@@ -73,25 +74,26 @@ class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=Tru
 
 
 class RevokeKey(Struct, frozen=True, tag="key.revoke", forbid_unknown_fields=True):
-    """Answered with :class:`Done`."""
+    """Revoke an API key. Returns :class:`Done`."""
 
     key: str
 
 
 class Note(Struct, frozen=True, tag="note", forbid_unknown_fields=True):
-    """Changes nothing here: says in the audit log what an admin is about to do to locks or sessions, or has done."""
+    """An audit record of what an administrator is about to do, or has done, to a lock or session."""
 
     tenant: int
-    """Whose lock or session it is."""
+    """The tenant that owns the lock or session."""
     action: str
     target: str
     detail: dict[str, str] = {}
     outcome: str = ""
-    """Empty before it is done. With one, whose key it was is not asked again: it may have been revoked meanwhile."""
+    """The outcome, or empty before the action. With an outcome, the key is not checked again: it may be revoked by
+    now."""
     under: dict[int, int] = {}
-    """Group -> number of the client under which it is done there: a group answers a client's operation once."""
+    """The client number that performs the action in each group. A group applies a client's operation only once."""
     before: dict[str, str] = {}
-    """How what it is done to looked just before."""
+    """The state of the lock or session just before the action."""
 
 
 Action = (
@@ -101,72 +103,75 @@ Action = (
 
 class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     id: bytes
-    """16 bytes of the caller's choice: the same change sent again is answered again and not made twice."""
+    """A 16-byte id that the caller chooses. A repeated change gets the original result and is not applied twice."""
     key: str
-    """Id of the API key whose owner asks."""
+    """The id of the API key that requested the change."""
     address: str
     when_ms: int
-    """Unix time by the router's clock: said in the audit log, and in the tenant's and key's times; decides nothing."""
+    """The router's Unix time. It is used only for the audit log and for the timestamps of tenants and keys."""
     action: Action
     expected: int = 0
-    """The tenant's version as the caller saw it; 0 when it does not matter."""
+    """The tenant version that the caller expects, or 0 to skip the check."""
 
 
 class Changed(Struct, array_like=True, frozen=True):
-    """Detail of the answer to CHANGE. A ``code`` other than 0 is that of the error, and nothing was changed."""
+    """The result of a CHANGE operation. If ``code`` is not 0, it is an error code and nothing was changed."""
 
     version: int
-    """Of the meta record that has it: whoever knows that one knows what came of the change."""
+    """The version of the first meta record that includes the change."""
     tenant: int
     code: int = 0
     message: str = ""
     key: str = ""
-    """Id of the key that was made: a repeated request tells by it whether the secret it has is the one that counts."""
+    """The id of the created key. On a retry, the router compares it to find out whether its own secret is the valid
+    one."""
     under: dict[int, int] = {}
-    """Of a note, what the first one of this id said: what is repeated is done under the same clients, so once."""
+    """The client numbers from the first note with this id. A retry reuses them, so the action happens only once."""
 
 
 class AuditRecord(Struct, array_like=True, frozen=True):
     seq: int
-    """From 1, without gaps. A tenant that asks is told its own numbers, which count the records about it."""
+    """The sequence number, starting at 1 and without gaps. A tenant sees a separate numbering of its own records."""
     when_ms: int
     actor_tenant: int
     actor: str
-    """Id of that tenant."""
+    """The id of the tenant that made the change."""
     key: str
     key_name: str
     address: str
     action: str
     tenant: int
-    """Whom it is about."""
+    """The number of the tenant that the record is about."""
     target: str
     before: dict[str, str | int]
     after: dict[str, str | int]
 
 
 class AuditFilter(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """With AUDIT: which records are wanted; what is empty or 0 does not matter. A tenant that asks sees its own only,
-    whatever is wanted."""
+    """The filter of an AUDIT read. Fields that are empty or 0 are ignored. A tenant only ever sees its own records."""
 
     tenant: str = ""
-    """Id of whom it is about or with whose keys it was done; also one that was deleted."""
+    """The id of the tenant that the records are about or whose keys were used. The tenant may have been deleted."""
     number: int | None = None
-    """Of the tenant that has this id now."""
+    """The number of the tenant that currently has this id."""
     action: str = ""
-    """Such as ``key.revoke``, or what stands before the dot."""
+    """An action such as ``key.revoke``, or only its part before the dot."""
     target: str = ""
-    """A lock's name, a session, the id of a tenant or key."""
+    """A lock name, session id, tenant id or key id."""
     key: str = ""
-    """Id of the key with which it was done."""
+    """The id of the key that was used."""
     since_ms: int = 0
-    """Unix time; records from then on."""
+    """The earliest time to include, in Unix milliseconds."""
     until_ms: int = 0
-    """Unix time; records before then."""
+    """The time before which records are included, in Unix milliseconds."""
 
 
 class AuditPage(Struct, array_like=True, frozen=True):
-    """Detail of AUDIT, newest first. ``cursor`` is the seq below which the next page goes on, 0 on the last one; a page
-    with a cursor may have fewer records than were asked for, or none."""
+    """The result of an AUDIT read, newest first.
+
+    The next page continues below the sequence number ``cursor``, which is 0 on the last page. Earlier pages may be
+    short or even empty.
+    """
 
     records: list[AuditRecord]
     cursor: int
@@ -177,7 +182,7 @@ decode_audit_filter = decoder(AuditFilter)
 
 
 def json_of(record: AuditRecord) -> dict[str, Any]:
-    """A record as people and programs read it."""
+    """Return an audit record in its public JSON format."""
     return {
         "seq": record.seq,
         "when_ms": record.when_ms,

@@ -1,7 +1,7 @@
-"""Which versions of Python accept a string as printable or decimal, whatever version runs this code.
+"""Determines which Python versions consider a string printable or decimal, independently of the running version.
 
-Below level 5 the meta group checks labels as ``str.isprintable`` does, and ports as ``str.isdecimal`` does. Both follow
-the interpreter's Unicode tables, so replaying such an entry needs the verdict of the Python that applied it first.
+Below level 5 the meta group checks labels like ``str.isprintable`` and ports like ``str.isdecimal``. Both depend on the
+interpreter's Unicode tables, so replaying such an entry needs the result of the Python that first applied it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PYTHONS: Final = tuple(PRINTABLE)
 """The versions whose tables are known, oldest first."""
 
 LATER: Final = "later"
-"""Stands for the versions after those, which may assign any code point that is still unassigned."""
+"""A placeholder for all later versions, which may assign any code point that is still unassigned."""
 
 _ALL: Final = (*PYTHONS, LATER)
 
@@ -31,7 +31,7 @@ def decimal_in(text: str) -> tuple[str, ...]:
     """Return the versions in which ``text.isdecimal()`` is or may be true, oldest first."""
     if not text:
         return ()
-    # A character that is assigned and no digit stays none.
+    # An assigned character that is not a digit never becomes one.
     others = "".join(character for character in text if _table_of(character, tuple(DECIMAL.values())) is None)
     if any(printable_in(character) != (LATER,) for character in others):
         return ()
@@ -44,7 +44,7 @@ def is_disputed(versions: tuple[str, ...]) -> bool:
 
 
 def _versions(text: str, tables: tuple[str, ...]) -> tuple[str, ...]:
-    """``tables`` has what each version adds, and then what none accepts."""
+    """Return the versions that accept ``text``. ``tables`` lists what each version adds, then what none accepts."""
     oldest = 0
     for character in set(text):
         table = _table_of(character, tables)

@@ -1,7 +1,7 @@
-"""Errors and the codes they travel under.
+"""The errors of the service and their wire codes.
 
-Two kinds, never confused: a *rejection* certainly changed nothing; :class:`OutcomeUnknown` is the only error after
-which the operation may or may not have happened.
+There are two kinds. A *rejection* certainly changed nothing. :class:`OutcomeUnknown` is the only error after which the
+operation may or may not have taken effect.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 
 class Code(enum.IntEnum):
-    """Why a whole request was refused (``REFUSED`` messages). All but ``OUTCOME_UNKNOWN`` are rejections."""
+    """The reason for which a whole request was refused. All codes except ``OUTCOME_UNKNOWN`` are rejections."""
 
     BAD_MESSAGE = 1
     TOO_LARGE = 2
@@ -33,46 +33,47 @@ class Code(enum.IntEnum):
 
 
 class HoldfastError(Exception):
-    """Root of every error that Holdfast raises."""
+    """The base class of every error that Holdfast raises."""
 
     code: ClassVar[Code | None] = None
+    """The wire code of this kind of error, or None if it has none."""
     definite: bool = True
-    """Whether it is certain that the call that raises this changed nothing. An error of a kind that usually says so may
-    know better: a steal that was not acquired in time has taken the lock from its holder."""
+    """Whether the failed call certainly changed nothing. An instance can override its class: for example, a steal that
+    timed out has still taken the lock from its holder."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """For ``pickle`` and ``copy``. ``args`` holds the message alone, which is not what every kind is made from."""
+        """Support ``pickle`` and ``copy`` without calling ``__init__``, whose arguments differ between subclasses."""
         return _restored, (type(self), self.args), vars(self)
 
 
 def _restored(kind: type[HoldfastError], args: tuple[object, ...]) -> HoldfastError:
     error = kind.__new__(kind)
-    # Set, not passed: kinds that are an ``OSError`` too take no arguments here.
+    # Assign the arguments, because subclasses of ``OSError`` ignore them in ``__new__``.
     error.args = args
     return error
 
 
 class Rejected(HoldfastError):
-    """The operation certainly changed nothing; it may be sent again as a new one."""
+    """The operation certainly changed nothing, so it is safe to retry."""
 
     code = Code.REJECTED
 
 
 class OutcomeUnknown(HoldfastError):
-    """The deadline passed without an answer: the operation may or may not have happened."""
+    """No response arrived before the deadline. The operation may or may not have taken effect."""
 
     code = Code.OUTCOME_UNKNOWN
     definite = False
 
 
 class BadMessage(Rejected):
-    """The peer sent bytes that are no message of this protocol."""
+    """The peer sent bytes that are not a valid message of this protocol."""
 
     code = Code.BAD_MESSAGE
 
 
 class TooLarge(Rejected):
-    """A message, a batch or a field is over its limit (``holdfast.protocol.limits``)."""
+    """A message, batch or field exceeds its size limit."""
 
     code = Code.TOO_LARGE
 
@@ -90,25 +91,29 @@ class Unauthenticated(Rejected):
 
 
 class WrongCluster(Rejected):
-    """The peer belongs to another cluster, or is not the node it says."""
+    """The peer belongs to another cluster, or is not the node that it claims to be."""
 
     code = Code.WRONG_CLUSTER
 
 
 class NotLeader(Rejected):
-    """This node does not lead the group."""
+    """The node is not the leader of the group."""
 
     code = Code.NOT_LEADER
 
 
 class Moved(Rejected):
-    """The name's slot belongs to another group: fetch the slot table again."""
+    """The lock name's slot belongs to another group. The caller must fetch the slot table again."""
 
     code = Code.MOVED
 
 
 class Overloaded(Rejected):
-    """A bounded queue is full; ``retry_after_ms`` says when to come again."""
+    """A server's queue is full, so the request was rejected.
+
+    Attributes:
+        retry_after_ms: The milliseconds to wait before retrying.
+    """
 
     code = Code.OVERLOADED
 
@@ -118,7 +123,13 @@ class Overloaded(Rejected):
 
 
 class Throttled(Rejected):
-    """A quota of the tenant is used up for now; ``retry_after_ms`` says when it frees, ``quota`` which one it is."""
+    """The tenant has reached one of its quotas.
+
+    Attributes:
+        retry_after_ms: The milliseconds to wait before retrying.
+        quota: The name of the quota, such as ``rate`` or ``held``.
+        limit: The tenant's limit for that quota.
+    """
 
     code = Code.THROTTLED
 
@@ -130,19 +141,19 @@ class Throttled(Rejected):
 
 
 class Forbidden(Rejected):
-    """The API key is known and may not do this: its role, its name prefix, or its tenant is suspended."""
+    """The API key is valid, but its role or name prefix does not allow the request, or its tenant is suspended."""
 
     code = Code.FORBIDDEN
 
 
 class NotFound(Rejected):
-    """There is no tenant, key, lock or session of this name."""
+    """The named tenant, key, lock or session does not exist."""
 
     code = Code.NOT_FOUND
 
 
 class Conflict(Rejected):
-    """It exists already, has changed since it was looked at, or is in a state that does not allow this."""
+    """The object already exists, has changed since it was read, or is in a state that does not allow the request."""
 
     code = Code.CONFLICT
 
@@ -160,15 +171,15 @@ class InvalidArgument(Rejected, ValueError):
 
 
 class InvalidName(InvalidArgument):
-    """The lock name is outside the rules of ``holdfast.protocol.names``."""
+    """The lock name is invalid. A name must be 1 to 512 bytes of UTF-8 without control characters."""
 
 
 class InvalidLockID(InvalidArgument):
-    """The text is no LockID, is damaged, or belongs to another tenant."""
+    """The string is not a LockID, is corrupted, or belongs to another tenant."""
 
 
 class NoSuchGroup(Rejected):
-    """The group is not hosted here."""
+    """The server does not host the requested group."""
 
     code = Code.NO_SUCH_GROUP
 
@@ -184,7 +195,7 @@ _BY_CODE: dict[int, type[HoldfastError]] = {
 
 
 def error_of(code: int, message: str, retry_after_ms: int = 0, quota: str = "", limit: int = 0) -> HoldfastError:
-    """The exception for a refusal; an unknown code of a newer peer is an :class:`OutcomeUnknown`, the safe reading."""
+    """Return the exception for a wire code. An unknown code from a newer peer is an :class:`OutcomeUnknown`."""
     kind = _BY_CODE.get(code, OutcomeUnknown)
     if kind is Throttled:
         return Throttled(message, retry_after_ms, quota, limit)

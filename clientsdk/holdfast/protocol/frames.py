@@ -1,8 +1,7 @@
-"""Batches, group requests, answers and events: the columns that operations travel in (``docs/internals/protocol.md``,
-Batches).
+"""The columnar encoding of batches, group requests, responses and events (``docs/internals/protocol.md``).
 
-A batch is encoded once, by the SDK. Routers wrap it (:class:`Stamped`) and leaders write it to the log as received;
-answers travel back as the bytes that apply produced.
+The SDK encodes a batch once. Routers wrap it (:class:`Stamped`), and leaders write it to the log as received. Responses
+travel back as the bytes that the state machine produced.
 """
 
 from __future__ import annotations
@@ -34,29 +33,29 @@ class Kind(enum.IntEnum):
     ANNOUNCE = 10
     RENEW = 11
     CHANGE = 12
-    """Meta group: an administrator's change."""
+    """Apply an administrative change (meta group only)."""
     REPORT = 13
-    """Meta group: what another group uses of its quota shares, and what was refused there."""
+    """Report a lock group's use of its quota shares, and its rejections (meta group only)."""
     SETTLE = 14
-    """From level 3 on: a delegated hold is an ordinary one from here on, under this token of its range."""
+    """Turn a delegated hold into an ordinary hold under one token of its range (level 3 and up)."""
     RECALL = 15
-    """Servers only, from level 3 on: somebody needs to know of a delegated hold."""
+    """Recall a delegated hold, because another caller needs to know its state (servers only, level 3 and up)."""
     MARK = 16
-    """From level 4 on, like the next four: set or raise a mark of a name."""
+    """Set or raise a mark of a name. This and the next four kinds require level 4."""
     WITHDRAW = 17
-    """End the offer of a name."""
+    """Withdraw the offer of a name."""
     UNMARK = 18
-    """Remove all marks of a name, whatever relies on them."""
+    """Remove all marks of a name unconditionally."""
     CLAIM = 19
     """Acquire any one of several names."""
     PROCLAIM = 20
     """Change the metadata of a hold."""
     METER = 21
-    """Meta group, from level 4 on: a router's report of what keys did (``holdfast.protocol.usage``)."""
+    """Record a router's report of key usage (meta group only, level 4 and up; see ``holdfast.protocol.usage``)."""
     FINISH = 22
-    """From level 5 on: record that the work under a hold is done, and release the hold, in one step."""
+    """Atomically record that the work under a hold is done and release the hold (level 5 and up)."""
     SEAL = 23
-    """From level 5 on: give a session's part the incarnation that later operations name."""
+    """Assign an incarnation to a session's part, which later operations must name (level 5 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -64,22 +63,22 @@ class Kind(enum.IntEnum):
     TICKETS = 36
     SESSIONS = 37
     AUDIT = 38
-    """Meta group: a page of the audit log."""
+    """Read a page of the audit log (meta group only)."""
     WAITERS = 39
-    """The queue of a name: ``list[WaiterView]``."""
+    """Read the queue of a lock, as ``list[WaiterView]``."""
     HISTORY = 40
-    """The last holds of a name, newest first: ``list[PastHold]``."""
+    """Read the recent holds of a lock, newest first, as ``list[PastHold]``."""
     CONTENDED = 41
-    """The names under a prefix that callers waited for most: ``list[Contention]``."""
+    """Read the most contended locks under a prefix, as ``list[Contention]``."""
     USAGE = 42
-    """Servers only, from level 4 on: what the tenant named in ``tokens`` has used."""
+    """Read the usage of the tenant whose number is in ``tokens`` (servers only, level 4 and up)."""
 
 
 FIRST_READ = int(Kind.GET)
 
 
 class Status(enum.IntEnum):
-    """Answer to one operation. From ``UNREGISTERED`` up it is a refusal that changed nothing."""
+    """The result of one operation. Values from ``UNREGISTERED`` up are rejections that changed nothing."""
 
     OK = 0
     QUEUED = 1
@@ -104,7 +103,7 @@ class Status(enum.IntEnum):
     QUOTA_SESSIONS = 28
     INVALID = 29
     AGAIN = 30
-    """A read that the group request it came in had no room left for: ask again."""
+    """The group request had no budget left for this read, so the client must retry it."""
     QUOTA_TTL = 31
     QUOTA_METADATA = 32
 
@@ -115,7 +114,7 @@ class Mode(enum.IntEnum):
     PERMITS = 2
     CACHE = 3
     TREE = 4
-    """From level 4 on: exclusive, and it excludes the tree locks above and below. Views show it as ``EXCLUSIVE``."""
+    """An exclusive lock that also excludes tree locks above and below it (level 4). Views show ``EXCLUSIVE``."""
     TREE_SHARED = 5
 
 
@@ -123,29 +122,38 @@ class MarkKind(enum.IntEnum):
     """A mark is a number that a group keeps with a name. It belongs to no client and needs no keepalive."""
 
     GATE = 0
-    """The highest token that has passed. The same token passes again."""
+    """The highest token that has passed the gate. The same token may pass again."""
     WINDOW = 1
-    """The start of the last window in which a job ran. Only a later one passes."""
+    """The start of the last window in which a job ran. Only a later window passes."""
     OFFER = 2
-    """Claims by prefix may get the name."""
+    """A flag that makes the name available to claims by prefix."""
 
 
 class Reason(enum.IntEnum):
-    """Why a hold, a ticket or a lease ended."""
+    """The reason for which a hold, a wait or a lease ended."""
 
     NONE = 0
+    """No reason is known."""
     RELEASED = 1
+    """The holder released the lock."""
     EXPIRED = 2
+    """The lease expired."""
     STOLEN = 3
+    """Another client stole the lock."""
     FORCED = 4
+    """Another client or an administrator broke the lock."""
     SESSION_ENDED = 5
+    """The session that owned the lock ended."""
     CANCELLED = 6
+    """The client cancelled the wait."""
     TIMED_OUT = 7
+    """The wait timed out."""
     REFUSED = 8
+    """The service refused to grant the lock to the waiter."""
 
     @classmethod
     def _missing_(cls, value: object) -> Reason | None:
-        """A reason that only a newer release knows is no error here."""
+        """Map a reason from a newer release to ``NONE`` instead of raising an error."""
         return cls.NONE if isinstance(value, int) else None
 
 
@@ -155,40 +163,40 @@ class EventKind(enum.IntEnum):
     ENDED = 2
     """A ticket ended without a grant: ``seq``, ``reason``."""
     LOST = 3
-    """A hold was or is being taken: ``lease``, ``name``, ``token``, ``reason``, ``change``."""
+    """A hold was or is being revoked: ``lease``, ``name``, ``token``, ``reason``, ``change``."""
     RECALL = 4
-    """Somebody queues for a cached name: let go of ``token``. Somebody needs to know of a delegated hold: RELEASE it if
-    nobody uses it, else SETTLE it."""
+    """Another caller needs the lock with ``token``. For a negative-cache hold, the client must release it. For a
+    delegated hold, the client must RELEASE it if it is unused, and SETTLE it otherwise."""
 
 
 SDK_HELD: Final = 1
-"""As the token of an ACQUIRE: an object of the client will believe in what it gets, and has to be told before another
-ends it. Without effect at level 1. ``SDK_HELD + n``, from level 3 on: likewise, and the hold may be delegated, with
-``n`` tokens."""
+"""A flag in the token column of an ACQUIRE: an SDK object will rely on the hold, so its client must be notified before
+another client can end it. It has no effect at level 1. From level 3 on, ``SDK_HELD + n`` also allows the hold to be
+delegated with ``n`` tokens."""
 BELIEVED: Final = SDK_HELD
 """The name of ``SDK_HELD`` in earlier releases."""
 
 LEFT: Final = 2
-"""As the lease of a SETTLE: the client lets go of a hold on which somebody relies who takes it over through another
-client. That says SETTLE with ``SDK_HELD``."""
+"""A flag in the lease column of a SETTLE: the client gives up a hold whose user will take it over through another
+client. That client sends SETTLE with ``SDK_HELD``."""
 
 BY_HOLDER: Final = 1
-"""As the lease of a RELEASE, from level 5 on: the sender has proof that the holder has stopped. The lock is freed at
-once, even if it is ``SDK_HELD`` and belongs to another client."""
+"""A flag in the lease column of a RELEASE (level 5 and up): the sender has proof that the holder has stopped. The lock
+is freed immediately, even if it is ``SDK_HELD`` and belongs to another client."""
 
 FOR_OTHER: Final = 2
-"""As the lease of a RELEASE, from level 5 on: the sender acts for a third party. A ``SDK_HELD`` hold is revoked, even
-if it belongs to the sender."""
+"""A flag in the lease column of a RELEASE (level 5 and up): the sender acts for a third party. An ``SDK_HELD`` hold is
+revoked, even if it belongs to the sender."""
 
 GONE: Final = 2**53 - 1
-"""Version of the last quota share of a tenant, which was deleted."""
+"""The version of a tenant's final quota share, which means that the tenant was deleted."""
 
 
 class QuotaShare(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """What a tenant may use in one group; only a higher ``version`` counts. A tenant without one may hold nothing.
+    """A tenant's limits in one group. Only a higher ``version`` replaces a share.
 
-    ``held``, ``waiters`` and ``sessions`` are the group's share of a total. The rest are limits that every group is
-    told alike; beyond the service's own they say nothing.
+    A tenant without a share may hold nothing. ``held``, ``waiters`` and ``sessions`` are this group's part of a
+    cluster-wide total. The other limits are the same in every group, and cannot raise the service's own limits.
     """
 
     tenant: int
@@ -202,7 +210,7 @@ class QuotaShare(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_
 
 
 class Options(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What few operations need; kept out of the columns."""
+    """The arguments that only a few operations need, which are therefore not stored as columns."""
 
     mode: int = 0
     permits: int = 1
@@ -218,11 +226,11 @@ class Options(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     limit: int = 0
     quota_share: QuotaShare | None = None
     change: bytes = b""
-    """With CHANGE: an encoded :class:`holdfast.protocol.changes.Change`; with REPORT, the encoded report; with
-    AUDIT, an encoded :class:`holdfast.protocol.changes.AuditFilter`, or nothing; with an ACQUIRE in a batch of
-    ``EACH_CALLER``, its caller."""
+    """An extra payload. For CHANGE it is an encoded :class:`holdfast.protocol.changes.Change`, for REPORT the encoded
+    report, for AUDIT an optional :class:`holdfast.protocol.changes.AuditFilter`, and for an ACQUIRE in an
+    ``EACH_CALLER`` batch the caller."""
     request: bytes = b""
-    """With ACQUIRE: 16 bytes, the same for every copy of one request through whatever client; empty for none."""
+    """The optional request id of an ACQUIRE: 16 bytes that are the same in every copy, whichever client sends it."""
 
 
 class OperationBatch(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -230,7 +238,7 @@ class OperationBatch(Struct, array_like=True, gc=False, forbid_unknown_fields=Tr
 
     client: int
     watermark: int
-    """The acknowledged watermark: the lowest number that has no answer yet."""
+    """The acknowledged watermark: the lowest sequence number that has no response yet."""
     kinds: bytes
     seqs: list[int]
     names: list[str]
@@ -242,7 +250,7 @@ class OperationBatch(Struct, array_like=True, gc=False, forbid_unknown_fields=Tr
 
 
 class Stamped(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A batch as it leaves a router: whose it is, and the slot of each operation (two bytes each, little endian)."""
+    """A batch as a router forwards it, with its tenant and each operation's slot (two bytes, little endian)."""
 
     tenant: int
     slots: bytes
@@ -250,13 +258,13 @@ class Stamped(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
 
 
 class Attributed(Stamped, array_like=True, gc=False, forbid_unknown_fields=True):
-    """From level 4 on a router adds who sent the batch: the id of the API key, a space and the address."""
+    """A stamped batch with its caller: the API key id, a space and the address. Routers send it from level 4 on."""
 
     caller: str = ""
 
 
 EACH_CALLER: Final = "*"
-"""As the caller of a router's own batch: each acquire names its caller in ``Options.change``."""
+"""The caller of a batch that a router builds itself. Each acquire then names its caller in ``Options.change``."""
 
 
 class StampedRaw(Struct, array_like=True, gc=False):
@@ -268,10 +276,11 @@ class StampedRaw(Struct, array_like=True, gc=False):
 
 
 class Answers(Struct, array_like=True, gc=False):
-    """Answers to one batch, position by position.
+    """The responses to one batch, in the order of its operations.
 
-    ``tokens`` holds the token of a grant (0 otherwise); ``deadlines`` the lease's deadline in milliseconds after the
-    reading of the entry that carried the operation (0 when there is none); ``details`` what few answers need.
+    ``tokens`` contains the token of each grant, or 0. ``deadlines`` contains each lease's deadline, in milliseconds
+    after the clock reading of the entry that carried the operation, or 0. ``details`` contains extra results by
+    position.
     """
 
     statuses: bytes
@@ -281,9 +290,9 @@ class Answers(Struct, array_like=True, gc=False):
 
 
 class Event(Struct, array_like=True, gc=False):
-    """Something that happened to a client otherwise than in answer to its operation. May be lost.
+    """A notification to a client that is not a response to one of its operations. Delivery is not guaranteed.
 
-    The tenant is there for whoever passes it on: nobody hears of another tenant's clients by claiming their numbers.
+    Routers check ``tenant``, so that a caller cannot receive another tenant's events by claiming its client number.
     """
 
     tenant: int
@@ -300,7 +309,7 @@ class Event(Struct, array_like=True, gc=False):
 
 
 class HolderView(Struct, array_like=True, gc=False):
-    """One hold as an inspector sees it. Ages and remaining times are milliseconds of the group clock."""
+    """One hold as reads return it. Ages and remaining times are in milliseconds of the group clock."""
 
     token: int
     mode: int
@@ -312,14 +321,14 @@ class HolderView(Struct, array_like=True, gc=False):
     held_ms: int
     remaining_ms: int
     why: str
-    """How it was acquired: ``free``, ``queued``, ``stolen``, ``reentrant``."""
+    """The way the lock was acquired: ``free``, ``queued``, ``stolen`` or ``reentrant``."""
     leaving: int = 0
-    """:class:`Reason` when it is being taken away, else 0."""
+    """The :class:`Reason` for which the hold is being revoked, or 0."""
     count: int = 1
     delegated: bool = False
-    """The group does not know who uses it, or whether anybody does: it may be under any token from this one on."""
+    """Whether the hold is delegated. It may then be unused, or in use under any token from ``token`` on."""
     caller: str = ""
-    """As in :class:`Attributed`; empty when it is not known."""
+    """The caller in the format of :class:`Attributed`, or empty if unknown."""
     tree: bool = False
 
 
@@ -338,7 +347,7 @@ class MarkView(Struct, array_like=True, gc=False):
     kind: int
     value: int
     remaining_ms: int
-    """0: it is kept for ever."""
+    """The time until the mark expires, or 0 if it never does."""
 
 
 class PastHold(Struct, array_like=True, gc=False):
@@ -351,64 +360,65 @@ class PastHold(Struct, array_like=True, gc=False):
     waited_ms: int
     held_ms: int
     ago_ms: int
-    """Since its end."""
+    """The time since the hold ended."""
     reason: int
     text: str
     delegated: bool
-    """An agent had it, and may have granted it to many processes."""
+    """Whether an agent held the lock, in which case it may have granted it to many processes."""
 
 
 class LockView(Struct, array_like=True, gc=False):
-    """Detail of GET; also of each row of LIST."""
+    """The state of one lock: the result of GET, and one row of LIST."""
 
     name: str
     capacity: int
     waiters: int
     holders: list[HolderView]
     closed_ms: int = 0
-    """Remaining lock delay."""
+    """The remaining lock delay."""
     held: int = 0
-    """Number of holders, of whom ``holders`` are the first ``HOLDERS_SHOWN_MAX``."""
+    """The total number of holders. ``holders`` lists only the first ``HOLDERS_SHOWN_MAX``."""
     marks: tuple[MarkView, ...] = ()
 
 
 class Contention(Struct, array_like=True, gc=False):
-    """A name as it is now, and what the sample of the last minute has of it."""
+    """The current state of a lock, and its contention in the sample of the last minute."""
 
     lock: LockView
     waits: int
-    """Acquires that have waited, or still do."""
+    """The number of acquires that waited or are still waiting."""
     waited_ms: int
-    """Of all of them together."""
+    """The total waiting time of those acquires."""
     busy: int
-    """Tries that failed."""
+    """The number of non-waiting acquires that failed because the lock was held."""
 
 
 DURATION_BUCKETS: Final = 28
 
 
 class Totals(Struct, array_like=True, gc=False):
-    """What a tenant has done in a group since level 4. The figures are replicated and never fall."""
+    """A tenant's cumulative usage in one group since level 4. The counters are replicated and never decrease."""
 
     writes: int
-    """Operations that were applied, each counted once."""
+    """The number of operations applied. Retries are not counted again."""
     grants: int
     lock_ms: int
-    """The time of all holds together, those that still last included."""
+    """The total duration of all holds, including current ones."""
     waits: list[int]
-    """Grants by their wait. Bucket ``n`` counts whole milliseconds below ``2**n``; the last one has all the rest."""
+    """A histogram of wait times. Bucket ``n`` counts waits below ``2**n`` ms, and the last one counts the rest."""
     waited_ms: int
     holds: list[int]
-    """Ended holds by their length, likewise."""
+    """A histogram of the durations of ended holds, with the same buckets as ``waits``."""
     held_ms: int
     ends: list[int]
-    """Ended holds by :class:`Reason`."""
+    """The number of ended holds for each :class:`Reason`."""
     refusals: list[int]
-    """By the quotas ``held``, ``waiters``, ``sessions``, ``waiters_per_lock``, ``ttl_ms`` and ``metadata_bytes``."""
+    """The rejections for the quotas ``held``, ``waiters``, ``sessions``, ``waiters_per_lock``, ``ttl_ms`` and
+    ``metadata_bytes``, in that order."""
 
 
 class LockPage(Struct, array_like=True, gc=False):
-    """Detail of LIST: the group's rows under the prefix, by name; ``cursor`` is empty on the last page."""
+    """The result of LIST: the group's locks under the prefix, sorted by name. ``cursor`` is empty on the last page."""
 
     locks: list[LockView]
     cursor: str
@@ -418,14 +428,15 @@ class HeldRow(Struct, array_like=True, gc=False):
     name: str
     token: int
     seq: int
-    """The acquire that got it."""
+    """The sequence number of the acquire that was granted."""
     deadline_ms: int
-    """Milliseconds after the reading of that acquire's entry."""
+    """The lease deadline, in milliseconds after the clock reading of that acquire's entry."""
     leaving: int
     last_token: int = 0
-    """Of a delegated hold: the last of its tokens, of which ``token`` is the first; else 0."""
+    """The last token of a delegated hold's range, which starts at ``token``. It is 0 for other holds."""
     recalled: bool = False
-    """Whether the group waits for the RELEASE or SETTLE of a delegated hold, and does not extend it until then."""
+    """Whether the group has recalled this delegated hold. It is not renewed until the client sends RELEASE or
+    SETTLE."""
 
 
 class TicketRow(Struct, array_like=True, gc=False):
@@ -439,27 +450,28 @@ class TicketRow(Struct, array_like=True, gc=False):
     name: str
     lease: int
     recalled: bool = False
-    """As in :class:`HeldRow`."""
+    """Whether the granted hold has been recalled (see :class:`HeldRow`)."""
 
 
 class HoldsView(Struct, array_like=True, gc=False):
-    """Detail of HOLDS: everything of one lease, with its change number. ``ended`` is a :class:`Reason` or 0."""
+    """The result of HOLDS: all holds and waiters of one lease. ``ended`` is a :class:`Reason` or 0."""
 
     change: int
     ended: int
     held: list[HeldRow]
     waiting: list[int]
     lost: list[tuple[str, int, int]]
-    """(name, token, reason) of what the lease lost within the last 60 s."""
+    """The name, token and reason of each hold that the lease lost in the last 60 s."""
     text: str = ""
     opened_by: tuple[int, int] | None = None
-    """(client, lease): a session's id can be used again after its end, these cannot. Older nodes do not say them."""
+    """The client and lease that opened the session. Unlike a session id, the pair is never reused. Older nodes omit
+    it."""
     forgotten: int | None = None
     """The change number of the latest loss that ``lost`` no longer lists, or 0. Groups below level 5 do not know it."""
 
 
 WITHOUT_ROWS: Final = 1
-"""As the token of HOLDS by a session's id: leave ``held``, ``waiting`` and ``lost`` empty."""
+"""A flag in the token column of a HOLDS by session id: leave ``held``, ``waiting`` and ``lost`` empty."""
 
 
 class SessionView(Struct, array_like=True, gc=False):
@@ -482,20 +494,24 @@ encoder = msgspec.msgpack.Encoder()
 encode = encoder.encode
 
 DROPPED = encode(None)
-"""In the place of answers to a batch that was not carried out: nobody waited for them any more when its turn came."""
+"""The placeholder for the responses to a batch that was skipped because its caller's deadline had passed."""
 
 T = TypeVar("T")
 
 
 UNREADABLE: Final = (DecodeError, UnicodeDecodeError, RecursionError)
-"""What decoders raise on bytes that do not fit. The last two are for text that is no UTF-8, and for what is skipped
-unread but nested deeper than the stack. Batches forbid unknown fields, so that nothing of theirs is skipped: whether a
-nesting fits the stack may differ from replica to replica."""
+"""The exceptions that decoders raise for malformed input.
+
+The last two occur for invalid UTF-8, and for a skipped field that is nested too deeply. Batches forbid unknown fields
+so that nothing is skipped, because the maximum depth may differ between replicas.
+"""
 
 
 def decoder(kind: type[T]) -> Callable[[bytes], T]:
-    """Callers catch :data:`UNREADABLE`; a function around each decoder that made one error of them would cost every
-    message several calls."""
+    """Return a msgpack decoder for the type. Callers catch :data:`UNREADABLE`.
+
+    The decoder is not wrapped to unify those exceptions, because that would slow down every message.
+    """
     return msgspec.msgpack.Decoder(kind).decode
 
 
@@ -508,8 +524,8 @@ decode_raw_list = decoder(list[msgspec.Raw])
 decode_events = decoder(list[Event])
 
 
-# What is never refused for load: what holders need to keep, learn of, or let go of what they have. One rule for all who
-# ask it: SDKs, which send such operations apart from what was refused, and in routers the rate limiter and the queues.
+# Operations that holders need to keep, inspect or release their locks are never rejected because of load. SDKs (which
+# send them separately from a rejected batch) and the routers' rate limiter and queues all use this rule.
 
 PRIORITY: Final = bytes(
     [
@@ -517,13 +533,14 @@ PRIORITY: Final = bytes(
         Kind.HOLDS, Kind.TICKETS,
     ]
 )  # fmt: skip
-"""Kinds of operations that have priority: all but an END that says a session's id, for that is another's; from a router
-that has seen by what stands for the session that it is its caller's own (``vouched``), all."""
+"""The kinds of priority operations. An END that names a session id targets another client's session, so it has priority
+only if the router has verified that the session belongs to the caller (``vouched``)."""
 
 
 REFUSABLE: Final = 1
-"""As the lease of a WITHDRAW without a token: its client treats it as an ordinary operation, so a router may refuse the
-batch. SDK 0.4.0 does not set it, and would not send the keepalives of a refused batch apart. Groups ignore it."""
+"""A flag in the lease column of a WITHDRAW without a token: the client treats it as an ordinary operation, so a router
+may reject the batch. SDK 0.4.0 does not set it, and would not resend the keepalives of a rejected batch separately.
+Groups ignore it."""
 
 
 def is_priority(kind: int, options: Options | None, *, token: int | None = None, vouched: bool = False) -> bool:
@@ -534,7 +551,7 @@ def is_priority(kind: int, options: Options | None, *, token: int | None = None,
 
 
 def all_priority(kinds: bytes, options: Mapping[int, Options], *, vouched: bool = False) -> bool:
-    """Whether a batch has nothing but priority operations. ``options`` by position, as they came: unchecked."""
+    """Return whether a batch contains only priority operations. The positions in ``options`` may be out of range."""
     if kinds.translate(None, PRIORITY):
         return False
     return (

@@ -1,4 +1,4 @@
-"""API keys: ``hf_ID_SECRET``. The id is public and found by; the secret is shown once and kept as a salted hash."""
+"""API keys of the form ``hf_ID_SECRET``. The id is public. The secret is shown once and stored as a salted hash."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ SALT_BYTES: Final = 16
 DIGEST_BYTES: Final = 32
 _ALPHABET: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
 _AROUND: Final = r"[\s\"'`\u2018-\u201f\u200b\ufeff]*"
-"""What editors, shells and documents leave around a key: spaces, line feeds, quotes, a byte-order mark."""
+"""The characters that editors, shells and documents leave around a key: whitespace, quotes and a byte-order mark."""
 _BEFORE: Final = rf"{_AROUND}(?:(?i:bearer)\b{_AROUND})?"
 _TYPED: Final = re.compile(rf"{_BEFORE}(hf_[A-Za-z0-9_-]+|){_AROUND}")
 _BEGUN: Final = re.compile(rf"{_BEFORE}hf_")
 
 
 def new_key(name: str, role: KeyRole, prefix: str, now_ms: int) -> tuple[ApiKey, str]:
-    """A key of 256 random bits and the text that its owner is given; ``now_ms`` is Unix time."""
+    """Generate a key with 256 random bits. Return its stored record and the string that its owner receives."""
     number = base64.b32encode(secrets.token_bytes(8)).decode().lower()[:ID_CHARS]
     text = f"hf_{number}_{secrets.token_urlsafe(32)}"
     return key_record(text, name, role, prefix, now_ms, secrets.token_bytes(SALT_BYTES)), text
 
 
 def key_record(text: str, name: str, role: KeyRole, prefix: str, now_ms: int, salt: bytes) -> ApiKey:
-    """What is kept of the key that reads ``text``. Raises ``ValueError`` when it is no key."""
+    """Return the record to store for the key ``text``. Raises ``ValueError`` if that is not an API key."""
     parts = split_key(text)
     if parts is None:
         raise ValueError("this is not an API key: keys look like hf_ID_SECRET")
@@ -40,7 +40,7 @@ def key_record(text: str, name: str, role: KeyRole, prefix: str, now_ms: int, sa
 
 
 def split_key(text: str) -> tuple[str, str] | None:
-    """(id, secret) of ``hf_ID_SECRET``; None when the text has another form."""
+    """Split ``hf_ID_SECRET`` into id and secret, or return None if the string has another form."""
     head, _, rest = text.partition("_")
     number, _, secret = rest.partition("_")
     if head != "hf" or len(number) != ID_CHARS or not _ALPHABET.issuperset(number) or len(secret) != SECRET_CHARS:
@@ -49,23 +49,23 @@ def split_key(text: str) -> tuple[str, str] | None:
 
 
 def typed_key(text: str, source: str) -> str:
-    """The key in what was typed or saved, without what stands around it; empty when there is nothing.
+    """Extract an API key from user input, dropping surrounding whitespace and quotes. Blank input gives "".
 
-    Raises :class:`InvalidArgument` for what cannot be a key. It names ``source`` and never shows the text, which may
-    well hold a secret.
+    Raises :class:`InvalidArgument` if the input cannot be a key. The message names ``source`` and never includes the
+    input, which may contain a secret.
     """
     if not isinstance(text, str):
-        raise InvalidArgument(f"{source} is text, not {type(text).__name__}")
+        raise InvalidArgument(f"{source} must be a string, got {type(text).__name__}")
     found = _TYPED.fullmatch(text)
     if found is not None:
         return found[1]
     if _BEGUN.match(text) is None:
         flaw = "it does not begin with hf_"
     elif len(text.split()) > 1:
-        flaw = "there is a space or a line feed within it"
+        flaw = "it contains a space or a line break"
     else:
         flaw = "it has characters that keys never contain"
-    raise InvalidArgument(f"{source} is not an API key: {flaw}. A key is one word, hf_ID_SECRET: copy it again, alone")
+    raise InvalidArgument(f"{source} is not an API key: {flaw}. Copy only the key, which has the form hf_ID_SECRET")
 
 
 def digest_of(salt: bytes, secret: str) -> bytes:
@@ -73,5 +73,5 @@ def digest_of(salt: bytes, secret: str) -> bytes:
 
 
 def is_secret_of(key: ApiKey, secret: str) -> bool:
-    """In a time that does not depend on how much of it is right."""
+    """Return whether the secret matches the key, comparing in constant time."""
     return hmac.compare_digest(digest_of(key.salt, secret), key.digest)

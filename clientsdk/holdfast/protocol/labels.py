@@ -1,4 +1,4 @@
-"""Labels: the display name and plan of a tenant, and the name and prefix of a key."""
+"""Checks labels: the display name and plan of a tenant, and the name and prefix of a key."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Levels: how the entries of a group's log are applied, and in which formats its state is written.
+"""Levels, which determine how a group applies its log entries and in which format it writes its state.
 
-A group's state has a level, which only an entry of its own log raises, so that replicas of two releases agree on what
-every entry does. Releases know all levels from ``OLDEST`` to ``NEWEST`` (``docs/operations/upgrading.md``).
+Only an entry in a group's own log raises its level, so replicas that run different releases agree on the effect of
+every entry. This release supports all levels from ``OLDEST`` to ``NEWEST`` (``docs/operations/upgrading.md``).
 """
 
 from __future__ import annotations
@@ -9,39 +9,42 @@ from __future__ import annotations
 from typing import Final
 
 OLDEST: Final = 1
-"""Entries, snapshots and structures of the first release, which said nothing of levels."""
+"""The level of the first release, whose entries and snapshots do not mention levels."""
 REVOKING: Final = 2
 """The level that adds token floors and the revocation of ``SDK_HELD`` holds, and that keeps lost holds, cleanup
 work and audit records separately for each tenant."""
 DELEGATING: Final = 3
 """The level that adds delegated holds."""
 COORDINATING: Final = 4
-"""Marks, claims, tree locks, metadata that changes; who holds, history, and the usage of tenants and keys."""
+"""The level that adds marks, claims, tree locks, mutable metadata, caller identities, history and usage."""
 HARDENED: Final = 5
-"""FINISH, sealed sessions, releases that say on whose behalf they come, remembered request ids, a budget for all work
-of an entry, and labels whose validity does not depend on the interpreter."""
+"""The level that adds FINISH, sealed sessions, releases that state on whose behalf they are made, remembered request
+ids, a work budget per entry, and label checks that do not depend on the interpreter."""
 NEWEST: Final = HARDENED
 
 KNOWN: Final = (OLDEST, NEWEST)
 
 EPOCH_S: Final = 1_577_836_800
-"""Unix time from which stamps count seconds: the beginning of 2020."""
+"""The Unix time from which stamps count seconds: the start of 2020."""
 STAMP_MIN: Final = 219_715_200
-"""No group of level 2 existed before 18 December 2026: an earlier stamp is of a clock that is wrong."""
+"""The earliest valid stamp. Level 2 did not exist before 18 December 2026, so an earlier one means a wrong clock."""
 STAMP_MAX: Final = (1 << 32) - 1
-"""Tokens of a later stamp would leave no room below 2^53."""
+"""The latest valid stamp. Tokens based on a later one would not fit below 2^53."""
 TOKENS_PER_SECOND_BITS: Final = 20
 CLIENTS_PER_SECOND_BITS: Final = 14
-"""No tenant gets so many tokens, or numbers of clients, from a group in one second: what was given before a stamp was
-taken is below the stamp. Client numbers rise more slowly, for SDKs of the first release multiply them as floats."""
+"""The bits by which a stamp is shifted to get the floor for client numbers (``TOKENS_PER_SECOND_BITS``: for tokens).
+
+A group never issues that many per second to one tenant, so everything issued before a stamp is below its floor. Client
+numbers grow more slowly, because SDKs of the first release multiply them as floats.
+"""
 
 
 def stamp_of(unix_s: float) -> int:
-    """Seconds since ``EPOCH_S``; 0 for a time that no working clock shows."""
+    """Return the seconds since ``EPOCH_S``, or 0 if the time is implausible."""
     stamp = int(unix_s) - EPOCH_S
     return stamp if STAMP_MIN <= stamp <= STAMP_MAX else 0
 
 
 def is_lifted(token: int) -> bool:
-    """Whether a group gave this token at level 2 or later: no tenant counts so far from 1 on."""
+    """Return whether a token was issued at level 2 or later. A counter that started at 1 never gets this high."""
     return token >= STAMP_MIN << TOKENS_PER_SECOND_BITS

@@ -1,4 +1,4 @@
-"""LockID: a grant as opaque text that finds its own way."""
+"""LockIDs: signed, opaque strings that identify one grant of a lock."""
 
 from __future__ import annotations
 
@@ -16,24 +16,26 @@ _PURPOSE: Final = b"lock id"
 
 
 class LockID(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Which grant: tenant, name and fencing token."""
+    """The identity of a grant: its tenant, lock name and fencing token."""
 
     tenant: int
     name: str
     token: int
 
     def text(self, key: bytes) -> str:
-        """Signed with the tenant's key (``holdfast.protocol.signing``): nobody else can make one, or change it."""
+        """Return the LockID as a string, signed with the tenant's key so that it cannot be forged or altered."""
         return PREFIX + signed(key, _PURPOSE, msgspec.msgpack.encode(self))
 
 
 def parse_lock_id(text: str, tenant: int, key: bytes) -> LockID:
-    """Read a LockID of this tenant. Raises :class:`InvalidLockID` for any other text; what is of another tenant, broken
-    or made up is told alike."""
+    """Parse and verify a LockID of this tenant.
+
+    Raises :class:`InvalidLockID` otherwise. A corrupted or forged LockID and one of another tenant give the same error.
+    """
     if not isinstance(text, str):
-        raise InvalidLockID(f"a LockID is text, such as lock.id, not {type(text).__name__}")
+        raise InvalidLockID(f"a LockID must be a string, such as lock.id, got {type(text).__name__}")
     if not text.startswith(PREFIX) or len(text) > LOCK_ID_CHARACTERS_MAX:
-        raise InvalidLockID("a LockID begins with hf1_: pass the text exactly as it was given with the grant")
+        raise InvalidLockID("a LockID must start with hf1_: pass the string exactly as the grant returned it")
     try:
         found = msgspec.msgpack.decode(verified(key, _PURPOSE, text[len(PREFIX) :]), type=LockID)
         check_name(found.name)
@@ -41,6 +43,6 @@ def parse_lock_id(text: str, tenant: int, key: bytes) -> LockID:
         found = None
     if found is None or found.tenant != tenant or not 0 < found.token <= TOKEN_MAX:
         raise InvalidLockID(
-            "this LockID is damaged, or of another tenant: pass the text exactly as it was given with the grant"
+            "this LockID is damaged or belongs to another tenant: pass the string exactly as the grant returned it"
         )
     return found

@@ -1,4 +1,4 @@
-"""Messages of the stream, by kind. A message is a header (see ``stream``) and a msgpack body of the type given here."""
+"""The messages of the stream protocol. Each has a header (see ``stream``) and a msgpack body of a type defined here."""
 
 from __future__ import annotations
 
@@ -16,53 +16,53 @@ Struct = msgspec.Struct
 
 
 class Msg(enum.IntEnum):
-    """Message kinds: direction and body."""
+    """The kinds of messages, with the direction and body of each."""
 
     HELLO = 1
-    """Caller's first: :class:`Hello`."""
+    """The first message of a client: :class:`Hello`."""
     WELCOME = 2
-    """Answer to a good HELLO: :class:`Welcome`."""
+    """The response to an accepted HELLO: :class:`Welcome`."""
     REFUSED = 3
-    """Answer to any request (its id) or to the connection (id 0): :class:`Refusal`."""
+    """The rejection of a request (with its id) or of the connection (id 0): :class:`Refusal`."""
     OPS = 4
     """SDK to router: :class:`Request` with a batch. Router to node: :class:`GroupRequestBody`."""
     READ = 5
-    """As OPS, with reads only."""
+    """A batch of reads only, with the same bodies as OPS."""
     ANSWERS = 6
-    """To an SDK: ``Answers``. To a router: ``list[Answers | None]``, one for each batch of the group request; None for
-    one that was not carried out, because nobody waited for it any more."""
+    """Router to SDK: ``Answers``. Node to router: ``list[Answers | None]``, with one item per batch of the group
+    request. None means that the batch was skipped because its deadline had passed."""
     EVENTS = 7
-    """``list[Event]`` of one group (the header's)."""
+    """A ``list[Event]`` from the group in the header."""
     TABLE = 8
-    """Router to SDK, unasked, at every new version: :class:`SlotTable`."""
+    """Router to SDK, pushed for every new version: :class:`SlotTable`."""
     ROLES = 9
     """Node to router and router to SDK, at every change: ``list[GroupRole]``."""
     META = 10
     """Node to router, once after WELCOME: :class:`MetaRecord`."""
     STATUS = 11
-    """Asks (empty body) and answers (any msgpack map) for a process's status. A router may ask a node with the numbers
-    of tenants; each lock group in the map then has ``usage``: what they use there."""
+    """A request (empty body) or response (a msgpack map) for the status of a process. A router may send a node a list
+    of tenant numbers, and each lock group in the response then includes those tenants' ``usage``."""
     PING = 12
     PONG = 13
     PEER = 14
-    """Node to node: one bundle of the engine; opaque here."""
+    """Node to node: a bundle of Raft messages, which this package does not interpret."""
     TENANTS = 15
-    """Node to router: :class:`MetaDelta`, from the version that this connection was told last."""
+    """Node to router: a :class:`MetaDelta` from the version last sent on this connection."""
     BEAT = 16
     """The meta group's leader to routers, every second: :class:`Beat`."""
     ADMIN = 17
-    """SDK to router: :class:`holdfast.protocol.administration.AdminCall`; answered with the request's result."""
+    """SDK to router: :class:`holdfast.protocol.administration.AdminCall`. The response has the request's result."""
     USE = 20
-    """Node to balancer: what a group that it leads uses of its tenants' shares; opaque here."""
+    """Node to balancer: a group's use of its quota shares, which this package does not interpret."""
     WATCH = 18
     """SDK to router and router to a group's leader: :class:`WatchRequest`; the request id names the watch."""
     WATCHED = 19
-    """The other way, as often as there is something to say, under the watch's request id: :class:`Watched`."""
+    """The updates of a watch, sent with the watch's request id whenever something changes: :class:`Watched`."""
     REQUIRE = 21
-    """Router to node: the level that whoever takes part in this cluster has to know from now on. Answered likewise,
-    with None once that is on the node's disk, or with a :class:`Refusal`."""
+    """Router to node: the level that every server in the cluster must support from now on. The response has the same
+    kind, with None once the level is on the node's disk, or with a :class:`Refusal`."""
     RISE = 22
-    """Router to a group's leader: the level to raise the group to. Answered as REQUIRE, once that is applied."""
+    """Router to a group's leader: the level to raise the group to. The response, once applied, is as for REQUIRE."""
     TIMES = 23
     """Leader to router, before ANSWERS to a traced group request: :class:`holdfast.protocol.tracing.LeaderTimes`."""
     TENANT_IDS = 24
@@ -72,16 +72,19 @@ class Msg(enum.IntEnum):
 class Role(enum.StrEnum):
     CLIENT = "client"
     PROCESS = "process"
-    """Of an agent (``holdfast.protocol.agent``)."""
+    """A local process that connects to an agent (``holdfast.protocol.agent``)."""
     ROUTER = "router"
     NODE = "node"
     BALANCER = "allotter"
-    """A node that leads the meta group, on the connection by which it moves quota shares."""
+    """The meta group's leader, on the connection that it uses to move quota shares."""
     ADMIN = "admin"
 
 
 class Hello(Struct, array_like=True):
-    """``cluster``, ``node``, ``identity`` are a peer's; ``key`` is a tenant's API key or the cluster's own secret."""
+    """The first message on a connection.
+
+    ``key`` is a tenant's API key or the cluster secret. Only servers set ``cluster``, ``node`` and ``identity``.
+    """
 
     version: int
     role: str
@@ -91,9 +94,9 @@ class Hello(Struct, array_like=True):
     identity: str = ""
     agent: str = ""
     levels: tuple[int, int] = (1, 1)
-    """Of a server: the oldest and the newest level that it knows (``holdfast.protocol.levels``)."""
+    """The oldest and newest level that the sending server supports (``holdfast.protocol.levels``)."""
     wall_ms: int = 0
-    """Of a node: Unix time by its clock; 0 when it does not say."""
+    """The sending node's wall clock in Unix milliseconds, or 0 if not reported."""
 
     def __repr__(self) -> str:
         return redacted(self, "key")
@@ -106,12 +109,12 @@ class Welcome(Struct, array_like=True):
     node: int = 0
     identity: str = ""
     signing_key: bytes = b""
-    """To an SDK: its tenant's key for LockIDs (``holdfast.protocol.signing``)."""
+    """The tenant's key for signing LockIDs (``holdfast.protocol.signing``). Only SDKs receive it."""
     role: str = ""
-    """Of the caller's key, and its prefix: what it may do (``holdfast.protocol.permissions``)."""
+    """The role of the client's key. With ``prefix``, it determines the client's permissions."""
     prefix: str = ""
     levels: tuple[int, int] = (1, 1)
-    """As in :class:`Hello`, likewise the next."""
+    """The levels that the server supports. This field and ``wall_ms`` have the same meaning as in :class:`Hello`."""
     wall_ms: int = 0
 
     def __repr__(self) -> str:
@@ -123,47 +126,48 @@ class Refusal(Struct, array_like=True):
     message: str
     retry_after_ms: int = 0
     leader: int = 0
-    """With NOT_LEADER: the node that leads, 0 when unknown."""
+    """The current leader, if the code is NOT_LEADER, or 0 if it is unknown."""
     quota: str = ""
-    """With THROTTLED: which one is used up."""
+    """The name of the exhausted quota, if the code is THROTTLED."""
     limit: int = 0
-    """With THROTTLED: how much of it there is."""
+    """The limit of that quota."""
 
     def error(self) -> HoldfastError:
         return error_of(self.code, self.message, self.retry_after_ms, self.quota, self.limit)
 
 
 class Request(Struct, array_like=True, gc=False):
-    """A batch on its way to a router, with the time left to its caller."""
+    """A batch that an SDK sends to a router, with the time left until the caller's deadline."""
 
     deadline_ms: int
     batch: msgspec.Raw
 
 
 class GroupRequestBody(Struct, array_like=True, gc=False):
-    """A group request, ``list[StampedRaw]``, on its way to a node, with the time left to those who wait."""
+    """A group request (``list[StampedRaw]``) that a router sends to a node, with the callers' remaining time."""
 
     time_left_ms: list[int]
-    """By batch, from the group request's arrival; 0: it is carried out however late. Empty: all of them are."""
+    """The time left for each batch, counted from arrival. 0, or an empty list, means that there is no deadline."""
     batches: msgspec.Raw
 
 
 class SlotTable(Struct, array_like=True, frozen=True):
-    """Slot to group: two bytes little endian for each of the 4,096 slots."""
+    """The group of each of the 4,096 slots, as two little-endian bytes per slot."""
 
     version: int
     groups: bytes
 
 
 class GroupRole(Struct, array_like=True, frozen=True):
-    """Who leads a group, as seen by the sender: ``node`` 0 when nobody does; ``ready`` when it serves."""
+    """The leader of a group as the sender knows it. ``node`` is 0 without a leader, and ``ready`` means it is
+    serving."""
 
     group: int
     term: int
     node: int
     ready: bool
     level: int = 0
-    """Of the group's state (``holdfast.protocol.levels``); 0 when the sender does not say."""
+    """The level of the group's state (``holdfast.protocol.levels``), or 0 if not reported."""
 
 
 class NodeRecord(Struct, array_like=True, frozen=True):
@@ -178,7 +182,7 @@ class GroupRecord(Struct, array_like=True, frozen=True):
 
 
 class MetaRecord(Struct, array_like=True, frozen=True):
-    """What the meta group holds and routers watch. ``version`` only grows."""
+    """The cluster state that the meta group stores and routers watch. ``version`` only increases."""
 
     version: int
     cluster: str
@@ -189,7 +193,7 @@ class MetaRecord(Struct, array_like=True, frozen=True):
 
 
 class MetaDelta(Struct, array_like=True, frozen=True):
-    """What leads from a record of version ``base``, or any between, to one of ``version``."""
+    """The changes that update a meta record of version ``base``, or any later one, to ``version``."""
 
     base: int
     version: int
@@ -201,11 +205,11 @@ class MetaDelta(Struct, array_like=True, frozen=True):
 
 
 class Beat(Struct, array_like=True, frozen=True):
-    """The meta group has a leader, and a router that hears it knows everything up to ``version``."""
+    """A heartbeat of the meta group's leader. A router that receives it has all changes up to ``version``."""
 
     version: int
     routers: int
-    """How many are connected to that leader, each process counted once."""
+    """The number of distinct router processes that are connected to that leader."""
 
 
 def delta_between(old: MetaRecord, new: MetaRecord) -> MetaDelta:
@@ -223,24 +227,24 @@ def delta_between(old: MetaRecord, new: MetaRecord) -> MetaDelta:
 
 
 class WatchRequest(Struct, array_like=True):
-    """What to watch: one name, or with ``prefix`` every name of this group that begins with it."""
+    """A request to watch one lock name or, with ``prefix``, every name in the group that starts with it."""
 
     name: str
     prefix: bool = False
     on: bool = True
-    """False ends the watch of this request id."""
+    """Whether to start the watch. False cancels the watch that has this request id."""
     tenant: int = 0
-    """The router's word to the node; an SDK's is not read."""
+    """The tenant number, which the router sets for the node. A value from an SDK is ignored."""
 
 
 class Watched(Struct, array_like=True):
-    """What has become of watched names, each as it is now: what was in between is not told."""
+    """The current state of the watched locks that have changed. Intermediate states are not reported."""
 
     fresh: bool
-    """The watch stands from here on, and something may have been missed before: read everything watched again."""
+    """Whether the watch has just been established. Changes may have been missed, so the client must read everything."""
     views: list[LockView]
     refusal: Refusal | None = None
-    """The watch does not stand. From a router only what the same request would meet again."""
+    """The reason that the watch failed, if it did. Routers forward only errors that a retry would not fix."""
 
 
 decode_hello = decoder(Hello)
@@ -249,7 +253,7 @@ decode_refusal = decoder(Refusal)
 decode_level = decoder(int)
 decode_tenants = decoder(list[int])
 decode_tenant_ids = decoder(dict[int, str])
-decode_outcome: Callable[[bytes], Refusal | None] = decoder(Refusal | None)  # type: ignore[arg-type]  # one to msgspec
+decode_outcome: Callable[[bytes], Refusal | None] = decoder(Refusal | None)  # type: ignore[arg-type]  # msgspec accepts unions
 decode_request = decoder(Request)
 decode_group_request_body = decoder(GroupRequestBody)
 decode_table = decoder(SlotTable)

@@ -1,4 +1,7 @@
-"""Lock names, tags, slots and folders."""
+"""Validates lock names, and derives their tags, slots and folders.
+
+The state machine returns the messages about invalid names, so they are part of its digest and must not change.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.limits import DEPTH_MAX, NAME_BYTES_MAX, SLOTS
 
 SEPARATORS = ("/", ":")
-"""A prefix of offered names ends with one of them."""
+"""The characters with which a prefix of offered names may end."""
 
 _SEPARATOR = re.compile("|".join(SEPARATORS))
 _SLASH = re.compile("/")
@@ -21,11 +24,11 @@ def check_name(name: str) -> None:
     """Raise :class:`InvalidName` unless ``name`` is 1 to 512 bytes of UTF-8 without control characters."""
     if type(name) is not str:
         kind = type(name).__name__
-        raise InvalidName(f"a lock name is a str, not {kind}{': decode it first' if kind == 'bytes' else ''}")
+        raise InvalidName(f"a lock name must be a str, got {kind}{': decode it first' if kind == 'bytes' else ''}")
     if not name:
         raise InvalidName("a lock name has at least one character")
-    # Four bytes is the longest a code point gets: most names need no encoding to be measured. No version of Python
-    # finds a control character or a surrogate printable, so the shortcut does not change the result.
+    # A code point takes at most four bytes, so most names need not be encoded to check their size. No version of Python
+    # considers a control character or a surrogate printable, so the shortcut does not change the result.
     if len(name) * 4 > NAME_BYTES_MAX or not name.isprintable():
         try:
             size = len(name.encode())
@@ -43,9 +46,9 @@ def has_control_character(text: str) -> bool:
 
 
 def tag_of(name: str) -> str:
-    """What of ``name`` is hashed: the text between the first ``{`` and the next ``}`` if any, else all of it.
+    """Return the part of ``name`` that is hashed: the text between the first ``{`` and the next ``}``, or all of it.
 
-    Redis Cluster's hash tags: names of one tag live in one slot.
+    As with hash tags in Redis Cluster, names with the same tag are in the same slot.
     """
     start = name.find("{")
     if start >= 0:
@@ -56,7 +59,7 @@ def tag_of(name: str) -> str:
 
 
 def slot_of(tenant: int, name: str) -> int:
-    """The slot, 0 to 4095, of a tenant's lock name. ``name`` must have passed :func:`check_name`."""
+    """Return the slot (0 to 4095) of a tenant's lock name. ``name`` must have passed :func:`check_name`."""
     if "{" in name:
         name = tag_of(name)
     return crc32(name.encode(), tenant) & _SLOT_MASK
@@ -74,12 +77,12 @@ def check_tree_name(name: str) -> None:
 
 
 def folders_of(name: str) -> list[str]:
-    """The names above that of a tree lock: ``{t}`` and ``{t}/a`` for ``{t}/a/b``."""
+    """Return the ancestors of a tree lock's name: ``{t}`` and ``{t}/a`` for ``{t}/a/b``."""
     return [name[: found.start()] for found in _SLASH.finditer(name, _end_of_tag(name))]
 
 
 def prefixes_of(name: str) -> list[str]:
-    """The prefixes under which an offered name can be claimed: ``a/`` and ``a/b:`` for ``a/b:1``."""
+    """Return the prefixes under which an offered name can be claimed: ``a/`` and ``a/b:`` for ``a/b:1``."""
     return [name[: found.end()] for found in _SEPARATOR.finditer(name)]
 
 

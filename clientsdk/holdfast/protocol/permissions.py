@@ -1,6 +1,7 @@
-"""What an API key may do, by its role and its name prefix.
+"""Checks operations against the role and name prefix of an API key.
 
-Routers check it for all interfaces. SDKs check it before they send, because a router refuses a batch as a whole.
+Routers enforce this for all interfaces. SDKs also check before sending, because a router rejects a whole batch if one
+of its operations is forbidden.
 """
 
 from __future__ import annotations
@@ -18,49 +19,49 @@ _BY_PREFIX: Final = bytes([Kind.LIST, Kind.CLAIM, Kind.CONTENDED])
 
 
 def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
-    """Raises :class:`Forbidden` unless the key has this role, or a higher one, and may use these names.
+    """Raise :class:`Forbidden` unless the key has at least the role ``needed`` and may use these names.
 
-    A prefix stands for all names that begin with it, and so the empty text for all names.
+    A name may also be a prefix that stands for all names that start with it. The empty string stands for all names.
     """
     if _RANKS[key.role] < _RANKS[needed]:
-        raise Forbidden(f"this API key has the role {key.role}, but this needs {needed}")
+        raise Forbidden(f"this API key has the role {key.role}, but the request needs {needed}")
     for name in names:
         if not name.startswith(key.prefix):
             raise Forbidden(
-                f"this API key is for names that begin with {key.prefix!r}, not for {repr(name) if name else 'all'}"
+                f"this API key is limited to names that start with {key.prefix!r}, got {repr(name) if name else 'all'}"
             )
 
 
 def kinds_allowed(key: Principal) -> bytes:
-    """Kinds of operations that the key may do with every name, as long as they carry no options."""
+    """Return the kinds of operations that the key may perform on any name, provided that they have no options."""
     return b"" if key.prefix or key.tenant == OPERATOR else _ALLOWED[key.role]
 
 
 def check_operations(key: Principal, kinds: bytes, names: Sequence[str], options: Mapping[int, Options]) -> None:
-    """Raises :class:`Forbidden` when the key may not do one of these operations, which are columns of a batch."""
+    """Raise :class:`Forbidden` if the key may not perform one of the operations in these columns of a batch."""
     if key.role == KeyRole.ADMIN and not key.prefix and key.tenant != OPERATOR:
         return
     check_tenant(key.tenant)
-    # Batches are long, and mostly the kinds alone say that all is well.
+    # Batches are long, and usually the kinds alone show that everything is allowed.
     settled = not kinds.translate(None, kinds_allowed(key))
     for at in options if settled else range(len(kinds)):
         if 0 <= at < len(kinds):
             kind, name, more = kinds[at], names[at], options.get(at)
             if kind == Kind.SESSIONS or (more is not None and more.session and kind in (Kind.END, Kind.HOLDS)):
-                name = ""  # A session may hold any names.
+                name = ""  # A session may hold locks with any name.
             elif not name and kind not in _BY_PREFIX:
-                name = key.prefix  # It is about no name.
+                name = key.prefix  # The operation does not refer to a name.
             check_permission(key, _needed(kind, more), name)
 
 
 def check_tenant(tenant: int) -> None:
-    """Raises :class:`Forbidden` for the operator, where it is about locks of one's own."""
+    """Raise :class:`Forbidden` for the operator tenant, which has no locks of its own."""
     if tenant == OPERATOR:
-        raise Forbidden("the operator's keys take and show no locks of their own: use a tenant's key")
+        raise Forbidden("an operator key has no locks of its own to acquire or read: use a tenant's key")
 
 
 def takes_from_others(kind: int, options: Options | None) -> bool:
-    """Whether it breaks a lock, takes one without waiting for its holder, removes marks or ends another's session."""
+    """Return whether an operation breaks a lock, steals without waiting, removes marks or ends another session."""
     if kind in (Kind.FORCE, Kind.UNMARK):
         return True
     if options is None:
@@ -77,4 +78,4 @@ def _needed(kind: int, options: Options | None) -> KeyRole:
 _ALLOWED: Final = {
     role: bytes(kind for kind in Kind if _RANKS[_needed(kind, None)] <= rank) for role, rank in _RANKS.items()
 }
-"""Kinds of operations that a role may do, as long as they carry no options."""
+"""The kinds of operations that each role may perform, provided that they have no options."""

@@ -1,4 +1,4 @@
-"""Values that hold secrets are written down, by a debugger or in a message, without them."""
+"""Hides secrets in the ``repr`` of a struct, so that they do not appear in logs or debuggers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ REDACTED: Final = "<hidden>"
 
 
 def redacted(value: msgspec.Struct, *secret: str) -> str:
-    """A ``repr`` in which the fields ``secret`` are not told, but whether they are empty."""
+    """Return a ``repr`` that hides the values of the fields named in ``secret``, unless they are empty."""
     parts = []
     for name in value.__struct_fields__:
         field = getattr(value, name)

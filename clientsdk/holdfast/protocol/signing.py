@@ -1,5 +1,7 @@
-"""Texts that are handed out and come back, such as LockIDs: signed with a key of the tenant, so that none can be made
-up, changed, or used by another tenant."""
+"""Signs strings that clients receive and later send back, such as LockIDs.
+
+Each tenant has its own signing key, so a string cannot be forged, altered or used by another tenant.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +14,19 @@ SIGNATURE_BYTES: Final = 16
 
 
 def signing_key(secret: str, tenant: int) -> bytes:
-    """The key of a tenant, from the secret of the cluster: the same at every router, which tells SDKs theirs."""
+    """Derive a tenant's signing key from the cluster secret. All routers derive the same key and send it to SDKs."""
     return blake2b(
         tenant.to_bytes(8, "big"), key=secret.encode()[:64], digest_size=32, person=b"holdfast seal"
     ).digest()
 
 
 def signed(key: bytes, purpose: bytes, body: bytes) -> str:
-    """``body`` and its signature as text of letters, digits, ``-`` and ``_``. ``purpose``, at most 16 bytes, keeps
-    kinds of texts apart."""
+    """Return ``body`` and its signature as URL-safe base64. ``purpose`` (up to 16 bytes) separates kinds of strings."""
     return base64.urlsafe_b64encode(_signature(key, purpose, body) + body).decode().rstrip("=")
 
 
 def verified(key: bytes, purpose: bytes, text: str) -> bytes:
-    """The body. Raises ``ValueError`` when the text was not made with this key for this purpose."""
+    """Return the body of a signed string. Raises ``ValueError`` unless it was signed with this key and purpose."""
     data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     body = data[SIGNATURE_BYTES:]
     if not hmac.compare_digest(_signature(key, purpose, body), data[:SIGNATURE_BYTES]):

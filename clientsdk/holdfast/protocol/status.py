@@ -1,27 +1,34 @@
-"""What a router says of itself and of every node."""
+"""The status of a router and of all nodes, as the router reports it."""
 
 from __future__ import annotations
 
 import msgspec
 
 Percentiles = tuple[float, float] | None
-"""Median and 99th percentile of the latest measurements. None if there are none, or the server does not say."""
+"""The median and 99th percentile of recent measurements, or None if there are none or the server omits them."""
 
 
 class GroupStatus(msgspec.Struct):
-    """One replica of a group. ``leader`` is a node, 0 when unknown; ``ready`` is true on a leader that serves. A tenant
-    is told the first five."""
+    """The status of one replica of a group. A tenant's key sees only the first five fields."""
 
     group: int
+    """The group number. Group 0 is the meta group."""
     role: str
+    """The replica's Raft role, such as ``leader`` or ``follower``."""
     leader: int
+    """The node number of the leader, or 0 if it is unknown."""
     term: int
+    """The current Raft term."""
     ready: bool
+    """Whether this replica is the leader and is serving requests."""
     epoch: int = 0
     commit: int = 0
+    """The index of the last committed entry."""
     applied: int = 0
+    """The index of the last applied entry."""
     last: int = 0
     digest: str = ""
+    """The digest of the state at ``digest_index``."""
     digest_index: int = 0
     level: int = 1
     slots: int = 0
@@ -32,57 +39,65 @@ class GroupStatus(msgspec.Struct):
     commit_ms: Percentiles = None
     apply_ms: Percentiles = None
     leader_changes: int | None = None
-    """Since the node started."""
+    """The number of leader changes since the node started."""
     checkpoints: list[tuple[int, str]] = []
-    """Earlier indexes with their digests."""
+    """Earlier log indexes with the digest at each."""
     members_away: list[int] = []
+    """The other members of the group that are not connected to this node."""
     members_diverged: list[int] = []
-    """Nodes that lost what they had acknowledged to this leader."""
+    """The nodes that have lost entries that they had acknowledged to this leader."""
 
 
 class NodeStatus(msgspec.Struct):
-    """``pid`` 0 and no groups when the node did not answer in time (``up`` false). ``dropped`` counts messages of other
-    nodes that were bad, stale or repeated, ``received`` all messages of the stream on the connections that are open,
-    ``syncs`` the times that the journal was synced since the node's start,
-    ``compiled`` is whether it runs the machine's extensions. A tenant is told ``node`` and ``up``."""
+    """The status of one node. A tenant's key sees only ``node`` and ``up``."""
 
     node: int
+    """The node number."""
     up: bool
+    """Whether the node responded in time. If not, ``pid`` is 0 and ``groups`` is empty."""
     address: str = ""
     pid: int = 0
     dropped: int = 0
+    """The number of invalid, stale or duplicate messages from other nodes."""
     received: int = 0
+    """The number of messages received on the connections that are currently open."""
     syncs: int = 0
+    """The number of journal syncs since the node started."""
     compiled: bool = False
+    """Whether the node runs the compiled extension modules."""
     groups: list[GroupStatus] = []
+    """The replicas that the node hosts."""
     sync_ms: Percentiles = None
     loop_late_ms: Percentiles = None
     clock_ahead_s: float | None = None
     certificates: dict[str, float] = {}
-    """File -> when its first certificate ends, in Unix time."""
+    """The earliest certificate expiry in each file, in Unix time."""
 
 
 class RouterStatus(msgspec.Struct):
-    """``received``: messages of the stream on the connections that are open, not what comes by HTTP or gRPC."""
+    """The status of a router. ``received`` counts the messages on open connections, excluding HTTP and gRPC."""
 
     address: str
     pid: int = 0
     received: int = 0
     leaders: dict[str, int] = {}
-    """Of every group: the node that the router sends to, or 0."""
+    """The node to which the router sends each group's requests, or 0 if it knows no leader."""
     loop_late_ms: Percentiles = None
     certificates: dict[str, float] = {}
 
 
 class ClusterStatus(msgspec.Struct):
-    """``whole``: as the operator sees it; a tenant is told less, and what it is not told is 0 or empty."""
+    """The status of a cluster as one router sees it."""
 
     router: RouterStatus
+    """The router that responded."""
     nodes: list[NodeStatus]
+    """All nodes of the cluster."""
     whole: bool = False
+    """Whether this is the operator's full view. In a tenant's view, the hidden fields are 0 or empty."""
 
     def leaders(self) -> dict[int, int]:
-        """Group -> the node that leads it and serves; of two that say so, the one of the higher term."""
+        """Return the ready leader's node number for each group. If two nodes claim to lead, the higher term wins."""
         found: dict[int, tuple[int, int]] = {}
         for node in self.nodes:
             for group in node.groups:
@@ -91,11 +106,11 @@ class ClusterStatus(msgspec.Struct):
         return {group: node for group, (_, node) in found.items()}
 
     def diverged(self) -> list[str]:
-        """Groups whose replicas had different digests at the same index; empty as long as all is well."""
+        """Return a message for each pair of replicas whose digests differ at the same index."""
         return list(self.disagreements().values())
 
     def disagreements(self) -> dict[tuple[int, int, int], str]:
-        """The same by group and the two nodes."""
+        """Return the messages of :meth:`diverged`, keyed by the group and the two nodes."""
         seen: dict[tuple[int, int], tuple[int, str]] = {}
         found: dict[tuple[int, int, int], int] = {}
         for node in self.nodes:

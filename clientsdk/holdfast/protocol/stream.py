@@ -1,8 +1,8 @@
-"""The stream: length-prefixed messages over one TCP or TLS connection.
+"""The stream protocol: length-prefixed messages over one TCP or TLS connection.
 
-Header, little endian: ``u32`` body length, ``u8`` kind, ``u16`` group, ``u32`` request id. The splitter is pure; the
-:class:`Connection` is the one asyncio protocol that SDK, router and nodes share. What connections gathered in one turn
-of the event loop leaves at its end (:class:`TurnEnd`).
+The header is little endian: ``u32`` body length, ``u8`` kind, ``u16`` group and ``u32`` request id. :class:`Splitter`
+parses it without doing I/O. :class:`Connection` is the asyncio protocol that the SDK, routers and nodes share. Messages
+queued during one turn (iteration) of the event loop are sent together at its end (:class:`TurnEnd`).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _KEEPALIVE: Final = {
     "TCP_KEEPINTVL": KEEPALIVE_INTERVAL_S,
     "TCP_KEEPCNT": KEEPALIVE_PROBES,
 }
-"""Options of TCP by name; no platform has them all."""
+"""The TCP keepalive options by name. No platform supports all of them."""
 _EXPECTED: Final = (
     f"is the peer speaking another protocol? This is {ALPN} (docs/internals/protocol.md), which begins with HELLO"
 )
@@ -54,26 +54,25 @@ Message = tuple[int, int, int, bytes]
 
 
 def pack(kind: int, group: int, request: int, body: bytes) -> bytes:
-    """One message, ready for the wire."""
+    """Return one message, encoded with its header."""
     return _HEADER.pack(len(body), kind, group, request) + body
 
 
 def _out_of_step(size: int, kind: int, header: bytes) -> BadMessage | TooLarge:
-    """Why this is no header. The other ports of a router are known by how they begin to speak."""
+    """Return the error for an invalid header. It recognizes a peer that speaks HTTP or gRPC by its first bytes."""
     # HTTP/2, and with it gRPC, begins with SETTINGS: a frame of type 4 without flags, on stream 0.
     other = "HTTP" if header.startswith(b"HTTP/") else "gRPC" if header[3:9] == b"\4\0\0\0\0\0" else ""
     if other:
         return BadMessage(
-            f"this port is for {other}; the same router has another for SDKs, 8420 unless told otherwise: "
-            "holdfast://host:8420"
+            f"this port is for {other}; SDKs use another port of the same router, by default 8420: holdfast://host:8420"
         )
     if not 0 < kind <= _KIND_MAX:
-        return BadMessage(f"no message has kind {kind}: {_EXPECTED}")
-    return TooLarge(f"a message has at most {MESSAGE_BYTES_MAX} bytes; the header announces {size}: {_EXPECTED}")
+        return BadMessage(f"unknown message kind {kind}: {_EXPECTED}")
+    return TooLarge(f"a message must be at most {MESSAGE_BYTES_MAX} bytes, got a header for {size}: {_EXPECTED}")
 
 
 def open_socket(host: str, port: int, limit_s: float) -> socket.socket:
-    """Connected. A port of 0 says that ``host`` is the path of an agent's socket."""
+    """Return a connected socket. If ``port`` is 0, ``host`` is the path of an agent's Unix socket."""
     if port:
         return socket.create_connection((host, port), limit_s)
     opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -87,11 +86,11 @@ def open_socket(host: str, port: int, limit_s: float) -> socket.socket:
 
 
 class Splitter:
-    """Cuts a byte stream into messages. Holds at most one unfinished message.
+    """Splits a byte stream into messages. It buffers at most one incomplete message.
 
-    A body longer than ``body_bytes_max`` is skipped without being kept and handed out as ``None``, so that the
-    receiver can refuse it and keep the connection. A header that cannot be (an unknown kind, a length over
-    ``MESSAGE_BYTES_MAX``) raises :class:`BadMessage` or :class:`TooLarge`: the stream is out of step and must end.
+    A body longer than ``body_bytes_max`` is discarded and yielded as ``None``, so that the receiver can reject it and
+    keep the connection. An impossible header (an unknown kind, or a length over ``MESSAGE_BYTES_MAX``) raises
+    :class:`BadMessage` or :class:`TooLarge`. The stream is then out of sync and must be closed.
     """
 
     __slots__ = ("_buffer", "_skip", "_wanted", "body_bytes_max", "unfinished")
@@ -99,20 +98,20 @@ class Splitter:
     def __init__(self, body_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self._buffer = bytearray()
         self._wanted = HEADER_BYTES
-        """What the buffer must hold before another look at it is worth while."""
+        """The number of bytes that the buffer needs before parsing is attempted again."""
         self._skip = 0
         self.body_bytes_max = body_bytes_max
-        """May be changed between two messages."""
+        """The largest body that is kept. It may be changed between two messages."""
         self.unfinished = False
-        """Whether a message has begun and not ended."""
+        """Whether a message has been received only in part."""
 
     @property
     def rest(self) -> bytes | None:
-        """What has come of an unfinished message; None when it was not kept."""
+        """The bytes received so far of an incomplete message, or None if they are being discarded."""
         return None if self._skip else bytes(self._buffer)
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, int, bytes | None]]:
-        """Messages completed by ``data``."""
+        """Add received data, and yield the messages that it completes."""
         if self._skip:
             taken = min(self._skip, len(data))
             self._skip -= taken
@@ -121,7 +120,7 @@ class Splitter:
         if buffer:
             buffer += data
             if len(buffer) < self._wanted:
-                # Whoever trickles a large body in costs an append each time, not a copy of all that is held.
+                # A large body that arrives in small pieces then costs one append per piece, not a full copy.
                 return
             data = bytes(buffer)
             buffer.clear()
@@ -149,12 +148,11 @@ class Splitter:
 
 
 def notice_silence(transport: asyncio.BaseTransport, unacknowledged_ms: int = UNACKNOWLEDGED_MS_MAX) -> None:
-    """Have the kernel end this connection when the peer's machine vanishes without a word, or acknowledges nothing of
-    what it was sent for so long."""
+    """Make the kernel close the connection if the peer's machine disappears or stops acknowledging data."""
     stream = transport.get_extra_info("socket")
     if stream is None or stream.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    # The peer may be gone by now, and some kernels refuse options then.
+    # The peer may have disconnected already, in which case some kernels reject socket options.
     with contextlib.suppress(OSError):
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (_KEEPALIVE | {"TCP_USER_TIMEOUT": unacknowledged_ms}).items():
@@ -164,11 +162,12 @@ def notice_silence(transport: asyncio.BaseTransport, unacknowledged_ms: int = UN
 
 
 class TurnEnd:
-    """What was put off to the end of a turn of the event loop is done, then connections send what they gathered.
+    """Runs deferred work at the end of an event loop turn, and then flushes the connections.
 
-    One callback does it all. Were each a callback of its own, in turn, the loop would ask the system for news between
-    them: a system call each, and everybody's messages later. Get that of the running loop by :func:`turn_end`. What
-    fails is told to the loop, and the rest is done."""
+    A single callback does all of it. With separate callbacks, the loop would poll for I/O between them, which costs a
+    system call each and delays all messages. An exception is reported to the loop and does not stop the remaining work.
+    :func:`turn_end` returns the instance for the running loop.
+    """
 
     __slots__ = ("__weakref__", "_loop", "_work", "flushes", "is_scheduled")
 
@@ -177,17 +176,18 @@ class TurnEnd:
         self.is_scheduled = False
         self._work: list[Callable[[], None]] = []
         self.flushes: list[Callable[[], None]] = []
-        """Called after all work of this turn, also of the work's own. Who adds one sees that it is scheduled."""
+        """The callbacks that run after all work of this turn. Code that adds one must make sure the end is
+        scheduled."""
 
     def put_off(self, work: Callable[[], None]) -> None:
-        """Call it when all that has come in this turn was heard. Put off during such work it belongs to the next."""
+        """Run ``work`` after this turn's input has been handled. Work deferred by such work runs in the next turn."""
         self._work.append(work)
         if not self.is_scheduled:
             self.is_scheduled = True
             self._loop.call_soon(self._end)
 
     def schedule(self) -> None:
-        """For who has added to ``flushes``."""
+        """Schedule the end of the turn. Call this after adding to ``flushes``."""
         self.is_scheduled = True
         self._loop.call_soon(self._end)
 
@@ -197,16 +197,16 @@ class TurnEnd:
         try:
             while True:
                 while calls:
-                    call = calls.pop()  # from the last on; what was begun is no longer in it
+                    call = calls.pop()  # The list is reversed, so it keeps only unstarted calls.
                     try:
                         call()
-                    except Exception as error:  # noqa: BLE001 - it would keep back what others have to send
+                    except Exception as error:  # noqa: BLE001 - must not block other connections
                         self._loop.call_exception_handler({"message": "the end of a turn failed", "exception": error})
                 if flushing:
                     return
                 calls, self.flushes, flushing = self.flushes[::-1], [], True
         finally:
-            # Something is left when an interrupt came in between, or when work put off more.
+            # Calls remain if an interrupt occurred, or if the work deferred more work.
             (self.flushes if flushing else self._work)[:0] = calls[::-1]
             self.is_scheduled = False
             if self._work or self.flushes:
@@ -214,11 +214,11 @@ class TurnEnd:
 
 
 _ENDS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ref[TurnEnd]]] = WeakKeyDictionary()
-"""Those that anybody holds. Neither loop nor end is kept: connections that were left open refer to both."""
+"""The instance for each loop. Both are held weakly, because connections that were left open refer to both."""
 
 
 def turn_end() -> TurnEnd:
-    """Of the running loop."""
+    """Return the :class:`TurnEnd` of the running event loop."""
     loop = asyncio.get_running_loop()
     known = _ENDS.get(loop)
     found = known() if known is not None else None
@@ -229,14 +229,19 @@ def turn_end() -> TurnEnd:
 
 
 class Connection(asyncio.Protocol):
-    """One connection. Messages written in one turn of the loop leave in one system call.
+    """One connection. Messages that are sent in one turn of the event loop are written with one system call.
 
-    ``on_message(connection, kind, group, request, body)`` gets ``None`` as body of a message over ``body_bytes_max``;
-    ``on_closed(connection, error)`` is called exactly once. ``paused`` says that the peer reads slower than we write,
-    and ``on_flow(connection)`` hears of each change of it. More than ``unsent_bytes_max`` waiting to be sent ends the
-    connection, for memory is bounded; so does, with ``patient=False``, a peer that takes nothing of it for
-    ``STALLED_S`` or does not end a message in ``UNFINISHED_S``. A stream that is out of step is answered with REFUSED
-    and closed; what comes after :meth:`close` is not dispatched.
+    A peer whose stream is out of sync gets REFUSED and is disconnected. Messages that arrive after :meth:`close` are
+    not dispatched.
+
+    Args:
+        on_message: Called with ``(connection, kind, group, request, body)``. The body is ``None`` if it exceeds
+            ``body_bytes_max``.
+        on_closed: Called exactly once, with ``(connection, error)``.
+        unsent_bytes_max: The most data that may be buffered for the peer before the connection is aborted.
+        on_flow: Called whenever ``paused`` changes. ``paused`` is true while the peer is reading too slowly.
+        patient: If false, abort when the peer reads nothing for ``STALLED_S`` or does not finish a message within
+            ``UNFINISHED_S``.
     """
 
     def __init__(
@@ -258,11 +263,11 @@ class Connection(asyncio.Protocol):
         self._on_flow = on_flow
         self._patient = patient
         self._written = self._taken = 0
-        """Bytes given to the transport; and how many of them had left it at the last look at a peer that takes none."""
+        """The bytes passed to the transport, and how many of them it had sent at the last check for a stalled peer."""
         self._messages = 0
         self.receivers: dict[int, Callable[[int, int, bytes], None]] = {}
-        """By kind of message, who gets it without ``on_message``: (group, request, body). What they cannot decode ends
-        the connection."""
+        """Handlers by message kind that replace ``on_message`` and take ``(group, request, body)``. A decoding error in
+        one closes the connection."""
         self._unfinished_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._outbox: list[bytes] = []
@@ -273,7 +278,8 @@ class Connection(asyncio.Protocol):
         self._error: Exception | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._heard = False
-        """Whether anything came since the last look; a mark costs less at each read than a clock."""
+        """Whether any data arrived since the last check. Setting a flag on each read is cheaper than reading a
+        clock."""
         self._silent_looks = 0
         self.paused = False
         self.closed = False
@@ -281,17 +287,17 @@ class Connection(asyncio.Protocol):
 
     @property
     def received(self) -> int:
-        """Messages, since it was opened."""
+        """The number of messages received since the connection was opened."""
         return self._messages
 
     @property
     def has_unsent(self) -> bool:
-        """Whether something has yet to leave for the peer."""
+        """Whether any data is still waiting to be sent to the peer."""
         return bool(self._outbox) or (self.transport is not None and self.transport.get_write_buffer_size() > 0)
 
     @property
     def unfinished(self) -> bytes | None:
-        """As :attr:`Splitter.rest`."""
+        """The bytes received so far of an incomplete message (see :attr:`Splitter.rest`)."""
         return self._splitter.rest
 
     @property
@@ -300,7 +306,7 @@ class Connection(asyncio.Protocol):
 
     @body_bytes_max.setter
     def body_bytes_max(self, limit: int) -> None:
-        """From the next message on, also of the same read."""
+        """Set the limit for all following messages, including those from the current read."""
         self._splitter.body_bytes_max = limit
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -311,7 +317,7 @@ class Connection(asyncio.Protocol):
             self._on_open(self)
 
     def keep_alive(self) -> None:
-        """As :func:`notice_silence`."""
+        """Enable TCP keepalive and the timeout for unacknowledged data (see :func:`notice_silence`)."""
         assert self.transport is not None
         notice_silence(self.transport)
 
@@ -322,7 +328,7 @@ class Connection(asyncio.Protocol):
         if not splitter.unfinished and len(data) >= HEADER_BYTES:
             size, kind, group, request = _HEADER.unpack_from(data)
             if size == len(data) - HEADER_BYTES and size <= splitter.body_bytes_max and 0 < kind <= _KIND_MAX:
-                messages = ((kind, group, request, data[HEADER_BYTES:]),)  # one whole message, as nearly always
+                messages = ((kind, group, request, data[HEADER_BYTES:]),)  # The usual case: exactly one whole message.
         try:
             for kind, group, request, body in messages or splitter.feed(data):
                 if self._closing:
@@ -337,17 +343,17 @@ class Connection(asyncio.Protocol):
             self.close(error)
             return
         except UNREADABLE as error:
-            self.abort(BadMessage(f"it sent an invalid message: {error}"))
+            self.abort(BadMessage(f"the peer sent an invalid message: {error}"))
             return
         if not self._patient and self._unfinished_timer is None and self._splitter.unfinished and not self._closing:
             self._expect_end_of_message()
 
     def watch(self) -> None:
-        """From now on say PING at times, and abort with a ``TimeoutError`` when the peer is silent for too long.
+        """Start sending PING periodically, and abort with a ``TimeoutError`` if the peer is silent for too long.
 
-        Both ends say it, whatever else they send: an answer to the PING of one that sends much and hears little would
-        come late, behind all that it sent. Looks are counted, not seconds: a process that was stopped or busy for long
-        reads what has come meanwhile before its next look, and does not take its own silence for the peer's.
+        Both ends send PING regardless of other traffic, because the PONG for a busy sender would be delayed behind all
+        of its data. Silence is counted in checks, not in seconds. A process that was suspended or busy therefore reads
+        the pending data before its next check, and does not mistake its own pause for the peer's.
         """
         self._heard = True
         self._timer = self._loop.call_later(LINK_LOOK_S, self._look)
@@ -356,7 +362,7 @@ class Connection(asyncio.Protocol):
         self._silent_looks = 0 if self._heard else self._silent_looks + 1
         self._heard = False
         if self._silent_looks >= LINK_SILENT_LOOKS:
-            self.abort(TimeoutError(f"nothing was heard from it for {LINK_SILENT_LOOKS * LINK_LOOK_S:g} s"))
+            self.abort(TimeoutError(f"nothing was received from the peer for {LINK_SILENT_LOOKS * LINK_LOOK_S:g} s"))
             return
         self.send(Msg.PING, 0, 0, b"")
         self._timer = self._loop.call_later(LINK_LOOK_S, self._look)
@@ -383,12 +389,13 @@ class Connection(asyncio.Protocol):
     def _look_for_progress(self) -> None:
         before, self._taken = self._taken, self._gone()
         if self._taken <= before:
-            self.abort(TooLarge(f"the peer read none of its answers in {STALLED_S:g} s"))
+            self.abort(TooLarge(f"the peer read none of its responses in {STALLED_S:g} s"))
         else:
             self._stall_timer = self._loop.call_later(STALLED_S, self._look_for_progress)
 
     def _expect_end_of_message(self) -> None:
-        """From now on: of the one that has begun. One timer for as many messages as come in its time."""
+        """Start the deadline for the current incomplete message. One timer covers all messages that arrive
+        meanwhile."""
         self._unfinished_timer = self._loop.call_later(UNFINISHED_S, self._look_for_end_of_message, self._messages)
 
     def _look_for_end_of_message(self, messages: int) -> None:
@@ -404,7 +411,7 @@ class Connection(asyncio.Protocol):
         self._finish(exc)
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
-        """Queue one message for this turn of the loop. Nothing happens on a closed or closing connection."""
+        """Queue a message to be sent at the end of this turn. Does nothing if the connection is closing or closed."""
         if self._closing:
             return
         outbox = self._outbox
@@ -417,13 +424,13 @@ class Connection(asyncio.Protocol):
         outbox.append(body)
 
     def send_now(self, kind: int, group: int, request: int, body: bytes) -> None:
-        """As :meth:`send`, with all that is queued, and not only at the end of this turn."""
+        """Send a message, and everything queued before it, immediately."""
         if not self._closing:
             self._outbox += (_HEADER.pack(len(body), kind, group, request), body)
             self.flush()
 
     def flush(self) -> None:
-        """Hand what is queued to the transport now, not at the end of this turn."""
+        """Write the queued messages to the transport immediately."""
         outbox, self._outbox = self._outbox, []
         if self._closing or self.transport is None or not outbox:
             return
@@ -431,10 +438,10 @@ class Connection(asyncio.Protocol):
         self._written += len(data)
         self.transport.write(data)
         if self.paused and self.transport.get_write_buffer_size() > self._unsent_bytes_max:
-            self.abort(TooLarge("the peer does not read its answers"))
+            self.abort(TooLarge("the peer is not reading its responses"))
 
     def close(self, error: Exception | None = None) -> None:
-        """Send what is queued and close; a peer that does not take it within ``CLOSING_S`` does not get it."""
+        """Send the queued messages and close. Data that the peer does not read within ``CLOSING_S`` is dropped."""
         if self._closing or self.transport is None:
             return
         self.flush()
@@ -446,7 +453,7 @@ class Connection(asyncio.Protocol):
             self.transport.close()
 
     def abort(self, error: Exception | None = None) -> None:
-        """Close at once; what is unsent is lost."""
+        """Close immediately and discard unsent data."""
         if self.transport is not None:
             self.transport.abort()
         self._finish(error)
@@ -466,8 +473,10 @@ class Connection(asyncio.Protocol):
 async def open_connection(
     make: Callable[[], AnyProtocol], host: str, port: int, tls: ssl.SSLContext | None, name: str
 ) -> AnyProtocol:
-    """Connected. A port of 0 says that ``host`` is the path of an agent's socket, which needs no TLS; ``name``: whose
-    certificate is expected."""
+    """Connect and return the protocol instance. ``name`` is the host name that the server's certificate must have.
+
+    If ``port`` is 0, ``host`` is the path of an agent's Unix socket, which does not use TLS.
+    """
     loop = asyncio.get_running_loop()
     if port:
         _, connection = await loop.create_connection(make, host, port, ssl=tls, server_hostname=name if tls else None)

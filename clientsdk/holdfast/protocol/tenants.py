@@ -1,4 +1,4 @@
-"""Tenants, their quotas and their API keys: what the meta group holds and every router knows."""
+"""Tenants, their quotas and their API keys, as the meta group stores them and sends them to every router."""
 
 from __future__ import annotations
 
@@ -8,35 +8,37 @@ from typing import Final
 from msgspec import Struct
 
 OPERATOR: Final = 0
-"""The tenant that runs the cluster: its keys change tenants and see everything, and take no locks."""
+"""The number of the operator's tenant. Its keys manage all tenants and can read everything, but cannot acquire
+locks."""
 
 
 class TenantState(enum.StrEnum):
     ACTIVE = "active"
     SUSPENDED = "suspended"
-    """Nothing new is admitted and streams are closed; what is held runs out by itself."""
+    """The tenant's requests are rejected and its connections are closed. Its locks expire with their leases."""
 
 
 class KeyRole(enum.StrEnum):
-    """What a key may do; each may do what those before it may."""
+    """The role of an API key. Each role includes the permissions of the roles before it."""
 
     READ = "read"
-    """Look at locks and sessions."""
+    """May read locks and sessions."""
     LOCKS = "locks"
-    """Take and let go of locks, hold sessions."""
+    """May also acquire and release locks, and open sessions."""
     ADMIN = "admin"
-    """Break others' locks, end others' sessions, make and revoke keys; of the operator's tenant: everything."""
+    """May also break locks, end other clients' sessions and manage keys. The operator's admin keys manage all
+    tenants."""
 
 
 class Quotas(Struct, array_like=True, frozen=True):
-    """What a tenant may use. ``held``, ``sessions`` and ``waiters`` are totals over all groups and never exceeded."""
+    """The limits of a tenant. ``held``, ``sessions`` and ``waiters`` are strict totals over all groups."""
 
     rate: int
-    """Operations per second over all routers."""
+    """The operations per second, over all routers."""
     burst: int
-    """Operations at once after a rest."""
+    """The operations that may be sent at once after an idle period."""
     in_flight: int
-    """Operations under way over all routers; each admits its even share."""
+    """The operations in flight, over all routers. Each router admits an equal share."""
     held: int
     sessions: int
     waiters: int
@@ -47,7 +49,7 @@ class Quotas(Struct, array_like=True, frozen=True):
 
 class Plan(Struct, frozen=True):
     weight: int
-    """Share of a busy group beside other tenants: 1 to 1,000."""
+    """The tenant's share of a busy group relative to other tenants, from 1 to 1,000."""
     quotas: Quotas
 
 
@@ -59,31 +61,31 @@ PLANS: Final[dict[str, Plan]] = {
         Quotas(1_000_000, 2_000_000, 1_000_000, 10_000_000, 2_000_000, 2_000_000, 10_000, 24 * 3_600_000, 1_024),
     ),
 }
-"""Defaults by plan; each quota of a tenant may be set otherwise."""
+"""The default weight and quotas of each plan. Each can be overridden for a tenant."""
 DEFAULT_PLAN: Final = "standard"
 
 
 class ApiKey(Struct, array_like=True, frozen=True):
-    """The secret itself is shown once and kept nowhere."""
+    """The stored form of an API key. The secret itself is not stored."""
 
     id: str
-    """Public: the middle part of ``hf_ID_SECRET``."""
+    """The public id: the middle part of ``hf_ID_SECRET``."""
     name: str
     role: str
     prefix: str
-    """Of the lock names that the key may use; empty for all."""
+    """The prefix of the lock names that the key may use, or empty for all names."""
     salt: bytes
     digest: bytes
-    """blake2b-256 of salt and secret; secrets are 256 random bits, so that a fast hash cannot be searched."""
+    """The BLAKE2b-256 hash of salt and secret. A fast hash is safe, because secrets have 256 random bits."""
     created_ms: int
-    """Unix time, milliseconds."""
+    """The creation time in Unix milliseconds."""
 
 
 class Tenant(Struct, array_like=True, frozen=True):
     number: int
-    """As it stands in every row; 0 is the operator."""
+    """The number that identifies the tenant in the state machine's rows. The operator has number 0."""
     id: str
-    """As people write it: 1 to 63 of a-z, 0-9 and hyphen."""
+    """The id that users write: 1 to 63 characters from a-z, 0-9 and the hyphen."""
     display: str
     state: str
     plan: str
@@ -93,11 +95,11 @@ class Tenant(Struct, array_like=True, frozen=True):
     created_ms: int
     changed_ms: int
     version: int
-    """Counts its changes; at level 1 that of the meta record in which it last changed."""
+    """The number of changes to the tenant. At level 1, the version of the meta record in which it last changed."""
 
 
 class Principal(Struct, frozen=True):
-    """Who asks: the tenant and what its key may do."""
+    """An authenticated caller: its tenant, and the id and permissions of its key."""
 
     tenant: int
     key: str

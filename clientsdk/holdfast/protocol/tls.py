@@ -1,7 +1,7 @@
-"""TLS of servers and clients: contexts from PEM files, read again when they change, for new connections.
+"""TLS contexts for servers and clients, loaded from PEM files and reloaded when the files change.
 
-What is open goes on with what it was opened with. Servers know each other by names in their certificates that nobody
-else can have: ``node-N.CLUSTER.holdfast`` and ``router.CLUSTER.holdfast``.
+A reload affects only new connections. Servers identify each other by reserved names in their certificates:
+``node-N.CLUSTER.holdfast`` and ``router.CLUSTER.holdfast``.
 """
 
 from __future__ import annotations
@@ -22,40 +22,41 @@ CA_VARIABLE: Final = "HOLDFAST_CA"
 
 
 class TlsUnusable(Exception):
-    """Certificate, key or authority cannot be used; the message names the file."""
+    """A certificate, key or CA file is unusable. The message names the file."""
 
 
 def node_name(node: int, cluster: str) -> str:
-    """The name in the certificate of a node."""
+    """Return the DNS name that a node's certificate must contain."""
     return f"node-{node}.{cluster}.holdfast"
 
 
 def router_name(cluster: str) -> str:
-    """The name in the certificate of every router of a cluster."""
+    """Return the DNS name that the certificate of every router in a cluster must contain."""
     return f"router.{cluster}.holdfast"
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """What a listener or a dialler of a server uses. All PEM."""
+    """The PEM files that a server uses for incoming or outgoing connections."""
 
     certificate: Path
-    """The chain, its own first."""
+    """The certificate chain, starting with the server's own certificate."""
     key: Path
-    """Not encrypted: nobody is there to be asked for a password."""
+    """The private key. It must not be encrypted, because a server cannot prompt for a password."""
     authority: Path | None = None
-    """Who has to have signed the other side's certificate. A listener without one asks callers for none."""
+    """The CA that must have signed the peer's certificate. A listener without one does not ask for client
+    certificates."""
 
     @property
     def certificates(self) -> list[Path]:
-        """Those files that hold certificates, which end some day."""
+        """The files that contain certificates and therefore expire."""
         return [self.certificate] if self.authority is None else [self.certificate, self.authority]
 
 
 def listening_context(files: TlsFiles) -> ssl.SSLContext:
-    """For accepted connections. Raises :class:`TlsUnusable`."""
+    """Return a context for accepted connections. Raises :class:`TlsUnusable`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    # No resumption: it would let in whom the authority of today does not know any more.
+    # Disable session resumption, which would admit clients that the current CA no longer trusts.
     context.num_tickets = 0
     _load(context, files)
     if files.authority is not None:
@@ -64,7 +65,7 @@ def listening_context(files: TlsFiles) -> ssl.SSLContext:
 
 
 def dialling_context(files: TlsFiles) -> ssl.SSLContext:
-    """For connections of a server to a server, which shows its certificate and trusts ``authority`` alone.
+    """Return a context for connecting to another server. It presents a certificate and trusts only ``authority``.
 
     Raises :class:`TlsUnusable`.
     """
@@ -76,16 +77,16 @@ def dialling_context(files: TlsFiles) -> ssl.SSLContext:
 
 
 def client_context(file: str | None = None) -> ssl.SSLContext:
-    """For clients: trusts the authorities in ``file``, or that which ``HOLDFAST_CA`` names, else those of the system.
+    """Return a client context that trusts the CAs in ``file``, or else in ``HOLDFAST_CA``, or else the system's.
 
-    Raises :class:`InvalidArgument` when there is no such file or it holds none.
+    Raises :class:`InvalidArgument` if the file is missing or contains no certificates.
     """
     file = file or os.environ.get(CA_VARIABLE)
     try:
         context = ssl.create_default_context(cafile=file or None)
     except OSError as error:
         raise InvalidArgument(
-            f"{CA_VARIABLE} names {file}, which holds no certificates: {error.strerror or error}"
+            f"{CA_VARIABLE} names {file}, which contains no certificates: {error.strerror or error}"
         ) from None
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([ALPN])
@@ -97,11 +98,11 @@ def _load(context: ssl.SSLContext, files: TlsFiles) -> None:
         if path is not None:
             try:
                 path.open("rb").close()
-            except OSError as error:  # of the files, for ssl does not say which
+            except OSError as error:  # Check each file here, because ssl's errors do not name the file.
                 raise TlsUnusable(f"cannot read {what} {path}: {error.strerror}") from None
 
     def no_password() -> str:
-        raise TlsUnusable(f"the key {files.key} is encrypted, and a server cannot be asked for a password: decrypt it")
+        raise TlsUnusable(f"the key {files.key} is encrypted, and a server cannot prompt for a password: decrypt it")
 
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([ALPN])
@@ -109,18 +110,21 @@ def _load(context: ssl.SSLContext, files: TlsFiles) -> None:
         context.load_cert_chain(files.certificate, files.key, no_password)
     except OSError as error:
         raise TlsUnusable(
-            f"{files.certificate} and {files.key} have to be a certificate and its key, both PEM: {error}"
+            f"{files.certificate} and {files.key} must be a certificate and its key, both PEM: {error}"
         ) from None
     if files.authority is not None:
         try:
             context.load_verify_locations(files.authority)
         except OSError as error:
-            raise TlsUnusable(f"{files.authority} has to hold certificates of authorities, PEM: {error}") from None
+            raise TlsUnusable(f"{files.authority} must contain CA certificates in PEM format: {error}") from None
 
 
 class Certificates:
-    """The contexts of one set of files as they are now. Raises :class:`TlsUnusable` when they cannot be used at first;
-    later such files leave in force what was."""
+    """The current TLS contexts for one set of files.
+
+    The constructor raises :class:`TlsUnusable` if the files are unusable. If they become unusable later, the previous
+    contexts stay in use.
+    """
 
     def __init__(self, files: TlsFiles) -> None:
         self.files = files
@@ -129,12 +133,14 @@ class Certificates:
         self.dialling = dialling_context(files) if files.authority is not None else None
 
     def refresh(self) -> bool:
-        """Read the files again if any of them changed; whether it did. Raises :class:`TlsUnusable`, once for each
-        state of the files that cannot be used."""
+        """Reload the files if any of them has changed, and return whether one had.
+
+        Raises :class:`TlsUnusable` once for each unusable state of the files.
+        """
         state = self._state()
         if state == self._seen:
             return False
-        # First: files that are being replaced do not fit each other for a moment, and are complained about once.
+        # Record the state first, so that files that mismatch while being replaced are reported only once.
         self._seen = state
         listening = listening_context(self.files)
         self.dialling = dialling_context(self.files) if self.files.authority is not None else None
@@ -154,13 +160,13 @@ class Certificates:
         return tuple(found)
 
     def toward(self, name: str) -> LinkTls | None:
-        """How to dial the server of that name; None when servers are not authenticated."""
+        """Return the TLS settings for connecting to the server ``name``, or None if no CA is configured."""
         return LinkTls(self.dialling, name) if self.dialling is not None else None
 
 
 @dataclass(frozen=True, slots=True)
 class LinkTls:
-    """For one connection to a server: its certificate must be for ``name``, wherever it is found."""
+    """The TLS settings for one connection to a server, whose certificate must be for ``name`` at any address."""
 
     context: ssl.SSLContext
     name: str
@@ -173,7 +179,7 @@ async def watch_certificates(
     on_trouble: Callable[[str], None],
     now: asyncio.Event,
 ) -> None:
-    """Look at the files every ``TLS_LOOK_S``, and at once when ``now`` is set. Cancel to end."""
+    """Check the files every ``TLS_LOOK_S``, and immediately when ``now`` is set. Runs until cancelled."""
     while True:
         try:
             await asyncio.wait_for(now.wait(), TLS_LOOK_S)
@@ -185,11 +191,11 @@ async def watch_certificates(
                 if each.refresh():
                     on_loaded()
             except TlsUnusable as error:
-                on_trouble(f"{error}; what was read before stays in force")
+                on_trouble(f"{error}; the previous certificates stay in use")
 
 
 def names_shown(transport: asyncio.BaseTransport | None) -> frozenset[str]:
-    """The DNS names in the certificate that the other side showed and an authority signed; none without TLS."""
+    """Return the DNS names in the peer's verified certificate, or an empty set without TLS."""
     tls = transport.get_extra_info("ssl_object") if transport is not None else None
     shown = tls.getpeercert() if tls is not None else None
     if not shown:

@@ -17,11 +17,11 @@ from holdfast.protocol.limits import BATCH_BYTES_MAX
 from holdfast.protocol.messages import GroupRequestBody, Request
 
 TRACED_PER_BATCH_MAX: Final = 8
-"""Operations of one batch with a context. Further ones travel without."""
+"""The most operations in one batch that carry a trace context. Further operations are sent without one."""
 TRACED_BYTES_MAX: Final = 8192
-"""Of all contexts of one batch. A router ignores them if they are larger."""
+"""The largest total size of the trace contexts in one batch. A router ignores them if they are larger."""
 TRACESTATE_CHARS_MAX: Final = 512
-"""What W3C Trace Context asks everybody to pass on. A longer one is dropped."""
+"""The longest tracestate that is forwarded, which is the minimum that W3C Trace Context requires."""
 HOPS_MAX: Final = 4
 HOP_CHARS_MAX: Final = 48
 
@@ -29,47 +29,49 @@ _TRACEPARENT: Final = re.compile(r"(?!ff)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{
 
 
 class Hop(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A span that is open in the SDK or the agent while the operation travels. Routers show it and do not export it."""
+    """A span that is open in the SDK or agent while the operation is in flight. Routers show it but do not export
+    it."""
 
     service: str
-    """``sdk`` or ``agent``."""
+    """The component that owns the span: ``sdk`` or ``agent``."""
     name: str
     span_id: int
     age_us: int
-    """From its start until this message was sent. Clocks of two machines are never compared."""
+    """The time from the span's start until this message was sent. An age avoids comparing two machines' clocks."""
 
 
 class Traced(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The W3C context of one sampled operation."""
 
     position: int
-    """In its batch."""
+    """The position of the operation in its batch."""
     traceparent: str
     tracestate: str = ""
     hops: tuple[Hop, ...] = ()
-    """The outermost first; the last is the span that ``traceparent`` names."""
+    """The open spans, outermost first. The last one is the span that ``traceparent`` names."""
 
 
 class TracedRequest(Request, array_like=True, gc=False):
-    """A request as a router reads it. Contexts are decoded apart, so that a bad one never fails a batch."""
+    """A request as a router decodes it. The trace contexts stay raw, so that a bad one cannot fail the batch."""
 
     traced: msgspec.Raw = msgspec.Raw()
-    """``list[Traced]``; empty when the sender has none."""
+    """The encoded ``list[Traced]``, or empty if no operation is traced."""
 
 
 class TracedGroupRequestBody(GroupRequestBody, array_like=True, gc=False):
-    """A group request as a node reads it."""
+    """A group request as a node decodes it."""
 
     traceparent: str = ""
-    """Asks for :class:`LeaderTimes`. It names the span that the router will make of the commit, for an exemplar."""
+    """The router's span for the commit, which the node uses as an exemplar. If set, the node sends
+    :class:`LeaderTimes`."""
 
 
 class LeaderTimes(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What became of a traced group request in the leader. Times are microseconds after its arrival there."""
+    """The progress of a traced group request in the leader. Times are microseconds since its arrival."""
 
     term: int
     index: int
-    """Of the entry that carried it, or that a read waited for."""
+    """The index of the entry that carried the request, or that a read waited for."""
     proposed_us: int
     committed_us: int
     applied_us: int
@@ -83,7 +85,7 @@ decode_leader_times = decoder(LeaderTimes)
 
 
 def encode_traced_request(deadline_ms: int, batch: bytes, traced: Sequence[Traced]) -> bytes:
-    """The body of OPS or READ. Contexts that do not fit are left out."""
+    """Return the body of an OPS or READ message. Trace contexts that do not fit are left out."""
     contexts = encode(traced[:TRACED_PER_BATCH_MAX])
     if not traced or len(contexts) > min(TRACED_BYTES_MAX, BATCH_BYTES_MAX - len(batch)):
         return encode(Request(deadline_ms, msgspec.Raw(batch)))
@@ -91,12 +93,12 @@ def encode_traced_request(deadline_ms: int, batch: bytes, traced: Sequence[Trace
 
 
 def format_traceparent(trace_id: int, span_id: int) -> str:
-    """Of a sampled span."""
+    """Return the ``traceparent`` header for a sampled span."""
     return f"00-{trace_id:032x}-{span_id:016x}-01"
 
 
 def parse_traceparent(text: str) -> tuple[int, int, bool] | None:
-    """Trace id, span id and whether it is sampled; None if it is not valid."""
+    """Return the trace id, span id and sampled flag of a ``traceparent`` header, or None if it is invalid."""
     found = _TRACEPARENT.fullmatch(text)
     if found is None or (found[1] == "00" and found[5]):
         return None

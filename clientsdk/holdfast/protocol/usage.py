@@ -1,4 +1,4 @@
-"""What tenants and their keys have used, as servers tell each other. From level 4 on."""
+"""The usage reports about tenants and keys that servers exchange from level 4 on."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from .limits import CALLER_CHARS_MAX, TOKEN_MAX
 REPORT_EVERY_MS: Final = 5_000
 KEYS_PER_REPORT_MAX: Final = 500
 ADDRESSES_MAX: Final = 8
-"""The latest addresses of a key that are kept."""
+"""The number of recent client addresses that are kept for each key."""
 REVOKED_KEYS_MAX: Final = 8
-"""Revoked keys of a tenant whose use is kept: those that were used last."""
+"""The number of revoked keys per tenant whose usage is kept. The most recently used ones are kept."""
 REPORTERS_MAX: Final = 1024
-"""Routers whose last report the meta group remembers."""
+"""The most routers whose last report the meta group remembers."""
 TENANTS_PER_READ_MAX: Final = 100
 
 ROUTER_REFUSALS: Final = ("rate", "in_flight", "administration", "overloaded", "forbidden")
 GROUP_REFUSALS: Final = ("held", "waiters", "sessions", "waiters_per_lock", "ttl_ms", "metadata_bytes")
 COUNTED: Final = ("reads", "writes", "administration", *ROUTER_REFUSALS)
-"""The positions of ``Counts``: what was admitted, then what was refused."""
+"""The meaning of each position in ``Counts``: first the admitted requests, then the rejected ones."""
 
 _Count = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 _Text = Annotated[str, Meta(max_length=CALLER_CHARS_MAX)]
@@ -34,7 +34,7 @@ class KeyCounts(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
     key: _Text
     counts: Counts
     addresses: Annotated[dict[_Text, _Count], Meta(min_length=1, max_length=ADDRESSES_MAX)]
-    """When each was last seen, in Unix milliseconds by a router's clock."""
+    """The time at which each address was last seen, in Unix milliseconds by a router's clock."""
 
     @property
     def last_used_ms(self) -> int:
@@ -44,26 +44,26 @@ class KeyCounts(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
 class TenantReport(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     tenant: int
     rate: _Count
-    """Operations per second through this router, lately."""
+    """The recent operations per second through this router."""
     keys: list[KeyCounts]
-    """Since the router's last report."""
+    """The counts of each key since the router's last report."""
 
 
 class RouterReport(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """With METER. A router repeats a report unchanged until it is answered, and only then sends the next ``seq``."""
+    """The payload of METER. A router resends a report unchanged until it gets a response, then increments ``seq``."""
 
     router: _Text
-    """Differs with every start."""
+    """An id of the router process, which changes with every restart."""
     seq: _Count
     tenants: list[TenantReport]
 
 
 WITH_KEYS: Final = 1
-"""As the lease of a USAGE in the meta group: fill ``Reported.keys``."""
+"""A flag in the lease column of a USAGE read in the meta group: fill in ``Reported.keys``."""
 
 
 class Reported(Struct, array_like=True, frozen=True):
-    """Detail of USAGE in the meta group: the sum of all routers' reports about a tenant."""
+    """The result of USAGE in the meta group: the sum of all routers' reports about a tenant."""
 
     counts: Counts
     rate: int
@@ -71,11 +71,11 @@ class Reported(Struct, array_like=True, frozen=True):
 
 
 class GroupUsage(Struct, array_like=True, frozen=True):
-    """Detail of USAGE in a group of locks."""
+    """The result of USAGE in a lock group."""
 
     totals: Totals
     used: tuple[int, int, int]
-    """Locks held, acquires that wait, sessions."""
+    """The current numbers of held locks, waiters and sessions."""
 
 
 decode_router_report = decoder(RouterReport)
