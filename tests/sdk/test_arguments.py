@@ -76,7 +76,7 @@ async def test_names_and_tokens_of_another_type_are_told_so(client: holdfast.Cli
         lambda: client.check(name, 1),
     )
     for ask in asked:
-        with pytest.raises(InvalidName, match="a str, not bytes: decode it first"):
+        with pytest.raises(InvalidName, match="a str, got bytes: decode it first"):
             await ask()
     with pytest.raises(InvalidArgument, match="a prefix is text, not bytes"):
         client.watch(prefix=name)
@@ -111,7 +111,7 @@ async def test_what_is_no_whole_number_is_told_so(client: holdfast.Client) -> No
 async def test_a_lock_in_place_of_its_id_is_told_so(client: holdfast.Client) -> None:
     lock: Any = client.lock("a")
     for ask in (client.release, client.check):
-        with pytest.raises(holdfast.InvalidLockID, match=r"lock\.id, not Lock"):
+        with pytest.raises(holdfast.InvalidLockID, match=r"lock\.id, got Lock"):
             await ask(lock)
 
 

@@ -78,8 +78,8 @@ def test_a_key_file_may_be_in_any_encoding_of_unicode(
 @pytest.mark.parametrize(
     ("typed", "flaw"),
     [
-        (f"{FULL_KEY}\n{FULL_KEY}", "a space or a line feed within"),
-        (FULL_KEY[:30] + "\n" + FULL_KEY[30:], "a space or a line feed within"),
+        (f"{FULL_KEY}\n{FULL_KEY}", "a space or a line break"),
+        (FULL_KEY[:30] + "\n" + FULL_KEY[30:], "a space or a line break"),
         (SECRET, "begin with hf_"),
         (f"HOLDFAST_API_KEY={FULL_KEY}", "begin with hf_"),
         (f"Bearer: {FULL_KEY}", "begin with hf_"),
@@ -118,7 +118,7 @@ def test_a_key_in_the_place_of_another_setting_is_not_shown(monkeypatch: pytest.
 
 
 def test_an_empty_key_file_and_bytes_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(InvalidArgument, match="api_key is text, not bytes"):
+    with pytest.raises(InvalidArgument, match="api_key must be a string, got bytes"):
         key_of(FULL_KEY.encode())  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match="a url is text, not bytes"):
         parse_url(b"holdfast://a")  # type: ignore[arg-type]
@@ -309,7 +309,7 @@ async def test_another_port_of_the_router_is_recognised(greeting: bytes, protoco
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         url = f"holdfast://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        with pytest.raises(Unavailable, match=f"this port is for {protocol}; .* for SDKs, 8420"):
+        with pytest.raises(Unavailable, match=f"this port is for {protocol}; SDKs use .* 8420"):
             await holdfast.connect(url, KEY, timeout=0.3)
-        with pytest.raises(Unavailable, match=f"this port is for {protocol}; .* for SDKs, 8420"):
+        with pytest.raises(Unavailable, match=f"this port is for {protocol}; SDKs use .* 8420"):
             await holdfast.admin.connect(url, KEY)

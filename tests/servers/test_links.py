@@ -113,7 +113,7 @@ async def test_link_to_silent_peer_is_closed_and_reconnected() -> None:
         async with link.kept():
             await until(lambda: len(link.welcomed) == 3)
     assert link.closed >= 2
-    assert [trouble.partition(": ")[2][:17] for trouble in link.troubles] == ["nothing was heard"]
+    assert [trouble.partition(": ")[2][:20] for trouble in link.troubles] == ["nothing was received"]
 
 
 async def test_pong_or_any_other_message_keeps_link_open() -> None:
