@@ -6,7 +6,6 @@ import asyncio
 import gc
 import multiprocessing
 import os
-import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from multiprocessing.connection import Connection
@@ -33,7 +32,7 @@ class Child:
     def __init__(self, main: Callable[..., Awaitable[None]], *arguments: object) -> None:
         context = multiprocessing.get_context("fork")
         self.pipe, theirs = context.Pipe()
-        self.process = context.Process(target=_run, args=(main, theirs, *arguments), daemon=True)
+        self.process = context.Process(target=_run, args=(self.pipe, main, theirs, *arguments), daemon=True)
         self.process.start()
         theirs.close()
 
@@ -51,14 +50,17 @@ class Child:
         self.pipe.close()
 
 
-def _run(main: Callable[..., Awaitable[None]], *arguments: object) -> None:
-    def end_with_parent() -> None:
-        multiprocessing.parent_process().join()
-        os._exit(1)
+def _run(parents_end: Connection, main: Callable[..., Awaitable[None]], *arguments: object) -> None:
+    async def run_until_parent_exits() -> None:
+        # Watch the parent without a thread, because a leader does not resign on SIGTERM while another thread runs.
+        parent = multiprocessing.parent_process()
+        assert parent is not None
+        asyncio.get_running_loop().add_reader(parent.sentinel, os._exit, 1)
+        await main(*arguments)
 
+    parents_end.close()  # Otherwise a send to a dead parent could block forever.
     gc.freeze()  # A garbage collection would copy the parent's memory in the middle of a measurement.
-    threading.Thread(target=end_with_parent, daemon=True).start()
-    uvloop.run(main(*arguments))
+    uvloop.run(run_until_parent_exits())
 
 
 class Workers:
