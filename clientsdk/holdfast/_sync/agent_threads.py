@@ -1,7 +1,7 @@
-"""The transport to the agent for threads: the calling thread sends each request and waits for the response.
+"""The blocking transport to the agent. The calling thread sends each request and waits for the response.
 
-There is no event loop. One thread runs the core's timer while locks are held, and another listens for losses once the
-program has asked for them. Background requests get threads that end with their work.
+There is no event loop. One thread runs the core's timer while locks are held, and another listens for lost locks if the
+program has asked to be notified. Background requests run in threads that exit when their work is done.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ if TYPE_CHECKING:
 
 _THREAD: Final = "holdfast agent"
 _NOTHING: Final = cast(Generator[None, None, None], iter(()))
-"""An iterator that has ended. ``await`` accepts it, and it costs less than a new generator."""
+"""An exhausted iterator. ``await`` accepts it, and it is cheaper than a new generator."""
 
 T = TypeVar("T")
 
 
 class Answered:
-    """A waiter that the core settles before it is awaited."""
+    """A waiter that the core always completes before it is awaited."""
 
     _error: BaseException | None = None
 
@@ -60,7 +60,7 @@ class Answered:
         return False
 
     def set_result(self, result: Any, /) -> None:
-        """Do nothing: holds have no results."""
+        """Do nothing, because operations on holds return no result."""
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._error = exception
@@ -72,10 +72,11 @@ class Answered:
 
 
 class AgentLink:
-    """A :class:`holdfast._sync.process.ThreadLink` for locks, and its core's
-    :class:`holdfast.core.agent.AgentTransport`.
+    """The blocking transport for locks that are held through the agent.
 
-    ``service`` carries every request that the agent's protocol does not have."""
+    It implements :class:`holdfast._sync.process.ThreadLink` and :class:`holdfast.core.agent.AgentTransport`. Requests
+    that the agent's protocol does not support are sent through ``service``.
+    """
 
     hold = AgentHold
     says_farewell = True
@@ -89,9 +90,9 @@ class AgentLink:
         self._service = service
         self._connecting = threading.RLock()
         self._timing = threading.Lock()
-        """Held by the thread that runs the timer."""
+        """The mutex that the timer thread holds while it runs."""
         self._alarm = threading.Lock()
-        """Released to wake that thread. Unlike an event, it can be used in a signal handler."""
+        """A mutex that is released to wake the timer thread. Unlike an event, it is safe to use in a signal handler."""
         self._queue = Teller(_THREAD)
         self._news = Teller("holdfast news")
         self._callbacks = Teller("holdfast callbacks")
@@ -106,12 +107,12 @@ class AgentLink:
         if self.reporter is not None:
             self.core.on_retry = self.reporter.retried
 
-    # The core's transport.
+    # The core's transport interface.
 
     @staticmethod
     def start(step: Step, /) -> None:
         for _ in step.__await__():
-            raise AssertionError("a step blocks, and never suspends")
+            raise AssertionError("a step of the blocking transport must not suspend")
 
     def spawn(self, step: Callable[[], Step]) -> None:
         if not sys.is_finalizing() and start_thread(_THREAD, lambda: self.start(step())) is None:
@@ -121,21 +122,21 @@ class AgentLink:
         self._queue.tell(lambda: self.start(step()))
 
     def wake(self) -> None:
-        with contextlib.suppress(RuntimeError):  # It has been released already.
+        with contextlib.suppress(RuntimeError):  # The alarm has already been released.
             self._alarm.release()
         if not self._timing.locked() and not self.core.closed and not sys.is_finalizing():
             start_thread(_THREAD, self._run_timer)
 
     def _run_timer(self) -> None:
         core = self.core
-        # Checked again after the release: wake() starts no thread while this one holds the lock.
+        # Check again after releasing the mutex, because wake() starts no thread while this thread holds it.
         while core.wake_ms != inf and not core.closed and self._timing.acquire(blocking=False):
             try:
                 while core.wake_ms != inf and not core.closed:
                     left_ms = core.wake_ms - boottime_ms()
                     if left_ms <= 0 or core.has_jumped:
                         core.advance()
-                    else:  # Not for long, because this timeout does not count a suspension of the machine.
+                    else:  # Sleep only briefly, because this timeout does not advance while the machine is suspended.
                         self._alarm.acquire(timeout=min(left_ms, LOOK_MS) / 1000)
             finally:
                 self._timing.release()
@@ -152,11 +153,11 @@ class AgentLink:
         try:
             return await step() if self._connecting.acquire(timeout=limit_ms / 1000) else None
         finally:
-            # The result of acquire() is not kept: an interruption before it is stored would leave the lock held.
+            # Do not store the result of acquire(): an interruption before the store would leave the mutex locked.
             try:
                 self._connecting.release()
             except RuntimeError:
-                pass  # It was not acquired.
+                pass  # The mutex was not acquired.
 
     def is_there(self) -> bool:
         try:
@@ -164,7 +165,7 @@ class AgentLink:
         except OSError as error:
             if error.errno is None:
                 raise
-            return isinstance(error, BlockingIOError)  # Its backlog is full.
+            return isinstance(error, BlockingIOError)  # The agent's backlog is full.
         return True
 
     def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
@@ -176,16 +177,16 @@ class AgentLink:
     def log(self, level: int, text: str, *arguments: object) -> None:
         self._news.tell(partial(log.log, level, text, *arguments))
 
-    # Calls of lock objects.
+    # The interface for lock objects.
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return the result of ``work``, which waits for nothing but the agent."""
+        """Run ``work`` in this thread and return its result. The coroutine may wait only for the agent."""
         try:
             work.send(None)
         except StopIteration as end:
             result: T = end.value
             return result
-        raise AssertionError("a call through the agent blocks, and never suspends")
+        raise AssertionError("a blocking call through the agent must not suspend")
 
     def shielded(self, waiter: Answered) -> Answered:
         return waiter
@@ -194,11 +195,11 @@ class AgentLink:
         self.core.check_clocks()
 
     def soon(self, callback: Callable[[], object]) -> None:
-        """Call it at once: the caller may wait for the agent."""
+        """Run the callback immediately, because this transport lets any thread wait for the agent."""
         callback()
 
     def surely(self, callback: Callable[[], object]) -> None:
-        """Call it now, and again in a background thread if this one is interrupted."""
+        """Run the callback now, and run it again in a background thread if this thread is interrupted."""
         try:
             callback()
         except BaseException:
@@ -206,7 +207,7 @@ class AgentLink:
             raise
 
     def tell(self, callback: Callable[[T], object], what: T) -> None:
-        """Call it in a background thread. It must not block; the program's callbacks go through :meth:`call_back`."""
+        """Run a non-blocking callback in a background thread. Use :meth:`call_back` for the program's own callbacks."""
         self._news.tell(partial(callback, what))
 
     def call_back(self, callback: Callable[[T], object], what: T) -> None:
@@ -218,21 +219,22 @@ class AgentLink:
     async def ask(
         self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
     ) -> Answer:
-        """Send the request to a router."""
+        """Send a request that the agent does not handle to a router."""
         service = self._service
         return service.run(service.link.ask(kind, name, token, options, group))
 
     # Life cycle.
 
     async def open(self, *, lazy: bool) -> None:
-        """Connect unless ``lazy``, and raise the reason if there is no agent or no service behind it."""
+        """Connect unless ``lazy`` is set. Raise an error if the agent or the service behind it is unavailable."""
         if not lazy:
             pool = self.core.pool
             pool.idle.append(await pool.connect(boottime_ms() + self.core.timeout_ms))
 
     @property
     def is_broken(self) -> bool:
-        """Whether the link belongs to another process, or routers have to serve because there is no agent."""
+        """Whether the transport must be replaced: the process has forked, or the agent is gone and routers can take
+        over."""
         core = self.core
         if not self.has_routers or core.closed:
             return core.is_forked
@@ -240,11 +242,11 @@ class AgentLink:
 
     def is_connected(self) -> bool:
         pool = self.core.pool
-        pool.read_losses()  # This also notices the agent's end.
+        pool.read_losses()  # This also detects that the agent has exited.
         return bool(pool.idle) or self.is_there()
 
     def listen(self, callback: Callable[[bool], object]) -> None:
-        """Call ``callback(connected)`` whenever the connection to the agent is made or lost."""
+        """Call ``callback(connected)`` whenever the connection to the agent is opened or lost."""
         self._listeners.append(callback)
         self.core.watch()
 
@@ -253,7 +255,7 @@ class AgentLink:
             self.call_back(callback, connected)
 
     async def ready(self, limit_s: float) -> None:
-        """Return at once: each request connects to the agent by itself."""
+        """Return immediately, because each request connects to the agent by itself."""
 
     async def farewell(self) -> None:
         await self.core.farewell()
@@ -266,6 +268,7 @@ class AgentLink:
 
     def forked(self) -> None:
         self.core.forked()
-        # Also those that other threads were using: a copy here would hide an exec of the parent from the agent.
+        # Also close the connections that other threads were using. A copy in this child would hide the parent's exec
+        # from the agent.
         for connection in [*self._connections]:
             connection.close()

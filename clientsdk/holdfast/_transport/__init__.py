@@ -1,1 +1,1 @@
-"""Transports: the code that does the I/O of the sans-io back ends in :mod:`holdfast.core`."""
+"""Transports, which do the I/O for the sans-io back ends in :mod:`holdfast.core`."""

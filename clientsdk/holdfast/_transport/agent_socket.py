@@ -19,7 +19,7 @@ from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Splitter, open_socket, pack
 
 SILENCE_S: Final = 4.0
-"""An agent that owes a response and sends nothing for this long is pinged, and has as long again to answer."""
+"""The time after which a silent agent is pinged while a response is pending. It then has the same time to respond."""
 
 _RECEIVED_BYTES: Final = 65_536
 _DONTWAIT: Final = int(socket.MSG_DONTWAIT)
@@ -50,7 +50,7 @@ class AgentConnection:
         self.has_sent = True
         answer, is_pinged = None, False
         if limit_ms > SILENCE_S * 1000:
-            # The usual case, which needs one system call less than the loop below.
+            # This is the usual case, and needs one system call fewer than the loop below.
             try:
                 answer = self._receive(self._number, 0)
             except BlockingIOError:
@@ -62,7 +62,7 @@ class AgentConnection:
                 is_pinged = False
                 answer = self._receive(self._number)
             elif left_ms <= 0 or is_pinged:
-                raise TimeoutError(errno.ETIMEDOUT, "no answer in time")
+                raise TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response")
             elif left_ms > SILENCE_S * 1000:
                 is_pinged = True
                 self._send(pack(Msg.PING, 0, 0, b""), until_ms)
@@ -76,12 +76,15 @@ class AgentConnection:
                 writable = select.poll()
                 writable.register(self._stream, select.POLLOUT)
                 if not writable.poll(max(until_ms - boottime_ms(), 0.0)):
-                    raise TimeoutError(errno.ETIMEDOUT, "the agent does not read") from None
+                    raise TimeoutError(errno.ETIMEDOUT, "the agent is not reading from its socket") from None
             if not data:
                 return
 
     def _receive(self, number: int, flags: int = _DONTWAIT) -> tuple[int, bytes] | None:
-        """Read once, and return the response to that request if it came. ``flags`` 0 waits up to ``SILENCE_S``."""
+        """Read from the socket once, and return the response to request ``number`` if it has arrived.
+
+        With ``flags`` set to 0, the read blocks for up to ``SILENCE_S``.
+        """
         data = self._stream.recv(_RECEIVED_BYTES, flags)
         if not data:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")

@@ -1,4 +1,4 @@
-"""The way of asyncio's clients: one connection at a time to one of their routers, and one timer."""
+"""The asyncio transport. It keeps one connection to one of the routers, and one timer."""
 
 from __future__ import annotations
 
@@ -31,15 +31,16 @@ T = TypeVar("T")
 
 UNCLOSED_MAX: Final = 64
 RESTART_S: Final = 0.1
-"""The pause before a cancelled connection task is replaced. A program that cancels all tasks is usually ending."""
+"""The pause before a cancelled connection task is replaced. A program that cancels all tasks is usually exiting."""
 
 _links: weakref.WeakSet[Link] = weakref.WeakSet()
 _unclosed: dict[Link, None] = {}
-"""The latest links that were not closed. After ``asyncio.run`` nothing else keeps them alive for their farewell."""
+"""The most recent unclosed transports. This keeps them alive after ``asyncio.run``, so that they can release their
+locks at exit."""
 
 
 class Link(Connector):
-    """Drives a :class:`ClientCore`. All methods belong to the event loop that opened it."""
+    """Drives a :class:`ClientCore` with asyncio. Call its methods only from the event loop that opened it."""
 
     def __init__(
         self,
@@ -61,13 +62,13 @@ class Link(Connector):
         self._task: asyncio.Task[None] | None = None
         self._broken: asyncio.Future[None]
         self._greeted: asyncio.Future[None] | None = None
-        """Until the router has said whether we are welcome."""
+        """The future for the router's response to HELLO. It is None once the router has sent WELCOME."""
         self._forked = False
         self._told: set[asyncio.Task[object]] = set()
-        """Coroutines of callbacks, until they are done."""
+        """The running tasks of coroutine callbacks, referenced here so that they are not garbage collected."""
         _links.add(self)
 
-    # Life.
+    # Life cycle.
 
     def start(self) -> None:
         if self._task is not None:
@@ -82,7 +83,7 @@ class Link(Connector):
             _keep_until_exit(self)
 
     async def open(self) -> None:
-        """Connect to any of the routers; closed when that fails. Raises as :meth:`ready`."""
+        """Connect to one of the routers. If :meth:`ready` fails, close the transport and raise its error."""
         try:
             await self.ready()
         except BaseException:
@@ -103,37 +104,38 @@ class Link(Connector):
                 self._end_core()
                 if self._connection is not None:
                     self._connection.close()
-                    # Not at once: TLS tells the other side, and hears its answer.
+                    # Wait for the connection to close, because the TLS shutdown takes a round trip.
                     await asyncio.shield(self._broken)
         except TimeoutError:
-            pass  # the leases run out by themselves
+            pass  # The leases will expire instead.
         finally:
             self._end()
         if self._task is not None:
             await asyncio.wait([self._task])
 
     async def farewell_after(self) -> None:
-        """As :meth:`farewell`, over a new connection: the event loop that this client belonged to has ended."""
+        """Run :meth:`farewell` over a new connection, because the client's own event loop has stopped."""
         await self._move_to_running_loop(connect=True)
         await self.farewell()
 
     async def _move_to_running_loop(self, *, connect: bool) -> None:
-        """Leave an event loop that has ended. With ``connect``, wait up to ``FAREWELL_S`` for a new connection."""
+        """Move from a closed event loop to the running one. With ``connect``, wait up to ``FAREWELL_S`` for a
+        connection."""
         self._hang_up()
         self._task = None
-        self.core.stop("its event loop has ended")
+        self.core.stop("the client's event loop was closed")
         self.start()
-        self.advance()  # the core counts on a timer that has ended with the loop
+        self.advance()  # The core's timer was lost with the old loop.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FAREWELL_S):
-                while connect and not self.core.connected:  # noqa: ASYNC110 - once, at the client's end
+                while connect and not self.core.connected:  # noqa: ASYNC110 - this happens once, when the client closes
                     await asyncio.sleep(FAREWELL_LOOK_S)
 
     def _hang_up(self) -> None:
-        """Disconnect without the event loop. The transport closes its descriptor when it is collected."""
+        """Disconnect without using the event loop. The asyncio transport closes its descriptor when it is collected."""
         connection, self._connection = self._connection, None
         if connection is not None and connection.transport is not None and not connection.transport.is_closing():
-            with contextlib.suppress(OSError, TypeError):  # uvloop's sockets refuse this call with a TypeError
+            with contextlib.suppress(OSError, TypeError):  # uvloop's sockets raise TypeError for this call.
                 connection.transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
 
     def _end(self) -> None:
@@ -155,7 +157,9 @@ class Link(Connector):
 
     def current_task(self) -> asyncio.Task[Any] | None:
         if asyncio.get_running_loop() is not self.loop:
-            raise RuntimeError("this client belongs to another event loop; connect one in each")
+            raise RuntimeError(
+                "this client belongs to another event loop; create a separate client for each event loop"
+            )
         return asyncio.current_task(self.loop)
 
     def shielded(self, waiter: asyncio.Future[None]) -> asyncio.Future[None]:
@@ -178,10 +182,10 @@ class Link(Connector):
             self._told.add(task)
             task.add_done_callback(self._told.discard)
 
-    # A client that the program has dropped.
+    # Cleaning up after a client that was garbage collected.
 
     def end_with(self, client: object) -> None:
-        """Disconnect when the program refers neither to ``client`` nor to an object that it has handed out."""
+        """Disconnect when the program no longer refers to ``client`` or to any object that it has returned."""
         self.owner = weakref.ref(client, self._forgotten)
 
     def _forgotten(self, _: object) -> None:
@@ -189,14 +193,14 @@ class Link(Connector):
             return
         if not self.loop.is_closed():
             self.soon(self._end_when_idle)
-        elif not self.core.keeps_alive:  # else the end of the program releases its locks
+        elif not self.core.keeps_alive:  # Otherwise the exit handler releases the locks.
             self._hang_up()
             self.core.forked()
             _unclosed.pop(self, None)
         warn_of_forgotten_client()
 
     def _end_when_idle(self) -> None:
-        """Wait while a lock is held: its object may have been collected with the client, and its task rely on it."""
+        """Close once no lock is held. A task may still rely on a lock whose object was collected with the client."""
         core = self.core
         if core.closing:
             return
@@ -205,7 +209,7 @@ class Link(Connector):
         else:
             self._end()
 
-    # Driver of the core.
+    # The core's driver interface.
 
     def wake(self, due_ms: float) -> None:
         if self._timer is not None:
@@ -232,15 +236,15 @@ class Link(Connector):
             self.core.wake(self._clock_ms() + RESTART_S * 1000)
 
     def _keep_connected(self) -> None:
-        """Replace the task if it is needed. The program may have cancelled all tasks but its own."""
+        """Restart the connection task if necessary. The program may have cancelled all tasks except its own."""
         if self._task is not None and self._task.done() and not self.core.closing and not self.core.connected:
             self._start_task()
 
     async def _run(self) -> None:
-        """Stay connected until closed."""
+        """Connect, and reconnect after every disconnect, until the task is cancelled."""
         while True:
             await self._connect()
-            await asyncio.shield(self._broken)  # close() awaits it, too
+            await asyncio.shield(self._broken)  # close() awaits this future too.
             await self._rest(RETRY_S * self.rng.random())
 
     async def _rest(self, seconds: float) -> None:
@@ -260,7 +264,7 @@ class Link(Connector):
             self._connection = connection
             self.send = connection.send
             if connection.closed:
-                raise Unavailable("the router closed the connection at once")
+                raise Unavailable("the router closed the connection immediately")
             connection.send(Msg.HELLO, 0, 1, self._hello)
             try:
                 await greeted
@@ -286,7 +290,7 @@ class Link(Connector):
             greeted.set_exception(error)
             return
         if welcome is not None:
-            # At once, not when the task gets its turn: what follows may come in the same read.
+            # Do this now and not in the task, because the next message may arrive in the same read.
             self._greeted = None
             self._connected(welcome, peer)
             greeted.set_result(None)
@@ -314,15 +318,17 @@ def _keep_until_exit(link: Link) -> None:
 
 
 def _after_fork() -> None:
-    """A child holds nothing of its parent's, and never speaks on its parent's connections."""
+    """Disable all transports in a forked child, which must not use its parent's locks or connections."""
     for link in list(_links):
         link.forked()
 
 
 @at_end
 def _farewell() -> None:
-    """Most programs end with ``asyncio.run``, and some do not close their clients before. Daemon threads go on running
-    their event loops until the very end."""
+    """Release the locks of asyncio clients that are still open at exit.
+
+    Usually their loop has stopped, because ``asyncio.run`` has returned. A loop in a daemon thread is still running.
+    """
     left = [link for link in _links if link.says_farewell and not link.core.closed and link.core.keeps_alive]
     running = [link for link in left if link.loop.is_running()]
     ended = [link for link in left if link not in running]

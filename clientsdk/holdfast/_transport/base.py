@@ -1,4 +1,5 @@
-"""How a client finds a router that answers, and what it says there first. Tasks and threads share it."""
+"""The base class of the asyncio and blocking transports: finding a reachable router, the handshake, and
+reconnecting."""
 
 from __future__ import annotations
 
@@ -38,14 +39,14 @@ if TYPE_CHECKING:
     from holdfast.otel import Reporter
 
 DIAL_S: Final = 2.0
-"""Longest try of one router before the next has its turn."""
+"""The longest connection attempt to one router before the next one is tried."""
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 1.0
 RETRY_REFUSED_S: Final = 10.0
-"""Pause when a key is wrong: it may be right again one day, and to show it often would keep others of the same address
-from being heard."""
+"""The pause after the API key was rejected. The key may become valid later, but frequent retries would get other
+clients at the same address throttled."""
 FAREWELL_S: Final = 1.0
-"""How long closing waits for the service to take back what is held."""
+"""The longest time that closing a client waits for the service to confirm its releases."""
 FAREWELL_LOOK_S: Final = 0.001
 
 T = TypeVar("T")
@@ -54,9 +55,11 @@ log = logging.getLogger("holdfast")
 
 
 class Connector:
-    """Everything but how bytes travel and how callers wait: that is :class:`holdfast._transport.aio.Link` for asyncio,
-    and
-    :class:`holdfast._transport.blocking.BlockingLink` for threads."""
+    """The logic that all router transports share. Subclasses implement the I/O and the way in which callers wait.
+
+    The subclasses are :class:`holdfast._transport.aio.Link` for asyncio and
+    :class:`holdfast._transport.blocking.BlockingLink` for threads.
+    """
 
     def __init__(
         self,
@@ -74,88 +77,91 @@ class Connector:
         self._timeout_s = timeout_s
         self._clock_ms = clock_ms
         self.wall_ms = wall
-        """Unix time. Read it here and not from the system: the test kit turns it."""
+        """The wall clock. Use it instead of the system clock, because the test kit replaces it."""
         self.rng = rng or SystemRandom()
-        """Jitter, but session ids too: nobody may guess another's."""
+        """The random source for jitter and for session ids. It is cryptographic because session ids must not be
+        guessable."""
         self._hosts = address.ways
-        """The next to try comes first. A port of 0 says that it is the path of the agent's socket."""
+        """The addresses in the order in which they will be tried. Port 0 means that the host is the agent's socket
+        path."""
         self.rng.shuffle(self._hosts)
         self._hosts.sort(key=lambda way: way[1] != 0)
         self._hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key=api_key, agent="holdfast-python"))
-        # Here and below ``core`` and what it calls are used by one task or thread at a time.
+        # Only one task or thread at a time may use ``core`` and the methods that it calls.
         self.core = ClientCore(self, clock_ms, timeout_s * 1000, self.rng, wall)
-        # Should the caller's time be up with that of the first try.
+        # This text is reported if the caller's timeout expires during the first connection attempt.
         self.core.trouble = "{}:{}: {}".format(*self._hosts[0], self._why(TimeoutError()))
         self._refusal: HoldfastError | None = None
-        """Why the key is not taken."""
+        """The error with which the service rejected the API key, if it did."""
         self._listeners: list[Callable[[bool], object]] = []
 
     reporter: Reporter | None = None
-    """Set while the application has telemetry."""
+    """The telemetry reporter, or None if the application does not use telemetry."""
 
     says_farewell = True
-    """Whether the end of a program that did not close it gives back what it keeps alive."""
+    """Whether the client releases its locks at program exit if it was not closed."""
 
     owner: Callable[[], object] = staticmethod(lambda: None)
-    """Returns the asyncio client. The objects that it hands out keep the result, so that it is not collected."""
+    """A weak reference to the asyncio client. Objects that the client returns keep it alive with a strong reference."""
 
     origin: Origin | None = None
-    """The call of ``connect`` that made this asyncio client."""
+    """The ``connect`` call that created this asyncio client."""
 
     successor: Callable[[], Connector] | None = None
-    """Returns the asyncio client's current link. It is set when the test kit restarts the client."""
+    """A function that returns the asyncio client's current transport. It is set when the test kit restarts the
+    client."""
 
     def latest(self) -> Connector:
-        """Return this link, or the one that has replaced it."""
+        """Return this transport, or the one that has replaced it."""
         return self if self.successor is None else self.successor()
 
-    # What the two do in their own way.
+    # Members that the subclasses implement.
 
     loop: asyncio.AbstractEventLoop
-    """Of asyncio's clients alone."""
+    """The event loop. Only the asyncio transport has one."""
 
     hold: type[Hold] = Hold
-    """What is behind a lock."""
+    """The class of the holds behind this transport's lock objects."""
 
     def current_task(self) -> asyncio.Task[Any] | None:
-        """Who calls, with asyncio. Raises ``RuntimeError`` in an event loop that is not the client's."""
+        """Return the calling asyncio task, or None for threads. Raise ``RuntimeError`` in a different event loop."""
         return None
 
     def start(self) -> None:
-        """Begin to connect, unless that has begun."""
+        """Start connecting, unless that has already started."""
         raise NotImplementedError
 
     async def close(self) -> None:
-        """Give back what is held, as far as the service can be told quickly, and disconnect."""
+        """Release all locks, wait briefly for the service to confirm this, and disconnect."""
         raise NotImplementedError
 
     def advance(self) -> None:
-        """Look at the clocks, and at whether there is a connection."""
+        """Run the timers that are due, and reconnect if necessary."""
         raise NotImplementedError
 
     waiter: Callable[[], Any]
-    """Makes one for the core to settle and the caller to await."""
+    """A factory for waiters, which the core completes and the caller awaits."""
 
     def shielded(self, waiter: Any) -> Awaitable[None]:
-        """To await what others await, too: whoever is cancelled does not cancel it for them."""
+        """Wrap a waiter that several callers await, so that cancelling one caller does not cancel it for the others."""
         raise NotImplementedError
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
-        """Cancel it when it takes longer."""
+        """Run ``work``, and cancel it without an error if it takes longer than ``seconds``."""
         raise NotImplementedError
 
     def soon(self, callback: Callable[[], object]) -> None:
-        """Call it where the core is used; from any thread, also by ``__del__``."""
+        """Schedule a callback that may use the core. This is safe to call from any thread and from ``__del__``."""
         raise NotImplementedError
 
     def tell(self, callback: Callable[[T], object], what: T) -> None:
-        """Call what the program passed, soon. A coroutine that it returns is run."""
+        """Schedule ``callback(what)``. If the callback returns a coroutine, run that too."""
         raise NotImplementedError
 
     def log(self, level: int, text: str, *what: object) -> None:
         log.log(level, text, *what)
 
-    # Driver of the core. Before there is a connection, nothing is sent.
+    # The core's driver interface. The core sends nothing before there is a connection.
 
     send: Callable[[int, int, int, bytes], None]
     flush_soon: Callable[[], None]
@@ -167,11 +173,11 @@ class Connector:
         raise NotImplementedError
 
     async def _lookup(self, host: str, port: int, limit_s: float) -> list[str]:
-        """The host's addresses. Raises ``OSError`` or ``TimeoutError``."""
+        """Resolve the host name. Raise ``OSError`` or ``TimeoutError`` on failure."""
         raise NotImplementedError
 
     async def _greet(self, address: str, port: int, host: str, limit_s: float) -> None:
-        """Connect, say HELLO, and get WELCOME. Raises why not."""
+        """Connect, send HELLO and wait for WELCOME. Raise an error if any step fails."""
         raise NotImplementedError
 
     async def _rest(self, seconds: float) -> None:
@@ -185,8 +191,10 @@ class Connector:
         await waiter
 
     async def ready(self, limit_s: float = inf) -> None:
-        """Until there is a router to ask. Raises :class:`Unavailable` when none answers in time, and what a router
-        refuses the key for."""
+        """Wait until the client is connected and can route requests.
+
+        Raise :class:`Unavailable` if no router responds in time, or the router's error if it rejects the API key.
+        """
         self.start()
         if self.core.ready:
             return
@@ -206,12 +214,16 @@ class Connector:
         if self.core.closing:
             fail(waiter, ClientClosed("the client was closed"))
         else:
-            fail(waiter, Unavailable(f"no router answered within {limit_s:g} s: {self.core.trouble}"))
+            fail(waiter, Unavailable(f"no router responded within {limit_s:g} s: {self.core.trouble}"))
 
     async def ask(
         self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
     ) -> Answer:
-        """One operation or read. Raises :class:`Forbidden` before anything is sent, and as :meth:`ready`."""
+        """Send one operation or read, and return the response.
+
+        Raise :class:`Forbidden` without sending anything if the API key may not do this. Errors of :meth:`ready` are
+        raised too.
+        """
         if not self.core.ready:
             await self.ready()
         self.core.check_open()
@@ -225,7 +237,7 @@ class Connector:
         try:
             answer: Answer = await awaited
         finally:
-            settle(waiter)  # if the caller has gone, the call is not sent again
+            settle(waiter)  # If the caller was cancelled, this stops further retries.
         return answer
 
     async def farewell(self) -> None:
@@ -234,7 +246,7 @@ class Connector:
         await self._until_quiet()
 
     async def _until_quiet(self) -> None:
-        """Until the service has answered all that it was told, at most ``FAREWELL_S``."""
+        """Wait until the service has responded to all pending requests, but for at most ``FAREWELL_S``."""
         self.core.flush_soon()
         until_ms = self._clock_ms() + min(FAREWELL_S, self._timeout_s) * 1000
         while self.core.connected and self.core.busy and self._clock_ms() < until_ms:
@@ -243,7 +255,7 @@ class Connector:
     # Connecting.
 
     async def _connect(self) -> None:
-        """Try every router in turn, with pauses that grow while none answers, until one greets us."""
+        """Try each router in turn, with exponential backoff, until one accepts the connection."""
         failures = 0
         while True:
             host, port = self._hosts[0]
@@ -264,7 +276,7 @@ class Connector:
             await self._rest(pause_s + growing_s * self.rng.random())
 
     async def _dial(self, host: str, port: int) -> None:
-        """Connect to any of the host's addresses and be greeted there."""
+        """Try each address of the host until the handshake succeeds with one of them."""
         self._check_confinement()
         limit_s = min(DIAL_S, self._timeout_s)
         addresses = await self._lookup(host, port, limit_s)
@@ -284,7 +296,7 @@ class Connector:
             fail(waiter, error)
 
     def _welcome_in(self, kind: int, body: bytes) -> Welcome | None:
-        """What a router says first. Raises what it refuses us with."""
+        """Decode the router's response to HELLO. Raise the router's error if it rejected the client."""
         if kind == Msg.REFUSED:
             raise decode_refusal(body).error()
         return decode_welcome(body) if kind == Msg.WELCOME else None
@@ -296,10 +308,10 @@ class Connector:
         self._tell_listeners(connected=True)
 
     def _not_greeted(self, why: str) -> Unavailable:
-        """The connection ended before the router said anything."""
+        """Return the error for a connection that closed before the router sent anything."""
         if self._tls is None:
-            # So does a router with TLS, which cannot read what a client without it says, nor say so.
-            why += " before it said anything (if it is run with TLS, the URL begins with holdfasts://)"
+            # A TLS router does this when a client connects without TLS, because it can neither read nor respond.
+            why += " without a response (if the router uses TLS, the URL must start with holdfasts://)"
         return Unavailable(why)
 
     def _disconnected(self, peer: str, why: str) -> None:
@@ -309,7 +321,7 @@ class Connector:
             self._tell_listeners(connected=False)
 
     def listen(self, callback: Callable[[bool], object]) -> None:
-        """It hears of each change: whether there is a connection."""
+        """Call ``callback(connected)`` whenever the connection is opened or lost."""
         self._listeners.append(callback)
 
     def _tell_listeners(self, *, connected: bool) -> None:
@@ -317,17 +329,17 @@ class Connector:
             self.tell(callback, connected)
 
     def _why(self, error: Exception) -> str:
-        """Why there is no connection, in words that name TLS where that is the cause."""
+        """Describe a connection error, and point to TLS if that is the likely cause."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return (
                 f"TLS: the router's certificate cannot be verified: {error.verify_message} "
-                f"(name the file of its authority in {CA_VARIABLE}, or pass tls=, an SSLContext that trusts it)"
+                f"(set {CA_VARIABLE} to the CA's certificate file, or pass an SSLContext that trusts it as tls=)"
             )
         tls = self._tls is not None
-        # One that does not speak TLS may also just hang up, even before what it says about it is read.
+        # A router without TLS may simply close the connection, even before its error message has been read.
         hung_up = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
         if isinstance(error, ssl.SSLError) or (tls and hung_up):
             reason = getattr(error, "reason", None) or getattr(error, "strerror", None)
             what = reason or "the router closed the connection"
-            return f"TLS: {what} (if the router is run without TLS, the URL begins with holdfast://)"
-        return str(error) or f"no WELCOME in time{', with TLS' if tls else ''}"
+            return f"TLS: {what} (if the router does not use TLS, the URL must start with holdfast://)"
+        return str(error) or f"timed out while connecting{' with TLS' if tls else ''}"

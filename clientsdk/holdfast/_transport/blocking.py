@@ -1,11 +1,11 @@
-"""The way of clients for threads: whoever calls talks to the socket itself.
+"""The blocking transport. The calling thread does the socket I/O.
 
-One thread at a time uses the core, for some microseconds: that is its *turn*. One thread *listens* to the socket for
-all that wait; where a single thread calls, it does both, and no other is woken. While nobody calls, the *keeper*
-listens: a thread that is started as soon as something is held, and that renews it.
+One thread at a time uses the core, for a few microseconds; this is called a *turn*. One thread, the *listener*, reads
+the socket on behalf of all waiting threads. A single calling thread does both, so no other thread is woken. Between
+calls the listener is the *keeper*, a background thread that starts when the first lock is held and renews the leases.
 
-Nothing interrupts a turn. In the main thread signals are blocked for its time, which takes that no other thread of the
-program could get them instead; where there are others, the keeper takes the turns of the main thread.
+A turn must not be interrupted. The main thread blocks signals during its turns. That works only if no other thread of
+the program can receive them, so if there are such threads, the keeper runs the main thread's turns.
 """
 
 from __future__ import annotations
@@ -47,21 +47,21 @@ from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg, Welcome
 
 LOOK_S: Final = 0.02
-"""The keeper listens when nobody has called for so long."""
+"""The time without calls after which the keeper becomes the listener."""
 DOZE_S: Final = 1.0
-"""Longest sleep of whoever listens, and of the keeper."""
+"""The longest sleep of the listener and of the keeper."""
 OVERDUE_MS: Final = 50.0
-"""So late nobody else will do what was due."""
+"""The timer delay after which the keeper takes over from a listener that is stuck."""
 RETRY_MS: Final = 100.0
-"""Pause before a thread is started again that the system had no room for."""
+"""The pause before retrying when the system could not start a thread."""
 ALARMS_MAX: Final = 4096
-"""Taken note of at once."""
+"""The maximum number of wake-up bytes read at once."""
 
 T = TypeVar("T")
 
 
 class Waiter:
-    """What a call awaits; it goes on in the turn in which this is settled."""
+    """The future that a call awaits. The call resumes in the same turn in which the waiter completes."""
 
     __slots__ = ("_calls", "_error", "_is_done", "_ready", "_result")
 
@@ -101,14 +101,14 @@ class Waiter:
 
 
 class BlockingCall(Generic[T]):
-    """A coroutine that goes on in turns, whoever takes them, while one thread waits for its end."""
+    """A coroutine that runs during the turns of any thread, while the calling thread waits for its result."""
 
     __slots__ = ("_bell", "_context", "_error", "_on_end", "_result", "_work", "awaits", "is_over")
 
     def __init__(self, work: Coroutine[Any, Any, T], on_end: Callable[[], None] | None = None) -> None:
         self._work = work
         self._context = copy_context()
-        """The caller's, with its current span: another thread may take the turn."""
+        """The caller's context, including its current span. It is needed because another thread may run the turn."""
         self._on_end = on_end
         self._bell: threading.Lock | None = None
         self._result: T
@@ -117,14 +117,15 @@ class BlockingCall(Generic[T]):
         self.is_over = False
 
     def go_on(self, error: BaseException | None = None) -> None:
-        """Raises what has nothing to do with the work: an interruption of the thread that it goes on in."""
+        """Run the coroutine until it waits again. Raise an exception only if it is an interruption of the current
+        thread."""
         if self.is_over:
             return
         try:
             waiter = self._context.run(self._work.send, None) if error is None else self._work.throw(error)
         except StopIteration as end:
             self._result = end.value
-        except BaseException as failure:  # noqa: BLE001 - it is told to whoever waits
+        except BaseException as failure:  # noqa: BLE001 - result() raises it in the calling thread
             self._error = failure
         else:
             self.awaits = waiter
@@ -141,7 +142,7 @@ class BlockingCall(Generic[T]):
         self.go_on(asyncio.CancelledError())
 
     def expect_ring(self) -> None:
-        """Within a turn: :meth:`sleep` ends with the next ring."""
+        """Prepare for :meth:`sleep`, which returns after the next :meth:`ring`."""
         if self._bell is None:
             self._bell = threading.Lock()
             self._bell.acquire()
@@ -163,20 +164,23 @@ class BlockingCall(Generic[T]):
 
 
 def _is_own(error: BaseException) -> bool:
-    """Whether a call can raise it by itself. What breaks in from elsewhere is of another library, or ends programs."""
+    """Return whether a call can raise this error itself. Interruptions come from other libraries or end the program."""
     if isinstance(error, HoldfastError | asyncio.CancelledError | msgspec.MsgspecError):
         return True
     return isinstance(error, Exception) and type(error).__module__ == "builtins"
 
 
 def ring(bell: threading.Lock) -> None:
-    with contextlib.suppress(RuntimeError):  # it has rung already
+    with contextlib.suppress(RuntimeError):  # The bell has already been rung.
         bell.release()
 
 
 class BlockingLink(Connector):
-    """Any thread may use :meth:`run`, :meth:`soon`, :meth:`surely` and :meth:`call_back`; all else belongs to whoever
-    has the turn."""
+    """Drives a :class:`ClientCore` from blocking threads.
+
+    Any thread may call :meth:`run`, :meth:`soon`, :meth:`surely` and :meth:`call_back`. The other methods may be called
+    only during a turn.
+    """
 
     def __init__(
         self,
@@ -192,57 +196,58 @@ class BlockingLink(Connector):
         super().__init__(address, api_key, timeout_s, tls, clock_ms, wall, rng)
         self._main = threading.main_thread().ident
         self._using = threading.Lock()
-        """The turn."""
+        """The mutex that is held during a turn."""
         self._user = 0
-        """Who has it."""
+        """The id of the thread that is in a turn, or 0."""
         self._listener = 0
-        """Who listens. No more than a hint: two that do are no harm."""
+        """The id of the listener thread, or 0. It is only a hint, because two listeners do no harm."""
         self._alarm, self._alarmed = socketpair()
         self._alarm.setblocking(False)
         self._alarmed.setblocking(False)
         self._asleep_until_ms = 0.0
-        """When whoever listens will look at the clock; 0 when nobody sleeps."""
+        """The time at which the sleeping listener will wake up, or 0 if no listener is sleeping."""
         self._due_ms = inf
         self._has_to_flush = False
         self._inbox: deque[Callable[[], object]] = deque()
         self._ready: deque[BlockingCall[Any]] = deque()
         self.waiter = partial(Waiter, self._ready)
         self._waiting: dict[BlockingCall[Any], None] = {}
-        """Calls whose threads sleep while another listens."""
+        """The calls whose threads sleep while another thread listens."""
         self._served: dict[BlockingCall[Any], None] = {}
-        """Those that the keeper takes the turns of."""
+        """The calls whose turns the keeper runs."""
         self._calls = 0
-        """How many there were that took their own turns."""
+        """The number of calls so far that ran their own turns."""
         self._keeper: threading.Thread | None = None
         self._bell = threading.Lock()
-        """Wakes the keeper."""
+        """A mutex that is released to wake the keeper."""
         self._bell.acquire()
         self._dozes = False
         self._connection: BlockingConnection | None = None
         self._wanted = False
-        """Whether there shall be a connection."""
+        """Whether the transport should be connected."""
         self._is_dialing = False
         self._closed = threading.Event()
         self._news = Teller("holdfast news")
-        """Sets events: the program's threads may be in the middle of using them, which no turn may wait for."""
+        """The queue that sets events. A turn must not do that, because a program thread may be holding an event's
+        mutex."""
         self._callbacks = Teller("holdfast callbacks")
-        """They may keep their thread."""
+        """The queue for the program's callbacks, which may block."""
         self._logs = Teller("holdfast log")
-        """Handlers of logs may block, too, or wait for a thread that waits for a turn."""
+        """The queue for log records. A log handler may block, or wait for a thread that is waiting for a turn."""
         self.is_broken = False
-        """Whether a turn was interrupted after all: nothing here can be relied on any more."""
+        """Whether a turn was interrupted, which leaves the state of the core unreliable."""
 
     # Calls.
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of ``work``. Interrupting the caller cancels it."""
+        """Run ``work`` and return its result. If the calling thread is interrupted, the work is cancelled."""
         me = get_ident()
         call = BlockingCall(work)
         if self._user == me:
             self.soon(call.go_on)
-            raise OutcomeUnknown("called by __del__ in the middle of another call of this thread: it is done soon")
+            raise OutcomeUnknown("called from __del__ during another call; it will run in the background")
         nested = self._listener == me
-        """Whether this is a signal handler, and what it interrupts listens."""
+        """Whether this call comes from a signal handler that has interrupted the listener."""
         try:
             self._see_through(call, me)
         except BaseException:
@@ -256,7 +261,7 @@ class BlockingLink(Connector):
         if self._keeper is None and (self.core.is_engaged or self._listeners):
             self._start_keeper()
         if self.reporter is not None and self.reporter.pending:
-            self.reporter.flush()  # outside the turn: an exporter that blocks must not hold up renewals
+            self.reporter.flush()  # Flush outside the turn, so that a blocking exporter cannot delay renewals.
         return call.result()
 
     def _see_through(self, call: BlockingCall[Any], me: int) -> None:
@@ -264,7 +269,7 @@ class BlockingLink(Connector):
         while not call.is_over:
             if has_begun and self._listener != me:
                 self._take_seat(call, me)
-            # Each time: a callback, say, may have started threads since.
+            # Check on every iteration, because a callback may have started a thread meanwhile.
             elif me == self._main and not signals_can_be_blocked(self._clock_ms()) and self._start_keeper():
                 self._have_served(call)
             elif not has_begun:
@@ -275,12 +280,12 @@ class BlockingLink(Connector):
                 self._listen()
 
     def _take_seat(self, call: BlockingCall[Any], me: int) -> None:
-        """Listen from now on, or sleep until the call is over or whoever listens has left."""
+        """Become the listener, or sleep until the call has finished or the current listener has left."""
         if self._listener:
-            self._start_keeper()  # should whoever listens be interrupted, and tell nobody
+            self._start_keeper()  # The listener could be interrupted before it wakes a successor.
             call.expect_ring()
             self._waiting[call] = None
-        # Looked at last: who listened may have left just now, or have had our answer, and not have seen us.
+        # Check last: the listener may have just left or received our response, without seeing this call.
         if not self._listener or self._closed.is_set():
             self._listener = me
         elif not call.is_over:
@@ -289,12 +294,12 @@ class BlockingLink(Connector):
     def _leave(self, call: BlockingCall[Any], me: int, *, nested: bool) -> None:
         self._waiting.pop(call, None)
         if nested:
-            self._sound_alarm()  # what is interrupted may sleep on though its answer has come
+            self._sound_alarm()  # The interrupted call's response may have been read already.
             return
         self._leave_seat(me)
 
     def _leave_seat(self, me: int) -> None:
-        """Somebody else listens now, if anybody waits."""
+        """Stop being the listener, and wake a waiting thread or the keeper to take over."""
         if self._listener == me:
             self._listener = 0
         if not self._listener:
@@ -305,14 +310,14 @@ class BlockingLink(Connector):
                 ring(self._bell)
 
     def _have_served(self, call: BlockingCall[Any]) -> None:
-        """Have the keeper take its turns, until the call is over or the client is closed."""
+        """Let the keeper run the call's turns, and sleep until the call has finished or the client is closed."""
         call.expect_ring()
         self._served[call] = None
         try:
             if self._listener == self._main:
                 self._listener = 0
             self.soon(call.go_on)
-            # Looked at last: the keeper may have ended just now, or another thread the call, and not have seen us.
+            # Check last: the keeper may have just exited, or another thread may have finished the call.
             if not self._closed.is_set() and not call.is_over:
                 call.sleep()
         finally:
@@ -334,10 +339,10 @@ class BlockingLink(Connector):
     def _use_core(self, work: Callable[[], object]) -> None:
         with self._using:
             if self.is_broken:
-                raise OutcomeUnknown("another call was interrupted halfway, and the client restarts")
+                raise OutcomeUnknown("the client is restarting because another call was interrupted")
             self._user = get_ident()
             try:
-                # What was asked for before comes first: the last acquire's end must not take back this one.
+                # Run queued callbacks first, so that the cleanup of an earlier acquire cannot cancel this one.
                 while self._inbox:
                     self._inbox.popleft()()
                 work()
@@ -349,7 +354,7 @@ class BlockingLink(Connector):
                 self._user = 0
 
     def _finish(self) -> None:
-        """Do what comes of it, and send what is to be sent."""
+        """Finish the turn: run the queued callbacks and the calls that are ready, and send their messages."""
         while True:
             if self._inbox:
                 self._inbox.popleft()()
@@ -373,15 +378,17 @@ class BlockingLink(Connector):
         try:
             connection.flush()
             if connection.unsent:
-                self._sound_alarm()  # whoever listens has to wait for room, too
+                self._sound_alarm()  # The listener must also wait for the socket to become writable.
         except (OSError, HoldfastError) as error:
             self._lose(connection, str(error))
 
     def _break(self, error: BaseException) -> None:
-        """Something got into the middle of a turn, say a time limit that raises in any thread. What is known here
-        may be wrong, so nothing is any more."""
+        """Shut down after an interrupted turn, because the state of the core may be inconsistent.
+
+        This can happen if a timeout library raises an exception in an arbitrary thread.
+        """
         self.is_broken = True
-        self.log(logging.ERROR, "the client restarts, and its locks are lost: it was interrupted by %r", error)
+        self.log(logging.ERROR, "the client was interrupted by %r: it restarts, and its locks are lost", error)
         if self._connection is not None:
             self._connection.abandon()
         with contextlib.suppress(Exception):
@@ -395,7 +402,7 @@ class BlockingLink(Connector):
         self._wanted = True
 
     async def open(self, *, lazy: bool) -> None:
-        """Raises as :meth:`ready`, unless nobody waits for it."""
+        """Connect and raise the errors of :meth:`ready`. If ``lazy`` is set, only start connecting."""
         if lazy:
             self.start()
         else:
@@ -403,7 +410,7 @@ class BlockingLink(Connector):
 
     def is_connected(self) -> bool:
         if self._keeper is None:
-            self.run(self._look())  # nobody has listened since the last call
+            self.run(self._look())  # No thread has read the socket since the last call.
         return self.core.connected
 
     async def _look(self) -> None:
@@ -424,7 +431,7 @@ class BlockingLink(Connector):
             self.end()
 
     def end(self) -> None:
-        """Disconnect at once. A lock that was not released expires."""
+        """Disconnect immediately. Locks that were not released expire."""
         self.core.close()
         if self._connection is not None:
             self._connection.close()
@@ -440,14 +447,14 @@ class BlockingLink(Connector):
             call.ring()
 
     def forked(self) -> None:
-        """This is a child of the process that the client belongs to: nothing is held, and nobody there is disturbed."""
+        """Disable this transport in a forked child, without affecting the parent's connection or locks."""
         self.core.forked()
         if self._connection is not None:
             self._connection.abandon()
         self._close_alarm()
 
     def _close_alarm(self) -> None:
-        """Whoever listens wakes up, as often as he tries."""
+        """Close the wake-up sockets. The listener wakes up, and no thread can sleep on them again."""
         self._alarm.close()
         self._alarmed.close()
 
@@ -460,13 +467,13 @@ class BlockingLink(Connector):
         self._is_dialing = True
         if start_thread("holdfast dial", self._dial_until_greeted) is None:
             self._is_dialing = False
-            self.core.after(RETRY_MS, partial(settle, None))  # which makes another turn
+            self.core.after(RETRY_MS, partial(settle, None))  # The timer causes another turn, which retries.
 
     def _dial_until_greeted(self) -> None:
         try:
             self._connect().send(None)
         except StopIteration:
-            pass  # what came of it is installed, and may be lost again, and another thread be dialing
+            pass  # Connected. Leave _is_dialing alone: another thread may already be reconnecting.
         except BaseException:
             self._is_dialing = False
             if not self._closed.is_set():
@@ -512,7 +519,7 @@ class BlockingLink(Connector):
         self.send = connection.send
         self._connected(welcome, connection.peer)
         self._take(connection, rest)
-        self._sound_alarm()  # whoever listens did so without it
+        self._sound_alarm()  # The listener is not polling the new connection yet.
 
     def _refused_for_good(self, error: HoldfastError) -> None:
         self._turn(partial(super()._refused_for_good, error))
@@ -526,15 +533,15 @@ class BlockingLink(Connector):
     # Listening.
 
     def _listen(self) -> None:
-        """Until something comes, or it is time for something; and deal with it."""
+        """Wait for data, a wake-up or the next timer, and then handle it in a turn."""
         self._asleep_until_ms = self._due_ms
-        # No longer, for two may listen, and one take the other's alarm.
+        # Limit the sleep, because with two listeners one can consume the other's wake-up.
         wait_ms = min(max(self._due_ms - self._clock_ms(), 0.0), DOZE_S * 1000)
         alarm, connection = self._alarmed.fileno(), self._connection
         line = connection.fileno() if connection is not None else alarm
         alarmed = has_news = True
-        if alarm != -1 and line != -1:  # else one of them was closed just now
-            # No error is caught here: it is that of a signal handler, which may well be a TimeoutError.
+        if alarm != -1 and line != -1:  # Otherwise one of the sockets has just been closed.
+            # Catch no errors here: they come from a signal handler, which may well raise TimeoutError.
             is_full = connection is not None and bool(connection.unsent)
             alarmed, has_news = _news(alarm, line, wait_ms, is_full=is_full)
         self._asleep_until_ms = 0.0
@@ -554,7 +561,7 @@ class BlockingLink(Connector):
         self.core.advance()
 
     def receive(self) -> None:
-        """What has come by now."""
+        """Process the messages that have arrived, without blocking."""
         connection = self._connection
         if connection is None:
             return
@@ -578,11 +585,11 @@ class BlockingLink(Connector):
                 self._lose(connection, f"the router sent an invalid message: {error}")
 
     def _sound_alarm(self) -> None:
-        """Whoever listens wakes up."""
-        with contextlib.suppress(OSError):  # it has been sounded often enough, or the client is closed
+        """Wake the listener."""
+        with contextlib.suppress(OSError):  # Enough wake-ups are pending, or the client is closed.
             self._alarm.send(b"\0")
 
-    # Driver of the core.
+    # The core's driver interface.
 
     def flush_soon(self) -> None:
         self._has_to_flush = True
@@ -613,18 +620,18 @@ class BlockingLink(Connector):
         ring(self._bell)
 
     def surely(self, callback: Callable[[], object]) -> None:
-        """As :meth:`soon`, also when nobody calls any more."""
+        """Schedule a callback like :meth:`soon`, and start the keeper so that it runs even if no call follows."""
         self._start_keeper()
         self.soon(callback)
 
     # Threads.
 
     def watch(self) -> None:
-        """From now on somebody hears of losses when they happen."""
+        """Start reporting lost locks as soon as they are lost, which requires the keeper."""
         self._start_keeper()
 
     def _start_keeper(self) -> bool:
-        """Whether there is one."""
+        """Start the keeper unless it is running, and return whether it is running now."""
         if self._closed.is_set():
             return False
         if self._keeper is None or not self._keeper.is_alive():
@@ -635,53 +642,55 @@ class BlockingLink(Connector):
         me, calls = get_ident(), -1
         while not self._closed.is_set():
             is_overdue = self._due_ms + OVERDUE_MS < self._clock_ms()
-            """Whoever listens does not: a signal handler, say, keeps that thread."""
+            """Whether the listener is stuck, for example in a signal handler."""
             if is_overdue or self._served or self._calls == calls:
                 if is_overdue or not self._listener:
                     self._listener = me
             else:
-                # Those who call listen themselves, which wakes no other thread.
+                # Calling threads listen for themselves, which avoids waking another thread.
                 self._leave_seat(me)
             if self._listener == me:
-                with contextlib.suppress(OutcomeUnknown):  # broken meanwhile
+                with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
                     self._listen()
                 continue
             self._dozes, calls = self._calls == calls, self._calls
             if not self._dozes:
                 self._bell.acquire(timeout=LOOK_S)
-            elif self._listener:  # looked at last: it may have left just now, and not have seen that we doze
+            elif self._listener:  # Check last: the listener may have just left without seeing that we doze.
                 overdue_s = (self._due_ms + OVERDUE_MS - self._clock_ms()) / 1000
                 self._bell.acquire(timeout=min(max(overdue_s, LOOK_S), DOZE_S))
             self._dozes = False
 
     def tell(self, callback: Callable[[T], object], what: T) -> None:
-        """It must not block; what the program passed goes by way of :meth:`call_back`."""
+        """Run a non-blocking callback in a background thread. Use :meth:`call_back` for the program's own callbacks."""
         self._news.tell(partial(callback, what))
 
     def log(self, level: int, text: str, *what: object) -> None:
         self._logs.tell(partial(log.log, level, text, *what))
 
     def call_back(self, callback: Callable[[T], object], what: T) -> None:
-        """In a thread for that alone, which it may keep."""
+        """Run a callback of the program in the callback thread, where it may block."""
         self._callbacks.tell(partial(call_program, callback, what))
 
 
 def call_program(callback: Callable[[T], object], what: T) -> None:
-    """Call what a program has passed, in a thread of ours."""
+    """Run a callback of the program in one of the SDK's threads, and log any exception that it raises."""
     with as_any_thread():
         try:
             called = callback(what)
             if isinstance(called, Coroutine):
                 asyncio.run(called)
-        except BaseException as error:  # noqa: BLE001 - it ends neither the program nor what others are told
+        except BaseException as error:  # noqa: BLE001 - it must not stop the program or other callbacks
             log.error("a callback raised %r", error, exc_info=error)
 
 
 if hasattr(select, "poll"):
 
     def _news(alarm: int, line: int, wait_ms: float, *, is_full: bool) -> tuple[bool, bool]:
-        """Whether the alarm was sounded, and whether the connection has something to say, or takes more. ``line`` is
-        that of the connection; where there is none, it is the alarm's."""
+        """Wait, and return whether a wake-up arrived and whether the connection is readable or writable.
+
+        ``line`` is the descriptor of the connection, or equal to ``alarm`` if there is no connection.
+        """
         poll = select.poll()
         poll.register(line, select.POLLIN | (select.POLLOUT if is_full else 0))
         poll.register(alarm, select.POLLIN)
@@ -698,6 +707,6 @@ else:
             )
         except OSError as error:
             if error.errno is None:
-                raise  # of a signal handler
-            return True, True  # one of them was closed just now
+                raise  # A signal handler raised this error.
+            return True, True  # One of the sockets has just been closed.
         return alarm in found, (line != alarm and line in found) or bool(free)

@@ -1,4 +1,4 @@
-"""A connection for threads: messages out and in over a socket that, once greeted, keeps nobody waiting."""
+"""The router connection of the blocking transport. Its socket is non-blocking after the handshake."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from holdfast.protocol.limits import MESSAGE_BYTES_MAX
 from holdfast.protocol.stream import Splitter, open_socket, pack
 
 RECEIVED_BYTES: Final = 65_536
-"""Read at once."""
+"""The maximum number of bytes read at once."""
 UNSENT_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
-"""A router that leaves so much unread is given up."""
+"""The amount of unsent data at which the connection is dropped because the router is not reading."""
 
 
 class BlockingConnection:
-    """Used by one thread at a time. Errors of the connection are ``OSError``, those of TLS too."""
+    """A connection that one thread at a time may use. All connection errors, including TLS errors, are ``OSError``."""
 
     def __init__(self, address: str, port: int, host: str, tls: ssl.SSLContext | None, limit_s: float) -> None:
-        """Connect; each step may take ``limit_s``."""
+        """Connect to the router. Each step may take up to ``limit_s``."""
         self._socket = open_socket(address, port, limit_s)
         self.peer = f"{address}:{port}"
         self._splitter = Splitter()
         self.outbox: list[bytes] = []
-        """What leaves with the next :meth:`flush`."""
+        """The messages to send with the next :meth:`flush`."""
         self.unsent = b""
-        """What the kernel had no room for, until the router reads."""
+        """The bytes that did not fit into the kernel's send buffer."""
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         try:
@@ -51,7 +51,8 @@ class BlockingConnection:
                 done = False
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
-                    self._socket.sendall(self._outgoing.read())  # why we hang up
+                    # Send the TLS alert that says why the handshake failed.
+                    self._socket.sendall(self._outgoing.read())
                 raise
             self._socket.sendall(self._outgoing.read())
             if done:
@@ -62,14 +63,14 @@ class BlockingConnection:
             self._incoming.write(data)
 
     def wait_no_longer(self) -> None:
-        """From now on sending and receiving do what can be done at once."""
+        """Switch the socket to non-blocking mode."""
         self._socket.setblocking(False)
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
-        """It leaves with the next :meth:`flush`."""
+        """Queue a message for the next :meth:`flush`."""
         self.outbox.append(pack(kind, group, request, body))
 
     def flush(self) -> None:
@@ -89,10 +90,10 @@ class BlockingConnection:
             sent = 0
         self.unsent = data[sent:]
         if len(self.unsent) > UNSENT_BYTES_MAX:
-            raise Unavailable("the router does not read what it is sent")
+            raise Unavailable("the router is not reading from the connection")
 
     def receive(self) -> Iterable[tuple[int, int, int, bytes | None]]:
-        """Messages that are complete. Raises ``BlockingIOError`` when nothing has come."""
+        """Read once and return the complete messages. Raise ``BlockingIOError`` if no data has arrived."""
         data = self._socket.recv(RECEIVED_BYTES)
         if self._tls is not None and data:
             self._incoming.write(data)
@@ -105,7 +106,8 @@ class BlockingConnection:
         return self._splitter.feed(data)
 
     def _decrypted(self, tls: ssl.SSLObject) -> bytes | None:
-        """Nothing: the router says good-bye. None: more has to come first."""
+        """Return the decrypted bytes: empty if the router has closed the TLS session, or None if more data is
+        needed."""
         parts = []
         with contextlib.suppress(ssl.SSLWantReadError):
             while part := tls.read(RECEIVED_BYTES):
@@ -114,7 +116,7 @@ class BlockingConnection:
         return b"".join(parts) or None
 
     def close(self) -> None:
-        """What was sent still arrives."""
+        """Close the connection gracefully, so that data which was already sent still arrives."""
         if self._tls is not None:
             with contextlib.suppress(OSError):
                 self._tls.unwrap()
@@ -123,5 +125,5 @@ class BlockingConnection:
         self._socket.close()
 
     def abandon(self) -> None:
-        """This is a forked child, or the connection is broken: nothing is said on it any more."""
+        """Close the socket without sending anything, in a forked child or after the connection has failed."""
         self._socket.close()

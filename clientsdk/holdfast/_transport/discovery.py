@@ -1,7 +1,7 @@
-"""The clusters that ``holdfast up`` runs on this machine.
+"""Finds the clusters that ``holdfast up`` runs on this machine.
 
-``up`` leaves a file (mode 0600) in the user's state directory for as long as it runs, so that another terminal needs no
-settings. The name has the listen address and the process id, so removing an old file never removes a successor's.
+While it runs, ``up`` keeps a file (mode 0600) in the user's state directory, so that other terminals need no settings.
+The file name contains the listen address and the process id, so removing an old file never removes a newer cluster's.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ from holdfast.protocol.redact import redacted
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """``pid``: of the ``up`` that runs the cluster, 0 when the environment named it. ``authority``: the file of its TLS
-    authority, empty without TLS or when the system trusts it."""
+    """The address and API keys of a cluster.
+
+    ``pid`` is the process id of the ``up`` command, or 0 if the values come from the environment. ``authority`` is the
+    path of the CA certificate, and is empty without TLS or if the system trusts the CA.
+    """
 
     url: str
     api_key: str
     pid: int = 0
     operator_key: str = ""
-    """Empty where it is not known."""
+    """The operator's API key, or an empty string if it is unknown."""
     authority: str = ""
 
     def __repr__(self) -> str:
@@ -39,7 +42,10 @@ def state_directory(environment: Mapping[str, str] = os.environ) -> Path:
 
 
 def announce(credentials: Credentials, listen: str) -> Path:
-    """Leave them for other terminals; remove the file when the cluster stops. Raises ``OSError``."""
+    """Write the credentials file and return its path. The caller must remove it when the cluster stops.
+
+    Raise ``OSError`` if the file cannot be written.
+    """
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     stem = f"local-{listen.replace(':', '-')}"
@@ -47,7 +53,8 @@ def announce(credentials: Credentials, listen: str) -> Path:
     part = path.with_suffix(".part")
     with os.fdopen(os.open(part, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
         file.write(msgspec.json.encode(credentials))
-    # An earlier 'up' may still run, although its routers have left this address. Release 0.4.0 named no process.
+    # An earlier 'up' may still be running after its routers have left this address. File names of 0.4.0 have no process
+    # id.
     for earlier in [directory / f"{stem}.json", *directory.glob(f"{glob.escape(stem)}.*.json")]:
         with contextlib.suppress(OSError):
             earlier.unlink()
@@ -56,7 +63,10 @@ def announce(credentials: Credentials, listen: str) -> Path:
 
 
 def clusters_here() -> list[Credentials]:
-    """Those whose ``up`` still runs. Raises ``OSError``, and ``RuntimeError`` where there is no home directory."""
+    """Return the clusters whose ``up`` is still running.
+
+    Raise ``OSError`` if the state directory cannot be read, or ``RuntimeError`` if there is no home directory.
+    """
     found = []
     for path in sorted(state_directory().glob("local-*.json")):
         try:
@@ -66,7 +76,7 @@ def clusters_here() -> list[Credentials]:
         if _runs(local.pid):
             found.append(local)
         else:
-            # Left by an 'up' that was killed. Another user's file in a shared directory is not ours to remove.
+            # This file is from an 'up' that was killed. Removing it fails if it belongs to another user.
             with contextlib.suppress(OSError):
                 path.unlink()
     return found

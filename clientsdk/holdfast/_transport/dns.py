@@ -1,4 +1,4 @@
-"""Addresses of hosts by name, looked up apart from the program that uses the client."""
+"""Resolves host names in a dedicated thread, independently of the program's executor."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Found = list[str] | OSError
 
 
 async def addresses_of(host: str, port: int) -> list[str]:
-    """All that the name stands for, in the system's order. Raises ``OSError``."""
+    """Return all addresses of the host, in the system's order. Raise ``OSError`` if the lookup fails."""
     loop = asyncio.get_running_loop()
     waiter: asyncio.Future[Found] = loop.create_future()
 
@@ -23,7 +23,7 @@ async def addresses_of(host: str, port: int) -> list[str]:
             waiter.set_result(found)
 
     def tell(found: Found) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
+        with contextlib.suppress(RuntimeError):  # The loop is closed, so no caller is waiting.
             loop.call_soon_threadsafe(settle, found)
 
     _look_up(host, port, tell)
@@ -31,7 +31,8 @@ async def addresses_of(host: str, port: int) -> list[str]:
 
 
 def addresses_within(host: str, port: int, limit_s: float) -> list[str]:
-    """As :func:`addresses_of`, for threads. Raises ``TimeoutError``, too."""
+    """Return all addresses of the host, blocking for up to ``limit_s``. Raise ``OSError`` or ``TimeoutError`` on
+    failure."""
     queue: SimpleQueue[Found] = SimpleQueue()
     _look_up(host, port, queue.put)
     try:
@@ -47,10 +48,12 @@ def _addresses(found: Found) -> list[str]:
 
 
 def _look_up(host: str, port: int, tell: Callable[[Found], object]) -> None:
-    """In a thread of its own: an event loop's pool may be busy with what waits for a lock, and the system may take its
-    time."""
+    """Resolve the host in a new thread, and pass the addresses or the error to the callback.
+
+    The lookup may be slow, and the event loop's executor may be full of jobs that are waiting for a lock.
+    """
     with contextlib.suppress(ValueError):
-        if port:  # else it is a path
+        if port:  # With port 0 the host is a socket path.
             ip_address(host)
         tell([host])
         return
@@ -62,9 +65,9 @@ def _look_up(host: str, port: int, tell: Callable[[Found], object]) -> None:
         except OSError as error:
             tell(error)
         except UnicodeError as error:
-            tell(OSError(f"{host} is not a host name: {error}"))
+            tell(OSError(f"{host} is not a valid host name: {error}"))
 
     try:
         threading.Thread(target=look, name="holdfast lookup", daemon=True).start()
     except RuntimeError as error:
-        tell(OSError(f"{host} cannot be looked up: {error}"))
+        tell(OSError(f"cannot resolve {host}: {error}"))

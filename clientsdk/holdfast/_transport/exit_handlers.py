@@ -1,4 +1,4 @@
-"""The end of a process, at which clients that nobody closed give back what they hold."""
+"""Exit handlers with which unclosed clients release their locks when the process exits."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ _reasons_to_skip: Final[list[Callable[[], bool]]] = []
 
 class _Noticed:
     pid = 0
-    """Of the process whose end is noticed, if it is a child without ``atexit``."""
+    """The id of the process for which :func:`notice_end` last ran."""
 
 
 def at_end(farewell: Callable[[], None]) -> Callable[[], None]:
-    """Call it when the process ends, perhaps more than once."""
+    """Register an exit handler. The handler may be called more than once."""
 
     def unless_skipped() -> None:
         if not any(applies() for applies in _reasons_to_skip):
@@ -34,26 +34,30 @@ def at_end(farewell: Callable[[], None]) -> Callable[[], None]:
 
 
 def skip_farewells_if(applies: Callable[[], bool]) -> Callable[[], bool]:
-    """Release nothing at the end of the process if ``applies()`` is true then. The leases expire instead."""
+    """Skip the exit handlers if ``applies()`` is true at exit. The leases then expire instead of being released."""
     _reasons_to_skip.append(applies)
     return applies
 
 
 def notice_end() -> None:
-    """To be called in each process that makes a client. Children that ``multiprocessing`` has forked, and those of
-    Celery's ``billiard``, end without ``atexit``, but with finalizers of their own."""
+    """Make sure that the exit handlers run in this process. Call this in every process that creates a client.
+
+    Children forked by ``multiprocessing`` or by Celery's ``billiard`` skip ``atexit``, and run their own finalizers
+    instead.
+    """
     if _Noticed.pid == os.getpid():
         return
     _Noticed.pid = os.getpid()
     for package in ("multiprocessing", "billiard"):
         process, util = (sys.modules.get(f"{package}.{module}") for module in ("process", "util"))
         if process is not None and util is not None and process.current_process()._parent_pid is not None:
-            # After those that programs register. ``billiard`` does not wait for threads.
+            # Run after the program's own finalizers. ``billiard`` does not wait for threads.
             util.Finalize(None, _say_farewell, (package == "multiprocessing",), exitpriority=-1)
 
 
 def _say_farewell(waits_for_threads: bool) -> None:
-    """Finalizers run before the child waits for its threads, which may go on using what they hold."""
+    """Run the exit handlers from a finalizer, but only after the child's other threads, which may still use their
+    locks."""
     me = threading.current_thread()
     others = [thread for thread in threading.enumerate() if thread is not me and not thread.daemon]
 

@@ -1,7 +1,8 @@
-"""Threads of a client's own, and how the main thread is kept from being interrupted where it must not be.
+"""The SDK's own threads, and the signal masks that protect the main thread from interruptions.
 
-Python runs signal handlers in the main thread, between any two steps of it, whichever thread the system gave the signal
-to. Blocking signals there helps only if no other thread can get them. A client's own threads never do.
+Python runs signal handlers in the main thread between any two bytecodes, whichever thread received the signal. Blocking
+signals in the main thread therefore helps only if no other thread can receive them. The SDK's own threads always block
+them.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from threading import get_ident, get_native_id
 from typing import Final
 
 COUNTED_MS: Final = 5.0
-"""For so long the number of the program's threads counts as known, unless Python has started or ended one."""
+"""The time for which the count of the program's threads is cached, unless Python starts or ends a thread."""
 
 START_S: Final = 0.1
-"""A thread that has not begun after this time may never do so."""
+"""The time after which a new thread that has not started running is assumed to have been killed."""
 
 log = logging.getLogger("holdfast")
 
@@ -36,38 +37,38 @@ _SIGNALS: Final = [
     )
     if hasattr(signal, name)
 ]
-"""What programs have handlers for."""
+"""The signals for which programs commonly install handlers."""
 _BLOCK, _UNBLOCK, _SET = (getattr(signal, name, 0) for name in ("SIG_BLOCK", "SIG_UNBLOCK", "SIG_SETMASK"))
-# ``signal.pthread_sigmask`` makes an enum of each signal that it returns, which takes a tenth of a call's time.
+# ``signal.pthread_sigmask`` converts each returned signal to an enum, which would take a tenth of a lock call's time.
 _mask: Final = getattr(_signal, "pthread_sigmask", None) or (lambda how, signals: ())
 _CAN_BLOCK: Final = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
 
 _TASKS: Final = "/proc/self/task"
 
 _ours: Final[set[int]] = set()
-"""Threads that get none of them."""
+"""The native ids of the SDK's threads that block these signals."""
 _ending: Final[set[int]] = set()
-"""Likewise; the system may still know them."""
+"""The native ids of SDK threads that are exiting. The system may still list them."""
 
 
 class _Main:
-    """What is known of the main thread and its company."""
+    """The cached state of the main thread and the program's other threads."""
 
     is_alone = False
     counted_ms = -inf
     counted = 0
-    """Threads of Python's, then."""
+    """The number of Python threads at the last count."""
     blocks: Iterable[int] = ()
-    """Signals that the program itself had blocked, then."""
+    """The signals that the program itself had blocked at the last count."""
 
 
 def signals_can_be_blocked(now_ms: float) -> bool:
-    """Whether no thread but the main one, which asks, and ours could get them."""
+    """Return whether blocking signals in the main thread is enough, because no other thread could receive them."""
     is_recent = now_ms <= _Main.counted_ms + COUNTED_MS and _Main.counted == _thread._count()
     if not is_recent and _CAN_BLOCK:
         _Main.counted_ms, _Main.counted = now_ms, _thread._count()
         blocks = set(_mask(_BLOCK, ()))
-        if not blocks.issuperset(_SIGNALS):  # or this is a handler that runs within block_signals
+        if not blocks.issuperset(_SIGNALS):  # Otherwise this is a signal handler that runs inside block_signals.
             _Main.blocks = blocks
         with contextlib.suppress(OSError):
             _Main.is_alone = os.stat(_TASKS).st_nlink - 2 == 1 + len(_ours) or not _others()
@@ -75,31 +76,35 @@ def signals_can_be_blocked(now_ms: float) -> bool:
 
 
 def _others() -> set[int]:
-    """Threads that are neither ours nor the main one."""
+    """Return the native ids of all threads except the main thread and the SDK's own."""
     threads = {int(task) for task in os.listdir(_TASKS)}
     _ending.intersection_update(threads)
     return threads - _ours - _ending - {os.getpid()}
 
 
 def block_signals() -> Iterable[int]:
-    """In the main thread. Returns what was blocked before. Handlers of signals that have come by now run within this
-    call, and may raise."""
+    """Block signals in the calling thread, and return the previous mask.
+
+    Handlers of signals that have already arrived run during this call, and may raise.
+    """
     return _mask(_BLOCK, _SIGNALS)
 
 
 def unblock_signals(blocked: Iterable[int] | None) -> None:
-    """All but what :meth:`block_signals` returned; None when it raised. Handlers of what has come meanwhile run within
-    this call."""
+    """Restore the mask that :func:`block_signals` returned. Pass None if that call raised.
+
+    Handlers of signals that arrived in the meantime run during this call.
+    """
     _mask(_SET, _Main.blocks if blocked is None else blocked)
 
 
 def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None:
-    """One that does not keep the program from ending; None when the system has no room for it."""
+    """Start a daemon thread that blocks signals. Return None if the system cannot start another thread."""
     starter = get_native_id()
 
     def run() -> None:
         me = get_native_id()
-        if me == starter:  # gevent's threads all run in one of the system's, whose signals are the program's
+        if me == starter:  # gevent runs all its threads in one system thread, which must keep receiving signals.
             work()
             return
         _mask(_BLOCK, _SIGNALS)
@@ -118,7 +123,7 @@ def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None
         else:
             _start_by_another(thread)
     except RuntimeError as error:
-        log.error("no thread could be started, without which locks are not renewed: %s", error)
+        log.error("cannot start a background thread, so locks may not be renewed: %s", error)
         return None
     return thread
 
@@ -127,17 +132,21 @@ def start_thread_from_finalizer(name: str, work: Callable[[], None]) -> None:
     """Start a thread without waiting for it. A finalizer may run while its thread holds a mutex of ``threading``."""
     blocked = None
     try:
-        blocked = block_signals()  # new threads inherit this
-        with contextlib.suppress(RuntimeError):  # the system has no room, or the program is ending
+        blocked = block_signals()  # New threads inherit the mask.
+        with contextlib.suppress(RuntimeError):  # The system is out of threads, or the program is exiting.
             _thread.start_new_thread(start_thread, (name, work))
     finally:
         unblock_signals(blocked)
 
 
 def _start_by_another(thread: threading.Thread) -> None:
-    """Up to Python 3.11 a thread has the identifier of the one that starts it until its first step. What a time limit
-    raises in that one (``PyThreadState_SetAsyncExc``) may end the new thread instead, for which ``Thread.start`` then
-    waits for ever. So a thread that no time limit knows starts it, and a second one if the first came to this end."""
+    """Start a thread from a temporary thread, to avoid a hang in Python 3.11 and earlier.
+
+    In those versions a new thread has its starter's identifier until it first runs. An exception that a timeout library
+    raises in the starter (``PyThreadState_SetAsyncExc``) may kill the new thread instead, and ``Thread.start`` then
+    waits forever. The temporary thread can be killed in the same way, so another one is started if the first does not
+    finish in time.
+    """
     is_first, is_started = threading.Lock(), threading.Lock()
     is_started.acquire()
     failed: list[RuntimeError] = []
@@ -159,7 +168,7 @@ def _start_by_another(thread: threading.Thread) -> None:
 
 
 class Teller:
-    """Calls what it is given, one after the other, in a thread that lives while there is something to call."""
+    """A queue of callbacks. They run in order, in a thread that exists only while the queue is not empty."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -171,7 +180,7 @@ class Teller:
         self.start()
 
     def start(self) -> None:
-        """If there is something to tell; again where the system had no room for the thread."""
+        """Start the thread if callbacks are queued. Call this again if the system could not start the thread before."""
         if self.calls and not self._is_telling:
             self._is_telling = True
             if start_thread(self._name, self._tell_all) is None:
@@ -181,13 +190,12 @@ class Teller:
         while self.calls:
             self.calls.popleft()()
         self._is_telling = False
-        self.start()  # what came just now
+        self.start()  # A callback may have been added just now.
 
 
 @contextlib.contextmanager
 def as_any_thread() -> Iterator[None]:
-    """In one of ours, while it runs what is the program's: processes that are started there get the signals that this
-    thread gets."""
+    """Unblock signals while an SDK thread runs the program's code, because child processes inherit the signal mask."""
     me = get_native_id()
     if me not in _ours:
         yield
@@ -203,6 +211,6 @@ def as_any_thread() -> Iterator[None]:
 
 
 def after_fork() -> None:
-    """Threads of the parent are not there."""
+    """Forget the parent's threads in a forked child."""
     _ours.clear()
     _Main.counted_ms = -inf

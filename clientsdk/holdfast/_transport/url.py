@@ -1,5 +1,8 @@
-"""Where the service is: ``holdfast://host:port,host:port`` (``holdfasts://`` with TLS), or the socket of this machine's
-agent: ``holdfast+unix:///run/holdfast/agent.sock``."""
+"""Parses the service URL and finds the API key.
+
+A URL names routers, as in ``holdfast://host:port,host:port`` (``holdfasts://`` with TLS), or the local agent's socket,
+as in ``holdfast+unix:///run/holdfast/agent.sock``.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ from holdfast.protocol.keys import split_key, typed_key
 
 PORT_DEFAULT: Final = 8420
 SOCKET_PATH_BYTES_MAX: Final = 107
-"""Linux has no room for more."""
+"""Linux's limit for the path of a Unix socket."""
 KEY: Final = "HOLDFAST_API_KEY"
 KEY_FILE: Final = "HOLDFAST_API_KEY_FILE"
 KEY_FILE_BYTES_MAX: Final = 4096
-"""Of a file that holds one key of some 60 characters."""
+"""The maximum number of bytes read from a key file. A key has about 60 characters."""
 VARIABLES: Final = frozenset(
     {
         *("HOLDFAST_URL", KEY, KEY_FILE, "HOLDFAST_CA", "HOLDFAST_OPERATOR_KEY", "HOLDFAST_HTTP_URL", "HOLDFAST_GRPC"),
@@ -33,31 +36,32 @@ VARIABLES: Final = frozenset(
         "HOLDFAST_REPLAY_AS_PYTHON",
     }
 )
-"""All that any part of Holdfast reads or sets."""
+"""The environment variables that any part of Holdfast reads or sets."""
 _OF_OTHERS: Final = re.compile(rf"HOLDFAST_(TEST_.+|(NODE|ROUTER|AGENT)_.+|{SET_BY_KUBERNETES})")
-"""Also what tests of programs call their own, and settings that servers check."""
+"""The variables that cause no warning: those of tests, of Kubernetes, and the settings that servers check
+themselves."""
 _told: Final[set[str]] = set()
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
     hosts: tuple[tuple[str, int], ...]
-    """Of routers."""
+    """The host and port of each router."""
     tls: bool
     agent: str = ""
-    """The path of the agent's socket. Routers beside it serve while there is no agent."""
+    """The path of the agent's socket. If routers are given too, they are used while the agent is unavailable."""
 
     @property
     def ways(self) -> list[tuple[str, int]]:
-        """All that a client may connect to, the agent first; a port of 0 says that the host is a path."""
+        """Every address that a client may connect to, the agent first. Port 0 means that the host is a socket path."""
         return [*([(self.agent, 0)] if self.agent else []), *self.hosts]
 
 
 def service_of(url: str | None, api_key: str | None) -> tuple[Address, str, str]:
-    """Where the service is, the key to it, and the file of the authority to trust, empty for the usual ones.
+    """Return the service address, the API key and the CA file. An empty CA file means the default CAs.
 
-    What was passed comes first, then the environment, then the cluster that ``holdfast up`` runs on this machine.
-    Raises :class:`InvalidArgument`.
+    Arguments take precedence over the environment, and the environment over a cluster that ``holdfast up`` runs on this
+    machine. Raise :class:`InvalidArgument` if a value is missing or invalid.
     """
     if api_key is None:
         api_key = key_of_environment()
@@ -66,17 +70,18 @@ def service_of(url: str | None, api_key: str | None) -> tuple[Address, str, str]
             return parse_url(local.url), local.api_key, "" if os.environ.get("HOLDFAST_CA") else local.authority
     address = parse_url(url)
     if address.agent and not api_key:
-        return address, "", ""  # it may have one for us
+        return address, "", ""  # The agent may have a key file for this user.
     return address, key_of(api_key), ""
 
 
 def _local_cluster(url: str | None) -> Credentials | None:
-    """The one that runs here, at ``url`` or ``HOLDFAST_URL`` if that is said."""
+    """Return the local ``holdfast up`` cluster, if there is one. It must match ``url`` or ``HOLDFAST_URL`` if either is
+    set."""
     wanted = parse_url(url) if url or os.environ.get("HOLDFAST_URL") else None
     try:
         running = [local for local in clusters_here() if wanted in (None, parse_url(local.url))]
     except (OSError, RuntimeError):
-        return None  # whoever has no home directory runs no cluster from it
+        return None  # Without a home directory there is no state directory to search.
     if len(running) > 1:
         urls = ", ".join(local.url for local in running)
         raise InvalidArgument(f"several clusters run on this machine: set HOLDFAST_URL to one of {urls}")
@@ -84,9 +89,9 @@ def _local_cluster(url: str | None) -> Credentials | None:
 
 
 def parse_url(url: str | None) -> Address:
-    """Read a URL, or ``HOLDFAST_URL`` when there is none. Raises :class:`InvalidArgument` with what is wrong."""
+    """Parse ``url``, or ``HOLDFAST_URL`` if it is None. Raise :class:`InvalidArgument` if the URL is invalid."""
     if not isinstance(url, str | None):
-        raise InvalidArgument(f"a url is text, not {type(url).__name__}")
+        raise InvalidArgument(f"url must be a string, got {type(url).__name__}")
     text = _typed(url if url is not None else os.environ.get("HOLDFAST_URL", ""))
     if not text:
         raise InvalidArgument(
@@ -94,15 +99,15 @@ def parse_url(url: str | None) -> Address:
             "this machine is found when neither URL nor key is set"
         )
     if split_key(text) is not None:
-        raise InvalidArgument("what was given as the address of the service is an API key: are the two swapped?")
+        raise InvalidArgument("the service URL looks like an API key: are url and api_key swapped?")
     scheme, _, rest = text.partition("://")
     if "@" in rest:
-        # Not shown: what stands before the @ may well be a secret.
+        # Do not include the URL in the message, because the part before the @ may be a secret.
         raise InvalidArgument("the service URL must not contain a key: set HOLDFAST_API_KEY, or pass api_key")
     if scheme in ("http", "https", "grpc", "grpcs"):
         raise InvalidArgument(
-            f"{text!r} is for callers of HTTP or gRPC. The SDK has a port of its own at the router, {PORT_DEFAULT} "
-            "unless told otherwise: holdfast://host:port"
+            f"{text!r} is an HTTP or gRPC URL. The SDK uses a separate router port ({PORT_DEFAULT} by default):"
+            "write holdfast://host:port"
         )
     if scheme == "holdfast+unix":
         return _agent(rest, text)
@@ -113,37 +118,37 @@ def parse_url(url: str | None) -> Address:
 
 
 def _agent(rest: str, url: str) -> Address:
-    """``/path`` or ``/path,holdfast://host:port``."""
+    """Parse the rest of an agent URL, which is ``/path`` or ``/path,holdfast://host:port``."""
     path, _, routers = rest.partition(",")
     path = unquote(path)
     if not path.startswith("/"):
         raise InvalidArgument(f"{url!r} has no absolute socket path: write holdfast+unix:///run/agent.sock")
     if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
-        raise InvalidArgument(f"the path of a socket has at most {SOCKET_PATH_BYTES_MAX} bytes: {path}")
+        raise InvalidArgument(f"the socket path must be at most {SOCKET_PATH_BYTES_MAX} bytes, got {path}")
     if not routers:
         return Address((), tls=False, agent=path)
     address = parse_url(routers)
     if address.agent:
-        raise InvalidArgument(f"{url!r} names two agents; there is one for a machine")
+        raise InvalidArgument(f"{url!r} names two agents, but a client can use only one")
     return Address(address.hosts, address.tls, path)
 
 
 def warn_of_unknown_variables() -> None:
-    """Of each ``HOLDFAST_…`` that nothing reads, once in this process: most likely it is a slip of the pen."""
+    """Warn once per process about each unknown ``HOLDFAST_…`` variable, which is most likely a typo."""
     for name in os.environ:
         if not name.startswith("HOLDFAST_") or name in VARIABLES or name in _told or _OF_OTHERS.fullmatch(name):
             continue
         _told.add(name)
-        from difflib import get_close_matches  # noqa: PLC0415 - seldom needed
+        from difflib import get_close_matches  # noqa: PLC0415 - rarely needed
 
-        # Without what all of them begin with, which would make every name look like every other.
+        # Compare without the common prefix, which would make all names look similar.
         known = [variable.removeprefix("HOLDFAST_") for variable in sorted(VARIABLES)]
         meant = get_close_matches(name.removeprefix("HOLDFAST_"), known, 1)
-        warn(f"Holdfast has no variable {name}" + (f": is HOLDFAST_{meant[0]} meant?" if meant else ""))
+        warn(f"Holdfast has no variable {name}" + (f": did you mean HOLDFAST_{meant[0]}?" if meant else ""))
 
 
 def _typed(value: str) -> str:
-    """Without the spaces and quotes that shells and files of variables leave around a value."""
+    """Strip the spaces and quotes that shells and env files leave around a value."""
     return value.strip().strip("\"'").strip()
 
 
@@ -165,12 +170,12 @@ def _host(part: str, url: str) -> tuple[str, int]:
 
 
 def _bare_ipv6(part: str, url: str) -> tuple[str, str, str]:
-    """Host, colon and port of an address of IPv6 without brackets, which may end in either."""
+    """Split an IPv6 address without brackets into host, colon and port. Its last group could also be a port."""
     host, colon, port = part.rpartition(":")
     if not _is_ipv6(part):
         return host, colon, port
     if len(port) == 4 and _is_port(port) and _is_ipv6(host):
-        raise InvalidArgument(f"{part!r} in {url!r} can be read in two ways: write [{host}]:{port} or [{part}]")
+        raise InvalidArgument(f"{part!r} in {url!r} is ambiguous: write [{host}]:{port} or [{part}]")
     return part, "", ""
 
 
@@ -187,25 +192,27 @@ def _is_port(text: str) -> bool:
 
 
 def key_of(api_key: str | None) -> str:
-    """The key, or that of the environment when there is none given. Raises :class:`InvalidArgument`."""
+    """Return ``api_key``, or the key from the environment if it is None. Raise :class:`InvalidArgument` if there is no
+    key."""
     key = typed_key(api_key, "api_key") if api_key is not None else key_of_environment()
     if not key:
-        raise InvalidArgument("pass api_key, or set HOLDFAST_API_KEY, or name a file that holds it in " + KEY_FILE)
+        raise InvalidArgument(f"no API key: pass api_key, or set {KEY} or {KEY_FILE}")
     return key
 
 
 def key_of_environment() -> str:
-    """``HOLDFAST_API_KEY``, else what the file named by ``HOLDFAST_API_KEY_FILE`` holds, else nothing."""
+    """Return ``HOLDFAST_API_KEY``, or else the key in ``HOLDFAST_API_KEY_FILE``, or else an empty string."""
     key, file = typed_key(os.environ.get(KEY, ""), KEY), _typed(os.environ.get(KEY_FILE, ""))
     if key or not file:
         return key
     if split_key(file) is not None:
-        raise InvalidArgument(f"{KEY_FILE} holds an API key, not the name of a file: set {KEY}")
+        raise InvalidArgument(f"{KEY_FILE} must be a file path, got an API key: set {KEY} instead")
     return key_of_file(file, KEY_FILE)
 
 
 def key_of_file(file: str, source: str) -> str:
-    """The key that a file holds; ``source`` is what names the file. Raises :class:`InvalidArgument`."""
+    """Read an API key from a file. ``source`` is the setting that named the file, for use in
+    :class:`InvalidArgument`."""
     try:
         with Path(file).expanduser().open("rb") as opened:
             data = opened.read(KEY_FILE_BYTES_MAX)
@@ -218,7 +225,7 @@ def key_of_file(file: str, source: str) -> str:
 
 
 def _text(data: bytes) -> str:
-    """A file as editors save it, or as ``>`` of PowerShell does: in UTF-16."""
+    """Decode a text file as UTF-8, or as UTF-16, which PowerShell's ``>`` and some editors write."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         encoding = "utf-16"
     elif b"\0" in data:

@@ -1,1 +1,1 @@
-"""Helpers that know nothing of locks."""
+"""Small helpers that the other parts of the SDK share."""

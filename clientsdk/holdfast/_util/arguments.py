@@ -1,4 +1,4 @@
-"""What callers pass, checked before anything is sent."""
+"""Validates and converts the arguments of SDK calls before anything is sent."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.names import check_tree_name
 
 Seconds = float | timedelta
-"""A duration as callers pass it."""
+"""A duration: a number of seconds or a ``timedelta``."""
 
 EVERY_S_MIN: Final = 0.1
 EVERY_S_MAX: Final = 366 * 24 * 3600
-"""Of the windows of ``once``."""
+"""The shortest and longest window of ``once``."""
 
 _TTL_S_MIN: Final = TTL_MS_MIN / 1000
 _TTL_S_MAX: Final = TTL_MS_MAX / 1000
 
 
 def warn(text: str) -> None:
-    """A Python warning at the line that called the SDK, however deep in it this is noticed."""
+    """Issue a warning that points at the line which called the SDK, however deep inside the SDK it is detected."""
     level, frame = 1, sys._getframe()
     while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "holdfast":
         level, frame = level + 1, frame.f_back
@@ -46,14 +46,15 @@ def warn(text: str) -> None:
 
 
 def ttl_ms_of(ttl: Seconds) -> int:
-    """Whole milliseconds of a TTL of 0.1 s to 24 h."""
-    if (type(ttl) is float or type(ttl) is int) and _TTL_S_MIN <= ttl < 1000:  # as nearly always: each lock asks
+    """Convert a TTL between 0.1 s and 24 h to integer milliseconds."""
+    # The fast path, which nearly every lock takes.
+    if (type(ttl) is float or type(ttl) is int) and _TTL_S_MIN <= ttl < 1000:
         return round(ttl * 1000)
     seconds = _seconds_of(ttl, "ttl", _TTL_S_MIN, _TTL_S_MAX)
     if seconds >= 1000 and seconds % 1000 == 0 and seconds % 3600 and not isinstance(ttl, timedelta):
         warn(
-            f"ttl={ttl} is a lease of {timedelta(seconds=float(seconds))} hours, for ttl is in seconds: pass "
-            f"{float(seconds) / 1000:g} if milliseconds were meant, else datetime.timedelta(seconds={ttl})"
+            f"ttl={ttl} is a lease of {timedelta(seconds=float(seconds))} hours, because ttl is in seconds: pass "
+            f"{float(seconds) / 1000:g} if you meant milliseconds, otherwise datetime.timedelta(seconds={ttl})"
         )
     return round(seconds * 1000)
 
@@ -67,23 +68,25 @@ def every_ms_of(every: Seconds) -> int:
 
 
 def keep_ms_of(keep: Seconds | None) -> int:
-    """The TTL of a mark; 0 is for ever."""
-    return 0 if keep is None else round(_seconds_of(keep, "keep", 1, MARK_TTL_MS_MAX / 1000, "None, or ") * 1000)
+    """Convert ``keep`` to the TTL of a mark in milliseconds. None becomes 0, which means that the mark never
+    expires."""
+    return 0 if keep is None else round(_seconds_of(keep, "keep", 1, MARK_TTL_MS_MAX / 1000, "None or ") * 1000)
 
 
 def wait_ms_of(wait: Seconds | None) -> int:
-    """Whole milliseconds; None is the longest wait there is, 24 h."""
+    """Convert ``wait`` to integer milliseconds. None becomes the longest possible wait, 24 h."""
     if wait is None:
         return WAIT_MS_MAX
-    seconds = _seconds_of(wait, "wait", 0, WAIT_MS_MAX / 1000, "None, or ")
+    seconds = _seconds_of(wait, "wait", 0, WAIT_MS_MAX / 1000, "None or ")
     return max(round(seconds * 1000), 1) if seconds else 0
 
 
 def wait_ms_of_call(blocking: bool | None, timeout: Seconds | None) -> int | None:
-    """As locks of ``threading`` take them; None is the lock's own wait."""
-    if blocking is not None and not blocking:  # 0 as well, as ``threading`` takes it
+    """Convert the arguments of ``threading.Lock.acquire`` to a wait in milliseconds. None means the lock's default
+    wait."""
+    if blocking is not None and not blocking:  # Like ``threading``, accept 0 for False.
         if timeout not in (None, -1):
-            raise InvalidArgument("a call that does not block has no timeout: pass one of the two")
+            raise InvalidArgument("cannot specify a timeout for a non-blocking call")
         return 0
     if timeout is None:
         return None
@@ -91,64 +94,67 @@ def wait_ms_of_call(blocking: bool | None, timeout: Seconds | None) -> int | Non
 
 
 def timeout_s_of(timeout: Seconds) -> float:
-    """How many seconds any answer may take."""
+    """Validate the timeout for responses, and return it in seconds."""
     return float(_seconds_of(timeout, "timeout", 0.001, DEADLINE_MS_MAX / 1000))
 
 
 def _seconds_of(value: Seconds, what: str, least: float, most: float, also: str = "") -> float:
-    """Any number that can be compared will do. It is not rounded before, which NaN and infinity cannot be."""
+    """Check that a duration is in range, and return it in seconds.
+
+    Any comparable number is accepted. The check comes before rounding, which would fail for NaN and infinity.
+    """
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     try:
         if least <= seconds <= most:
             return seconds
     except (TypeError, ValueError, ArithmeticError):
         raise InvalidArgument(
-            f"{what} is {also}a number of seconds such as 30, or a datetime.timedelta, not {value!r:.40}"
+            f"{what} must be {also}a number of seconds or a datetime.timedelta, got {value!r:.40}"
         ) from None
-    raise InvalidArgument(f"{what} is {also}{least:g} to {most:.0f} seconds, not {value}")
+    raise InvalidArgument(f"{what} must be {also}between {least:g} and {most:.0f} seconds, got {value}")
 
 
 def metadata_of(metadata: bytes | str) -> bytes:
     if not isinstance(metadata, bytes | str):
-        raise InvalidArgument(f"metadata is bytes or text, not {type(metadata).__name__}")
+        raise InvalidArgument(f"metadata must be bytes or a string, got {type(metadata).__name__}")
     data = _utf8(metadata, "metadata") if isinstance(metadata, str) else metadata
     if len(data) > METADATA_BYTES_MAX:
-        raise InvalidArgument(f"metadata has at most {METADATA_BYTES_MAX} bytes; this has {len(data)}")
+        raise InvalidArgument(f"metadata must be at most {METADATA_BYTES_MAX} bytes, got {len(data)}")
     return data
 
 
 def token_of(token: int) -> int:
     if not isinstance(token, int) or not 0 <= token <= TOKEN_MAX:
-        raise InvalidArgument(f"a token is a whole number from 0 to {TOKEN_MAX}, not {token!r:.40}")
+        raise InvalidArgument(f"token must be an integer between 0 and {TOKEN_MAX}, got {token!r:.40}")
     return token
 
 
 def whole_of(value: int, what: str) -> int:
-    """Anything that stands for a whole number, such as numpy's, as the ``int`` that can be sent."""
+    """Convert any integer type, such as numpy's, to a plain ``int`` that can be encoded."""
     try:
         return int(index(value))
     except TypeError:
-        raise InvalidArgument(f"{what} is a whole number such as 3, not {value!r:.40}") from None
+        raise InvalidArgument(f"{what} must be an integer, got {value!r:.40}") from None
 
 
 def prefix_of(prefix: str) -> str:
-    if len(_utf8(prefix, "a prefix")) > NAME_BYTES_MAX:
-        raise InvalidArgument(f"a prefix has at most {NAME_BYTES_MAX} bytes as UTF-8")
+    if (size := len(_utf8(prefix, "prefix"))) > NAME_BYTES_MAX:
+        raise InvalidArgument(f"prefix must be at most {NAME_BYTES_MAX} bytes as UTF-8, got {size}")
     return prefix
 
 
 def _utf8(text: str, what: str) -> bytes:
     if not isinstance(text, str):
-        raise InvalidArgument(f"{what} is text, not {type(text).__name__}")
+        raise InvalidArgument(f"{what} must be a string, got {type(text).__name__}")
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise InvalidArgument(f"{what} must be text that UTF-8 can hold: {error.reason}") from None
+        raise InvalidArgument(f"{what} must be encodable as UTF-8: {error.reason}") from None
 
 
 def reason_of(reason: str) -> str:
-    if len(_utf8(reason, "a reason")) > REASON_BYTES_MAX:
-        raise InvalidArgument(f"a reason has at most {REASON_BYTES_MAX} bytes as UTF-8")
+    if (size := len(_utf8(reason, "reason"))) > REASON_BYTES_MAX:
+        raise InvalidArgument(f"reason must be at most {REASON_BYTES_MAX} bytes as UTF-8, got {size}")
     return reason
 
 
@@ -161,7 +167,7 @@ def options_of(
     permits: int = 0,
     capacity: int | None = None,
 ) -> Options | None:
-    """None when everything is as the service assumes it anyway. ``capacity``: of a semaphore."""
+    """Build the options of an acquire, or return None if all values are defaults. ``capacity`` makes it a semaphore."""
     delay_s = _seconds_of(lock_delay, "lock_delay", 0, LOCK_DELAY_MS_MAX / 1000) if lock_delay != 0 else 0
     if not (shared or metadata or delay_s or reentrant or capacity is not None):
         return None
@@ -169,9 +175,12 @@ def options_of(
     if capacity is not None:
         permits = whole_of(permits, "permits")
         if capacity < 1:
-            raise InvalidArgument(f"capacity is at least 1, not {capacity}")
+            raise InvalidArgument(f"capacity must be at least 1, got {capacity}")
         if not 1 <= permits <= capacity <= PERMITS_MAX:
-            raise InvalidArgument(f"permits is 1 to capacity, and capacity at most {PERMITS_MAX}")
+            raise InvalidArgument(
+                f"permits must be between 1 and capacity, and capacity at most {PERMITS_MAX}, "
+                f"got permits={permits} and capacity={capacity}"
+            )
         options.mode, options.permits, options.capacity = int(Mode.PERMITS), permits, capacity
     elif shared:
         options.mode = int(Mode.SHARED)
@@ -179,7 +188,7 @@ def options_of(
 
 
 def tree_options_of(name: str, options: Options | None) -> Options:
-    """Turn what :func:`options_of` returned into the options of a tree lock."""
+    """Convert the result of :func:`options_of` to the options of a tree lock."""
     check_tree_name(name)
     options = options or Options()
     if options.reentrant or options.lock_delay_ms:

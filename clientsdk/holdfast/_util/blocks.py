@@ -1,9 +1,9 @@
-"""Notices a ``with`` statement that has ended without its ``__exit__``.
+"""Detects a ``with`` statement that has ended without calling its ``__exit__``.
 
-Python can run a signal handler at the end of ``__enter__`` and at the entry of ``__exit__``. If the handler raises,
-the statement ends, and no ``try`` inside those methods sees it. But the statement looks ``__exit__`` up before it calls
-``__enter__``, and drops the result when it ends in any way. So each statement gets a callable of its own, and a weak
-reference reports the end of that callable::
+Python can run a signal handler at the end of ``__enter__`` and at the start of ``__exit__``. If the handler raises, the
+statement ends, and no ``try`` inside those methods sees it. But the statement looks up ``__exit__`` before it calls
+``__enter__``, and drops the result however it ends. So each statement gets its own callable, and a weak reference
+reports when that callable is dropped::
 
     def __enter__(self):
         self._block = watch_block(self, self._clean_up)
@@ -31,19 +31,19 @@ from typing import Final, TypeVar, cast
 Exit = TypeVar("Exit", bound=Callable[..., object])
 
 _WITH: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
-"""The instructions by which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
+"""The opcodes with which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
 
 _thread: Final = threading.local()
-"""Its ``block`` is that of the statement which is about to call ``__enter__`` in this thread."""
+"""Thread-local state. Its ``block`` attribute belongs to the statement that is about to call ``__enter__``."""
 
 
 class Block(weakref.ref["partial[object]"]):
-    """One run of a ``with`` statement. It is watched for as long as the context manager keeps this object."""
+    """One execution of a ``with`` statement. It is watched for as long as the context manager keeps this object."""
 
     __slots__ = ("clean_up", "frame_id")
 
     clean_up: Callable[[], object]
-    """Unset until ``__enter__`` has something to clean up."""
+    """The cleanup function. It is unset until ``__enter__`` has something to clean up."""
     frame_id: int
 
 
@@ -56,7 +56,7 @@ class _WatchedExit:
     def __get__(self, manager: object, owner: type | None = None) -> Callable[..., object]:
         if manager is None:
             return self._exit
-        # Not a bound method, which Python drops before the call. No frame refers to it, and so no traceback does.
+        # Do not use a bound method, which Python drops before the call. No frame or traceback refers to this partial.
         bound = partial(self._exit, manager)
         frame = _getframe(1)
         if frame.f_code.co_code[frame.f_lasti] in _WITH:
@@ -72,10 +72,11 @@ def watched(exit_: Exit) -> Exit:
 
 
 def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -> Block | None:
-    """Call ``clean_up`` if the statement that is entering ``manager`` ends while the result is still kept.
+    """Call ``clean_up`` if the statement that is entering ``manager`` ends while the returned block is still
+    referenced.
 
-    Call this first in ``__enter__``; the result's ``clean_up`` can be set later. Return None if no ``with`` statement
-    has called ``__enter__``.
+    Call this first in ``__enter__``; the block's ``clean_up`` can be set later. Return None if ``__enter__`` was not
+    called by a ``with`` statement.
     """
     block: Block | None = _thread.__dict__.pop("block", None)
     if block is None or (bound := block()) is None or bound.args[0] is not manager:
@@ -86,6 +87,6 @@ def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -
 
 
 def _statement_ended(block: Block) -> None:
-    # The garbage collector clears weak references before it closes a generator, whose block has yet to end.
+    # The garbage collector clears weak references before it closes a generator, whose block has not ended yet.
     if hasattr(block, "clean_up") and id(_getframe().f_back) == block.frame_id:
         block.clean_up()

@@ -1,7 +1,7 @@
-"""Modules that mypyc compiled when Holdfast was installed lie beside their sources, and Python takes them first
-(ADR 7). HOLDFAST_PURE_PYTHON=1 leaves them aside.
+"""Chooses between compiled modules and their sources.
 
-``holdfast`` imports this before all else.
+Modules that mypyc compiled at installation are stored next to their sources, and Python prefers them (ADR 7). Setting
+``HOLDFAST_PURE_PYTHON=1`` selects the sources. The ``holdfast`` package imports this module first.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Final
 
 PURE_VARIABLE: Final = "HOLDFAST_PURE_PYTHON"
-"""Set to anything, this process runs the sources."""
+"""The environment variable that makes this process run the sources, if it is set to any non-empty value."""
 INSTALLING_COMPILES: Final = (
     "Nothing to do: `pip install` compiles Holdfast where there is a C compiler; an editable install runs the sources."
 )
@@ -33,10 +33,10 @@ class _Sources(MetaPathFinder):
 
 
 def is_extension(module: str) -> bool:
-    """Whether this process has imported ``module`` compiled."""
+    """Return whether this process has imported the compiled version of ``module``."""
     return str(sys.modules[module].__file__).endswith(tuple(EXTENSION_SUFFIXES))
 
 
 if os.environ.get(PURE_VARIABLE):
-    # The hook in ``renamed`` is installed later and so comes first. This one would load an old name a second time.
+    # The hook in ``renamed`` is installed later and so takes precedence. This one would load an old name a second time.
     sys.meta_path.insert(0, _Sources())

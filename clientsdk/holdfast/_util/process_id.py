@@ -1,6 +1,9 @@
-"""Which process is this? Asked several times for each lock, for a child that C code has forked may not rely on those of
-its parent. A system call each time would cost a sixth of all that a lock does. So a page says it that children find
-empty."""
+"""Detects a fork without a system call.
+
+A child forked by C code must not rely on its parent's locks, so every lock checks several times which process it is in.
+Calling ``getpid`` each time would take a sixth of a lock's CPU time. This module reads a memory page instead, which the
+kernel clears in every child.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import os
 from typing import Final, Protocol
 
 _WIPE_ON_FORK: Final = 18
-"""``MADV_WIPEONFORK``, since Linux 4.14; Python has no name for it."""
+"""The value of ``MADV_WIPEONFORK``. Linux has it since 4.14, but Python has no constant for it."""
 
 
 class _Page(Protocol):
@@ -17,7 +20,7 @@ class _Page(Protocol):
 
 
 class _Pid:
-    """Where there is no such page."""
+    """The fallback for systems that cannot clear a page on fork. It calls ``getpid``."""
 
     def __getitem__(self, at: int, /) -> int:
         return os.getpid()
@@ -35,12 +38,12 @@ def _make_page() -> mmap.mmap | None:
 _page = _make_page()
 _generation = 0
 PROCESS: Final[_Page] = _page if _page is not None else _Pid()
-"""``PROCESS[0]`` is what :func:`this_process` returned if that was here."""
+"""The fork marker. ``PROCESS[0]`` equals the result of :func:`this_process` only in the process that called it."""
 
 
 def this_process() -> int:
-    """Other than any ancestor's."""
-    global _generation  # noqa: PLW0603 - children go on counting
+    """Return a number that distinguishes this process from its ancestors."""
+    global _generation  # noqa: PLW0603 - children continue the count
     if _page is not None and not _page[0]:
         _generation = _generation % 255 + 1
         _page[0] = _generation

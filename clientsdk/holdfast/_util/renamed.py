@@ -1,4 +1,4 @@
-"""Modules by the names that they had in earlier releases: programs that import one get what it is called today."""
+"""An import hook that keeps the module paths of earlier releases working, as aliases of the current modules."""
 
 from __future__ import annotations
 
@@ -164,9 +164,9 @@ RENAMED: Final = {
     "holdfast_shard.node.use_reporter": "holdfast_shard.node.quotas",
     "holdfast_shard.placement": "holdfast_shard.formation",
 }
-"""Old name: today's. A package stands for all that is in it."""
+"""The current module for each old module path. An entry for a package also covers its submodules."""
 
-# ``from holdfast.wire import exempt`` looks for it in the package of today.
+# ``from holdfast.wire import exempt`` looks up ``exempt`` under the package's current name.
 for _old, _new in tuple(RENAMED.items()):
     _package, _, _name = _old.rpartition(".")
     if _package in RENAMED:
@@ -174,7 +174,7 @@ for _old, _new in tuple(RENAMED.items()):
 
 
 class _Alias(MetaPathFinder, Loader):
-    """Finds the old names, and gives the very module of today under them."""
+    """Resolves an old module path to the same module object as its current path."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -194,10 +194,10 @@ class _Alias(MetaPathFinder, Loader):
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """It is what it is; the import system has just written the old name on it."""
+        """Restore the module's own spec, which the import system has just replaced with that of the old name."""
         assert module.__spec__ is not None
         module.__spec__ = module.__spec__.loader_state
 
 
-# First: others would find a module of a renamed package a second time, under its old name.
+# Insert this finder first. Other finders would load a module of a renamed package again under its old name.
 sys.meta_path.insert(0, _Alias())

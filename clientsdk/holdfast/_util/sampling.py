@@ -1,7 +1,7 @@
-"""Picks the calls that get a span or are timed, and sends all others on their way.
+"""Selects the calls that are traced or timed, and passes all other calls straight to the hold.
 
-With telemetry every acquire and release passes here, so this module is compiled. :mod:`holdfast.otel` gives it what it
-needs of OpenTelemetry, which a build does not have.
+With telemetry enabled, every acquire and release goes through this module, so it is compiled. OpenTelemetry is not
+available at build time, so :mod:`holdfast.otel` passes in the parts that are needed.
 """
 
 from __future__ import annotations
@@ -17,33 +17,34 @@ from holdfast.protocol.limits import TRACE_BURST_S
 
 NEVER: Final = 0
 IF_NOTABLE: Final = 1
-"""Below a sampled span, but beyond the rate."""
+"""The parent span is sampled but the rate limit is exceeded, so the call gets a span only if it is notable."""
 ALWAYS: Final = 2
-"""Whether a call gets a span."""
+"""The call gets a span."""
 SKIPS_MAX: Final = 64
-"""Events in a row that a busy sample passes over without a look at the clock."""
+"""The maximum number of consecutive events that a busy sampler skips without reading the clock."""
 
 _FLAGS: Final = 3
 _IS_VALID: Final = 5
-"""Places in a ``SpanContext``, which is a tuple. Its properties are Python calls."""
+"""Indexes into a ``SpanContext``, which is a tuple. Its properties would each cost a Python call."""
 _SAMPLED: Final = 1
 _get: Final[Callable[[Any, str], Any]] = dict.get
-"""Compiled code would look it up by name each time: a context is of a subclass."""
-_random: Final[Callable[[], float]] = Random().random  # noqa: S311 - no secret; the program's own sequence stays
+"""A cached ``dict.get``. A context is a ``dict`` subclass, so compiled code would look the method up on every call."""
+_random: Final[Callable[[], float]] = Random().random  # noqa: S311 - not a secret; leaves the program's sequence alone
 
 
 class Sample:
-    """Picks about ``rate`` events a second, at random: the first ones after a stall would all be slow ones."""
+    """Selects about ``rate`` events per second at random. Taking the first ones would favour slow calls after a
+    stall."""
 
     def __init__(self, rate: float) -> None:
         self._rate = rate
         self._began_s = 0.0
         self._seen = 0.0
         self._before = 0.0
-        """Events a second before ``_began_s``."""
+        """The rate of events per second in the interval before ``_began_s``."""
         self._passed = 0
         self._stride = 1
-        """One of so many events is considered, and stands for them all."""
+        """Only one in this many events is considered, and it counts for all of them."""
 
     def picks(self) -> bool:
         self._passed += 1
@@ -60,7 +61,7 @@ class Sample:
 
 
 class Budget:
-    """Lets ``rate`` events a second pass, and a burst after a rest. Below that, it leaves none out."""
+    """A rate limiter that allows ``rate`` events per second, and a burst after an idle period."""
 
     def __init__(self, rate: float) -> None:
         self._interval_s = 1 / rate if rate else inf
@@ -75,14 +76,14 @@ class Budget:
 
 
 class Total:
-    """Of a counter with one value of its label."""
+    """The running total of a counter for one label value."""
 
     def __init__(self) -> None:
         self.count = 0
 
 
 class Reports(Protocol):
-    """Carries out the calls that were picked."""
+    """Performs and reports the calls that were selected."""
 
     def acquire(self, hold: Any, waiter: Any, listener: Any, traced: int, is_timed: bool) -> Any: ...
     def release(self, hold: Any, waiter: Any, traced: int, granted_ms: float | None) -> Any: ...
@@ -90,7 +91,7 @@ class Reports(Protocol):
 
 
 class Sampler:
-    """``context()[span_key]`` is the current span."""
+    """Decides for each call whether it is traced or timed. ``context()[span_key]`` must return the current span."""
 
     def __init__(
         self,
@@ -112,13 +113,15 @@ class Sampler:
         self._timed = timed
 
     def acquire(self, hold: Any, waiter: Any, listener: Any) -> Any:
-        """Returns what to await in the place of ``waiter``, like the next. Its result is the time of the grant if the
-        lock is timed, else None."""
+        """Start the acquire, and return the object to await instead of ``waiter``.
+
+        The result of that object is the time of the grant if the lock is timed, and None otherwise.
+        """
         traced, is_timed = self.traced(), self._timed.picks()
         if traced or is_timed:
             return self._reports.acquire(hold, waiter, listener, traced, is_timed)
         if isinstance(hold, Hold):
-            hold.acquire(waiter, listener)  # Compiled, this call is direct. The other is for holds of an agent.
+            hold.acquire(waiter, listener)  # Compiled code calls this directly; the other branch serves agent holds.
         else:
             hold.acquire(waiter, listener)
         return waiter
@@ -135,7 +138,7 @@ class Sampler:
         return waiter
 
     def traced(self) -> int:
-        """Whether the tracer is asked for a span of this call."""
+        """Return whether this call gets a span: ``NEVER``, ``IF_NOTABLE`` or ``ALWAYS``."""
         try:
             outer = _get(self._context(), self._span_key)
             if outer is not None:
@@ -144,6 +147,6 @@ class Sampler:
                     return ALWAYS if self._children.take() else IF_NOTABLE
                 if parent[_IS_VALID]:
                     return NEVER
-        except Exception as error:  # noqa: BLE001 - no provider breaks a lock
+        except Exception as error:  # noqa: BLE001 - a faulty tracer provider must not break locking
             self._reports.failed(error)
         return ALWAYS if self._roots.picks() else NEVER

@@ -1,4 +1,4 @@
-"""A lock that was released for its holder is free once the holder has let go: that is waited for, but not for long."""
+"""After a release by LockID, waits briefly for the holder to release the lock too, which makes the name free."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any, Final
 from holdfast.errors import HoldfastError
 
 CONFIRMED_S: Final = 0.25
-"""A holder that can be reached answers within a round trip. One that is in a block, or dead, is not worth waiting for:
-whoever releases what a crashed program left behind does so for many locks, one after the other."""
+"""The longest wait for the holder. A reachable holder responds within a round trip. Waiting for a busy or dead holder
+would be slow for a caller that releases many locks of a crashed program in a row."""
 FIRST_PAUSE_S: Final = 0.002
 
 
 async def within(seconds: float, work: Coroutine[Any, Any, None]) -> None:
-    """Cancel it when it takes longer."""
+    """Run ``work``, and cancel it without an error if it takes longer than ``seconds``."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await work
@@ -29,13 +29,17 @@ async def until_let_go(
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
     within: Callable[[float, Coroutine[Any, Any, None]], Awaitable[None]] = within,
 ) -> None:
-    """``left_ms``: what the group said of the holder's last deadline; nothing when the name was free at once."""
+    """Poll ``is_held`` until the lock is free, for at most ``CONFIRMED_S``.
+
+    ``left_ms`` is the time until the holder's last deadline as reported by the group, or None if the name was freed at
+    once.
+    """
     if not isinstance(left_ms, int):
         return
 
     async def look() -> None:
         pause_s = FIRST_PAUSE_S
-        # It is released, whatever comes in the way of looking, and free at that deadline at the latest.
+        # Ignore errors. The release has succeeded, and the name is free by the holder's deadline at the latest.
         with suppress(HoldfastError):
             while await is_held():
                 await pause(pause_s)

@@ -10,7 +10,7 @@ from types import FrameType
 from typing import Any, Final
 
 SECOND_LOOK_S: Final = 0.01
-"""A pool's worker that has just taken a job looks idle until it runs again. It is given this long to do so."""
+"""The pause before a second check. A pool worker that has just taken a job looks idle until it runs again."""
 
 
 def working_threads(besides: Collection[int | None] = ()) -> set[int]:
@@ -31,10 +31,11 @@ def queued_jobs() -> int:
 
 
 def _look() -> set[int]:
-    # The frames include threads that ``threading`` did not start, and ``threading`` knows gevent's, which have none.
+    # Use both sources: the frames include threads that ``threading`` did not start, and ``threading`` includes gevent's
+    # threads, which have no frames.
     threads, frames = threading.enumerate(), sys._current_frames()
     found = {thread.ident or 0 for thread in threads if thread.name.partition(" ")[0] != "holdfast"}
-    if threading.get_ident() in frames:  # else gevent numbers the threads, and the main thread would look raw
+    if threading.get_ident() in frames:  # Otherwise gevent assigns the ids, and the main thread would look raw.
         found |= {ident for ident, frame in frames.items() if _is_raw(frame)}
     idle = {
         thread.ident

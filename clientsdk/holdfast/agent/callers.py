@@ -12,40 +12,41 @@ from typing import Final
 
 _CREDENTIALS: Final = struct.Struct("3i")
 SO_PEERPIDFD: Final = 77
-"""Since Linux 6.5; Python has no name for it."""
+"""The socket option that returns the peer's pidfd. Linux has it since 6.5, but Python has no constant for it."""
 _START_TIME: Final = 19
-"""In ``/proc/PID/stat``, counted from the field after the program's name."""
+"""The index of the start time in ``/proc/PID/stat``, counted from the field after the program name."""
 _ROUNDING_MS: Final = 20.0
 
 
 class CallerEnded(Exception):
-    """The process that opened the connection is no more."""
+    """The process that opened the connection has exited."""
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
     pid: int
-    """0 where a container hides it."""
+    """The process id, or 0 if the process is in a PID namespace that the agent cannot see."""
     uid: int
 
 
 def caller_of(stream: socket.socket) -> Caller:
-    """As it was when it connected."""
+    """Return the process id and user id that the peer had when it connected."""
     pid, uid, _ = _CREDENTIALS.unpack(stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     return Caller(pid, uid)
 
 
 def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int | None:
-    """A descriptor that becomes readable when the caller's process ends; None where the system cannot tell.
+    """Return a descriptor that becomes readable when the caller's process exits, or None if the system has no pidfds.
 
-    ``accepted_ms``: when the connection was accepted. Raises :class:`CallerEnded`.
+    ``accepted_ms`` is the time at which the connection was accepted. Raise :class:`CallerEnded` if the process has
+    already exited.
     """
     try:
         return stream.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD)
     except OSError as error:
         if error.errno == errno.ESRCH:
             raise CallerEnded from None
-    if not caller.pid or not hasattr(os, "pidfd_open"):  # as in builds of Python for an old C library
+    if not caller.pid or not hasattr(os, "pidfd_open"):  # Python built for an old C library has no pidfd_open.
         return None
     try:
         pidfd = os.pidfd_open(caller.pid)
@@ -55,7 +56,7 @@ def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int |
         return None
     started_ms = _started_ms(caller.pid)
     if started_ms is not None and started_ms > accepted_ms + _ROUNDING_MS:
-        # The number is another process's by now.
+        # The process id has been reused by another process.
         os.close(pidfd)
         raise CallerEnded
     return pidfd
@@ -64,16 +65,18 @@ def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int |
 def memory_of(pidfd: int | None) -> int | None:
     """Open a descriptor for :func:`is_memory_gone`. Return None if the agent may not inspect the process.
 
-    An open ``pagemap`` stays bound to the address space that the process had then, which an exec destroys."""
+    An open ``pagemap`` stays bound to the address space that the process had when it was opened, and an exec destroys
+    that address space.
+    """
     if pidfd is None:
         return None
     try:
-        # This is the id that the process has in /proc, which may belong to another namespace than the agent.
+        # Use the process's id in /proc, which may belong to a different PID namespace than the agent.
         pid = int(Path(f"/proc/self/fdinfo/{pidfd}").read_text().partition("\nPid:")[2].split()[0])
         memory = os.open(f"/proc/{pid}/pagemap", os.O_RDONLY | os.O_CLOEXEC)
     except (OSError, ValueError, IndexError):
         return None
-    if is_memory_gone(memory):  # For example, only the main thread has ended.
+    if is_memory_gone(memory):  # This happens, for example, if only the main thread has exited.
         os.close(memory)
         return None
     return memory
@@ -82,14 +85,15 @@ def memory_of(pidfd: int | None) -> int | None:
 def is_memory_gone(memory: int) -> bool:
     """Return whether the address space is destroyed, which proves that no thread of its program runs any more."""
     try:
-        # While it exists, Linux refuses to read part of an entry. So this neither reads from nor waits for the process.
+        # While the address space exists, Linux rejects a partial read of an entry. So this call neither reads the
+        # process's memory nor waits for the process.
         return not os.pread(memory, 1, 0)
     except OSError:
         return False
 
 
 def _started_ms(pid: int) -> float | None:
-    """By the clock of leases; None where that cannot be read."""
+    """Return the start time of a process on the lease clock, or None if it cannot be read."""
     try:
         after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         return int(after_name[_START_TIME]) * 1000 / os.sysconf("SC_CLK_TCK")

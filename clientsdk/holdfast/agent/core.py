@@ -1,5 +1,7 @@
-"""What processes ask of the agent, and what becomes of it when they end. Sans-io: messages of processes, their ends and
-the time come in, messages go out."""
+"""Handles the requests of processes, and cleans up their locks when they exit.
+
+This module does no I/O. It takes messages, process exits and time as input, and produces messages.
+"""
 
 from __future__ import annotations
 
@@ -61,19 +63,19 @@ from .saved import SavedProcess
 from .tracing import Tracer, context_in, with_hop
 
 REQUESTS_MAX: Final = 10_000
-"""Locks that one process awaits at a time."""
+"""The maximum number of locks that one process may wait for at a time."""
 CANCELLED_MAX: Final = 1_000
-"""Ids that a process cancelled before their ACQUIRE came, and that are remembered."""
+"""The maximum number of ids remembered per process for CANCELs that arrived before their ACQUIRE."""
 CLAIM_WAIT_MS: Final = 250.0
-"""How long a partial CLAIM waits for the service."""
+"""The longest time that a partial CLAIM waits for the service."""
 SWEEP_MS: Final = 1_000.0
-"""How often :meth:`Agent.sweep` wants to be called."""
+"""The interval at which :meth:`Agent.sweep` must be called."""
 
 _DONE = int(AgentMsg.DONE)
 
 
 class _Gathering(Nobody):
-    """Answers a request when all its parts have ended, with the last error if there was one."""
+    """A waiter that responds to a request when all its parts have finished, with the last error if there was one."""
 
     def __init__(self, reply: Reply, parts: int) -> None:
         self._reply = reply
@@ -98,10 +100,11 @@ class _Gathering(Nobody):
 
 
 class _Claiming(_Gathering):
-    """Answers a CLAIM when the service has said something of each lock.
+    """A waiter that responds to a CLAIM when the service has reported the state of every lock.
 
-    A partial CLAIM is answered after ``CLAIM_WAIT_MS`` at the latest, so that a shard group that is down does not
-    delay the locks of other groups."""
+    A partial CLAIM gets its response after ``CLAIM_WAIT_MS`` at the latest, so that a shard group that is down does not
+    delay the locks of other groups.
+    """
 
     def __init__(self, reply: Reply, locks: list[HeldLock | None], *, is_partial: bool) -> None:
         super().__init__(reply, 1)
@@ -128,7 +131,7 @@ class _Claiming(_Gathering):
 
     def _told(self, lock: HeldLock | None) -> Claimed:
         if lock is None:
-            return Claimed(0, Reason.EXPIRED, "the agent does not know it")
+            return Claimed(0, Reason.EXPIRED, "the agent has no record of this lock")
         if lock.is_released:
             return Claimed(0, Reason.RELEASED, "")
         until_ms = lock.until_ms
@@ -143,7 +146,7 @@ class _Claiming(_Gathering):
 
 
 class Process(Holder):
-    """A process of this machine."""
+    """A local process that uses the agent."""
 
     def __init__(self, agent: Agent, key: Hashable, upstream: Upstream, *, end_is_seen: bool) -> None:
         super().__init__(upstream)
@@ -151,15 +154,15 @@ class Process(Holder):
         self.key = key
         self._end_is_seen = end_is_seen
         self.hides_exec = False
-        """Whether the process could replace its program without a call of :meth:`replaced`."""
+        """Whether the process could call exec without the agent noticing, so that :meth:`replaced` is not called."""
         self.is_replaced = False
         self.predecessors: list[Process] = []
-        """Earlier clients with the same process id that had locks when this one connected."""
+        """The earlier clients with the same process id that still held locks when this client connected."""
         self._reconnects = False
         self.outlets: dict[Outlet, None] = {}
         self._cancelled: dict[int, None] = {}
         self._latest: dict[Outlet, int] = {}
-        """The number of the last request that came over each connection."""
+        """The number of the last request received on each connection."""
         self._handlers: dict[int, Callable[[Reply, bytes], None]] = {
             AgentMsg.ACQUIRE: self._acquire,
             AgentMsg.RELEASE: self._release,
@@ -175,19 +178,21 @@ class Process(Holder):
 
     def connected(self, outlet: Outlet) -> None:
         self.outlets[outlet] = None
-        self.is_replaced = False  # A program may pass its identity on to the one that replaces it.
+        self.is_replaced = False  # A program may pass its identity on to the program that it executes.
         self._renew_for(inf)
 
     def _renew_for(self, duration_ms: float) -> None:
-        """Renew the locks of the process for so long from now. After that they expire."""
+        """Renew the locks of the process for ``duration_ms`` from now, and then let them expire."""
         now_ms = self.upstream.core.clock()
         self.deserted_ms = now_ms + duration_ms
         for lock in self.held.values():
             lock.heed_silence(now_ms)
 
     def disconnected(self, outlet: Outlet, *, unread: bool = False) -> None:
-        """That alone is no end of the process; but nobody hears what it asked for there. ``unread``: something was sent
-        that it did not read, perhaps that it has the lock for which it asked last."""
+        """Handle a closed connection, and cancel the acquires that were waiting on it. The process may still be alive.
+
+        ``unread`` means that the process left a message unread, which may have been the grant for its last acquire.
+        """
         latest = self._latest.pop(outlet, None)
         if unread:
             for held in self.held.values():
@@ -207,12 +212,13 @@ class Process(Holder):
     def replaced(self) -> None:
         """Let the locks expire, because the process has executed another program.
 
-        They are not released: as without an agent, the new program may count on the rest of their leases."""
+        The locks are not released. As without an agent, the new program may rely on the rest of their leases.
+        """
         self.is_replaced = True
         self._renew_for(0.0)
 
     def _yield_to_successor(self, name: str, tenant: int) -> None:
-        """Make way for a later client in the same process, which requests this name."""
+        """Give up this name, because a later client in the same process is requesting it."""
         for key, lock in [*self.held.items()]:
             if lock.name != name or lock.upstream.core.tenant != tenant or not lock.renews:
                 continue
@@ -223,7 +229,7 @@ class Process(Holder):
                 self._renew_for(0.0)
 
     def ended(self) -> None:
-        """The process is no more: all that it held is free, and what it awaited comes to nothing."""
+        """Handle the exit of the process: release its locks and cancel its waiting acquires."""
         asked, held = [*self.asked.values()], [*self.held.values()]
         self.asked.clear()
         self.held.clear()
@@ -234,7 +240,7 @@ class Process(Holder):
         self._agent.forget(self)
 
     def leave(self) -> None:
-        """The agent ends: the process claims its locks from the next one."""
+        """Prepare for the agent's shutdown. The process keeps its locks and reclaims them from the next agent."""
         for asked in [*self.asked.values()]:
             asked.cancel()
         for lock in self.held.values():
@@ -244,11 +250,11 @@ class Process(Holder):
 
     @property
     def is_settled(self) -> bool:
-        """Whether it can be saved: everything that it awaits stands in a queue."""
+        """Whether the process can be saved, which requires all its pending acquires to be queued in the service."""
         return all(lock.is_settled for lock in self.asked.values())
 
     def uses(self, upstream: Upstream) -> bool:
-        """Tell whether the process needs this client, for new requests or for a lock that it holds or awaits."""
+        """Return whether the process needs this client, for new requests or for a lock that it holds or awaits."""
         locks = chain(self.asked.values(), self.held.values())
         return upstream is self.upstream or any(lock.upstream is upstream for lock in locks)
 
@@ -271,7 +277,7 @@ class Process(Holder):
         )
 
     def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
-        """``outlets``: its connections, in the order that they had."""
+        """Restore the saved state. ``outlets`` are the connections of the process, in their saved order."""
         self.outlets = dict.fromkeys(outlets)
         self.listeners = {outlets[at]: number for at, number in saved.listeners}
         self._cancelled = dict.fromkeys(saved.cancelled)
@@ -288,7 +294,7 @@ class Process(Holder):
             self.held[claimed.name, claimed.token] = upstream.adopted[claimed.name, claimed.token] = claimed
 
     def upstream_ready(self) -> None:
-        """After :meth:`resume`: the service can be asked again."""
+        """Restart the renewal of adopted locks when the service is reachable again after :meth:`resume`."""
         for lock in self.held.values():
             if isinstance(lock, AdoptedLock):
                 lock.renewal_changed()
@@ -302,20 +308,20 @@ class Process(Holder):
     # Messages.
 
     def message(self, outlet: Outlet, kind: int, request: int, body: bytes | None) -> None:
-        """``body`` None: it was too large."""
+        """Handle a message from the process. ``body`` is None if the message was too large."""
         reply = Reply(outlet, request, self.upstream)
         self._latest[outlet] = request
         try:
             if kind == Msg.PING:
                 outlet.send(Msg.PONG, 0, request, b"")
             elif kind not in self._handlers:
-                raise BadMessage(f"a process does not send kind {kind}")
+                raise BadMessage(f"the agent does not accept messages of kind {kind} from a process")
             elif body is None:
                 raise TooLarge("this message is too large for the agent")
             else:
                 self._handlers[kind](reply, body)
         except UNREADABLE as error:
-            reply.set_exception(BadMessage(f"cannot read this request: {error}"))
+            reply.set_exception(BadMessage(f"cannot decode the request: {error}"))
         except HoldfastError as error:
             reply.set_exception(error)
 
@@ -336,9 +342,9 @@ class Process(Holder):
             del self._cancelled[asked.id]
             raise _cancellation()
         if asked.id in self.asked:
-            raise InvalidArgument(f"the id {asked.id} is in use: each ACQUIRE of a process has its own")
+            raise InvalidArgument(f"id {asked.id} is in use: each ACQUIRE of a process needs a unique id")
         if len(self.asked) >= REQUESTS_MAX:
-            raise Overloaded(f"this process awaits {REQUESTS_MAX} locks already", 1000)
+            raise Overloaded(f"too many pending acquires for this process (limit: {REQUESTS_MAX})", 1000)
         self.upstream.check_acquire(asked.name, asked.options)
         for predecessor in self.predecessors:
             predecessor._yield_to_successor(asked.name, self.upstream.core.tenant)
@@ -355,7 +361,7 @@ class Process(Holder):
     def _held(self, asked: Release | Look) -> HeldLock:
         lock = self.held.get((asked.name, asked.token))
         if lock is None:
-            raise NotHeld(f"lock {asked.name!r} is not held under token {asked.token} by this process")
+            raise NotHeld(f"lock {asked.name!r} is not held by this process with token {asked.token}")
         return lock
 
     def _cancel(self, reply: Reply, body: bytes) -> None:
@@ -369,7 +375,7 @@ class Process(Holder):
             del self.held[held.name, held.token]
             held.cancel()
         else:
-            # It may come later, over another connection.
+            # The ACQUIRE may still arrive over another connection.
             self._cancelled[number] = None
             if len(self._cancelled) > CANCELLED_MAX:
                 del self._cancelled[next(iter(self._cancelled))]
@@ -414,7 +420,7 @@ class Process(Holder):
     def _claim(self, reply: Reply, body: bytes) -> None:
         claim = decode_claim(body)
         if len(claim.holds) > CLAIMS_MAX:
-            raise TooLarge(f"one CLAIM names at most {CLAIMS_MAX} locks; this has {len(claim.holds)}")
+            raise TooLarge(f"CLAIM must name at most {CLAIMS_MAX} locks, got {len(claim.holds)}")
         for claimed in claim.holds:
             check_name(claimed.name)
             _check_range("token", claimed.token, 1, TOKEN_MAX)
@@ -443,7 +449,7 @@ class Process(Holder):
 
 
 class Agent:
-    """All processes. ``instance`` names this run of the agent."""
+    """The registry of all processes. ``instance`` identifies this run of the agent."""
 
     def __init__(self, instance: str) -> None:
         self.instance = instance
@@ -452,7 +458,10 @@ class Agent:
         self.on_forgotten: Callable[[Process], None] = lambda process: None
 
     def process(self, key: Hashable, upstream: Upstream, *, end_is_seen: bool) -> Process:
-        """``key`` tells one process from another. ``end_is_seen``: whether :meth:`Process.ended` will be called."""
+        """Find or create the process identified by ``key``.
+
+        ``end_is_seen`` says whether the server can detect the exit of the process and call :meth:`Process.ended`.
+        """
         found = self.processes.get(key)
         if found is None:
             found = self.processes[key] = Process(self, key, upstream, end_is_seen=end_is_seen)
@@ -469,13 +478,13 @@ class Agent:
             self.forget(process)
 
     def sweep(self) -> None:
-        """Time has passed."""
+        """Stop renewing the locks of silent processes, and forget locks that were lost long ago."""
         for process in [*self.processes.values()]:
             process.sweep(process.upstream.core.clock())
 
 
 def check_acquire(asked: Acquire) -> None:
-    """Raises :class:`InvalidArgument`. A router would refuse all that was sent with it."""
+    """Raise :class:`InvalidArgument` for an invalid acquire. A router would reject the whole batch that contains it."""
     check_name(asked.name)
     _check_range("ttl_ms", asked.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
     _check_range("wait_ms", asked.wait_ms, 0, WAIT_MS_MAX)
@@ -492,21 +501,21 @@ def _check_options(options: Options) -> None:
         _check_range("capacity", options.capacity, 1, PERMITS_MAX)
         _check_range("permits", options.permits, 1, options.capacity)
     elif options.mode not in (Mode.EXCLUSIVE, Mode.SHARED):
-        raise InvalidArgument(f"the agent knows no locks of mode {options.mode}")
+        raise InvalidArgument(f"the agent does not support lock mode {options.mode}")
     if options.now and not options.steal:
-        raise InvalidArgument("now needs steal")
+        raise InvalidArgument("the option 'now' requires the option 'steal'")
     allowed = Options(
         options.mode, options.permits, options.capacity, options.metadata, options.lock_delay_ms,
         steal=options.steal, now=options.now, reason=options.reason,
     )  # fmt: skip
     if options != allowed:
         extra = [name for name in msgspec.structs.asdict(options) if getattr(options, name) != getattr(allowed, name)]
-        raise InvalidArgument(f"a lock held through the agent has no {' or '.join(extra)}: use an SDK's connection")
+        raise InvalidArgument(f"the agent does not support {' or '.join(extra)}: use an SDK client connection instead")
 
 
 def _check_range(what: str, value: int, least: int, most: int) -> None:
     if not least <= value <= most:
-        raise InvalidArgument(f"{what} is {least} to {most}, not {value}")
+        raise InvalidArgument(f"{what} must be between {least} and {most}, got {value}")
 
 
 def _cancellation() -> Rejected:

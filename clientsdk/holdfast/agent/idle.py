@@ -1,7 +1,7 @@
-"""Locks that the service has delegated to the agent and that no process uses: the next that asks has one at once.
+"""Delegated locks that no process is using. The agent can grant them without contacting the service.
 
-Only names that came back are worth it. A group is asked for one token of a name that is new, which makes its release
-short, and for more each time that these were used up.
+Delegation pays off only for reused locks. The agent requests one token for a new name, which keeps its release cheap,
+and more tokens each time the previous range is used up.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from holdfast.protocol.frames import Options, Reason
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
 
 VALID_SHARE: Final = 0.5
-"""What must be left of its TTL for another process to get it, which may have to live on that if the service is gone."""
+"""The fraction of the TTL that must remain for a local grant. The process depends on it if the service goes down."""
 UNRENEWED_SHARE: Final = 0.95
-"""The same for a process that lets it run out: it counts on all of its TTL."""
+"""The fraction of the TTL that must remain for a local grant with ``renew=False``, which relies on the whole TTL."""
 GIVEN_BACK: Final = 0.1
-"""Share of the idle locks that go back together when there are too many."""
+"""The fraction of the idle locks that is released at once when there are too many."""
 TOKENS_AGAIN: Final = 16
-"""Asked for when a name has come back."""
+"""The number of tokens requested when a name is used for the second time."""
 TOKENS_GROWTH: Final = 4
 RECALLED_MS: Final = 30_000.0
-"""A name that others needed is not kept again for so long."""
+"""The time for which the agent does not request delegation of a name after it was recalled."""
 NAMES_MAX: Final = 10_000
-"""That are remembered, of those that may come back and of those that others needed."""
+"""The maximum number of recently used names, and of recalled names, that the agent remembers."""
 LOOK_MS: Final = 1_000.0
 
 T = TypeVar("T")
 
 
 class IdleHold:
-    """One of them, as its hold's listener."""
+    """An idle delegated lock. This object is the listener of its hold."""
 
     __slots__ = ("_locks", "_since_ms", "hold")
 
@@ -48,7 +48,7 @@ class IdleHold:
 
     @property
     def left_ms(self) -> float:
-        """For how long it can still be of use."""
+        """The time for which the lock can still be granted locally."""
         hold = self.hold
         until_ms = min(
             hold.until_ms - hold.ttl_ms * VALID_SHARE, self._since_ms + hold.ttl_ms / 3, hold.grants_until_ms
@@ -66,34 +66,34 @@ class IdleHold:
 
 
 class IdleLocks:
-    """Those of one API key."""
+    """The idle locks of one API key."""
 
     def __init__(self, core: ClientCore, limit: int = IDLE_LOCKS) -> None:
-        """``limit`` 0: nothing is kept, and nothing delegated."""
+        """Keep at most ``limit`` idle locks. A limit of 0 disables delegation."""
         self._core = core
         self.limit = limit
         self.is_open = True
-        """Whether the service takes the key."""
+        """Whether the service accepts the API key."""
         self._holds: dict[str, IdleHold] = {}
-        """By name; the first has been idle for longest."""
+        """The idle locks by name, longest idle first."""
         self._awaited: dict[str, int] = {}
-        """How many processes ask the service for a name."""
+        """The number of acquires pending in the service, by name."""
         self._tokens: dict[str, int] = {}
-        """How many were asked for last, by name."""
+        """The number of tokens that were last requested, by name."""
         self._recalled: dict[str, float] = {}
-        """Until when a name is not kept."""
+        """The time until which delegation is not requested, by name."""
         self.recalls = 0
         self._is_timed = False
         self._delayed: set[DelegatedHold] = set()
-        """Of processes that have ended, while their lock delay lasts."""
+        """The locks of exited processes that are waiting for their lock delay to pass."""
 
     def __len__(self) -> int:
         return len(self._holds)
 
-    # Asking the service.
+    # Acquires that go to the service.
 
     def asks(self, name: str) -> int:
-        """A process is about to ask for the name. Returns how many tokens to ask for."""
+        """Record that an acquire of this name is being sent to the service, and return how many tokens to request."""
         self._awaited[name] = self._awaited.get(name, 0) + 1
         if not self.limit or self._recalled.get(name, 0.0) > self._core.clock():
             return 0
@@ -103,7 +103,7 @@ class IdleLocks:
         return tokens
 
     def answered(self, name: str) -> None:
-        """Or taken back."""
+        """Record that an acquire of this name got its response or was cancelled."""
         left = self._awaited.pop(name) - 1
         if left:
             self._awaited[name] = left
@@ -114,10 +114,10 @@ class IdleLocks:
         self._recalled.pop(name, None)
         _remember(self._recalled, name, self._core.clock() + RECALLED_MS)
 
-    # Keeping.
+    # Idle locks.
 
     def add(self, hold: DelegatedHold) -> None:
-        """Its process has let go of it."""
+        """Keep a lock that its process has released, or release it in the service if it cannot be granted again."""
         name = hold.name
         if not hold.has_next or name in self._awaited or not self.is_open:
             hold.release(None)
@@ -130,7 +130,7 @@ class IdleLocks:
         self._look_later()
 
     def take(self, asked: Acquire) -> DelegatedHold | None:
-        """What a process may have at once that asks for this. If it is not good for that, it goes back first."""
+        """Return the idle lock for this acquire, or None. An idle lock that does not suit the acquire is released."""
         idle = self._holds.pop(asked.name, None)
         if idle is None:
             return None
@@ -143,7 +143,7 @@ class IdleLocks:
         return None
 
     def release_later(self, hold: DelegatedHold, delay_ms: int) -> None:
-        """Its process has ended, and what it sent last may still be on its way to whatever the lock protects."""
+        """Release an exited process's lock after its lock delay, because its last writes may still be in flight."""
         self._delayed.add(hold)
         self._core.after(delay_ms, partial(self._end_delay, hold))
 
@@ -157,23 +157,23 @@ class IdleLocks:
             del self._holds[idle.hold.name]
 
     def give_back(self, name: str) -> None:
-        """If it is idle."""
+        """Release the lock with this name if it is idle."""
         if name in self._holds:
             self._holds.pop(name).hold.release(None)
 
     def _give_back_oldest(self, number: int) -> None:
-        """Those that have been idle for longest. What goes back in one turn leaves together."""
+        """Release the locks that have been idle longest. The releases share a batch."""
         for name in [*self._holds][:number]:
             self.give_back(name)
 
     def close(self) -> None:
-        """The service does not take the key any more, or the agent ends."""
+        """Release all idle locks, because the service has rejected the API key or the agent is shutting down."""
         self.is_open = False
         self._give_back_oldest(len(self._holds))
         delayed, self._delayed = self._delayed, set()
         for hold in delayed:
             if hold.state is HELD:
-                hold.leave_to_its_caller()  # the service has it run out, and then the lock delay
+                hold.leave_to_its_caller()  # The service lets the lease expire and then applies the lock delay.
 
     def _look_later(self) -> None:
         if self._holds and not self._is_timed:
@@ -188,7 +188,7 @@ class IdleLocks:
                 idle.hold.release(None)
         self._look_later()
 
-    # Going on in another run.
+    # Saving and resuming across a reload.
 
     def save(self) -> list[SavedHold]:
         delayed = [hold for hold in self._delayed if hold.state is HELD]
@@ -202,7 +202,7 @@ class IdleLocks:
             idle = IdleHold(self, hold)
             hold.resume(each, Nobody(), idle)
             if delay_ms:
-                self.release_later(hold, delay_ms)  # anew: how much of it is over was not written down
+                self.release_later(hold, delay_ms)  # Restart the delay, because the elapsed part was not saved.
             else:
                 self._holds[each.name] = idle
         self._look_later()

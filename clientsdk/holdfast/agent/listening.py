@@ -1,4 +1,4 @@
-"""The agent's socket file, its lock file, and a socket that systemd opened."""
+"""Manages the agent's listening sockets, including one passed by systemd, and the lock file that guards their path."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from holdfast.servers.connections import BACKLOG
 from .callers import caller_of
 
 CHECK_S: Final = 1.0
-"""How often the agent calls :meth:`Listening.restore`."""
+"""The interval at which the agent calls :meth:`Listening.restore`."""
 FAILURES_MAX: Final = 5
-"""After so many failed attempts in a row to restore its files, the agent ends."""
+"""The number of consecutive failures to restore the socket file after which the agent exits."""
 PATH_BYTES_MAX: Final = 107
 """Linux's limit for the path of a Unix socket."""
 _FOLDER_MODE: Final = 0o755
 """Every user can reach the socket, whose own mode decides who may connect. No other user can replace it."""
 _FIRST_PASSED: Final = 3
-"""Number of the first descriptor that systemd passes on."""
+"""The number of the first descriptor that systemd passes to a service."""
 
 log = logging.getLogger("holdfast.agent")
 
@@ -38,31 +38,37 @@ def default_path() -> Path:
 
 
 class Listening:
-    """The sockets on which the agent accepts connections, and its claim to their path.
+    """The sockets on which the agent accepts connections, and the file lock on their path.
 
-    The lock is held until the process ends: an agent that was stopped may wake up, and must not find another in its
-    place that takes over what it has."""
+    The file lock is held until the process exits. A stopped agent may resume, and must not find that another agent has
+    taken over its locks.
+    """
 
     def __init__(self, path: Path, mode: int, lock: int) -> None:
         self.path = path
         self.lock = lock
         self._mode = mode
         self.own: socket.socket | None = None
-        """The socket that the agent made."""
+        """The socket that the agent created."""
         self.activated: socket.socket | None = None
-        """The socket that systemd made."""
+        """The socket that systemd created."""
         self._file: os.stat_result | None = None
-        """The file that leads to one of these sockets."""
+        """The status of the socket file that leads to one of these sockets."""
         self._failures = 0
 
     @classmethod
     def start(cls, path: Path, mode: int) -> Self:
-        """Take the path. Raises :class:`InvalidArgument`, or :class:`Unavailable` if another agent serves there."""
+        """Lock the path and listen on it.
+
+        Raise :class:`InvalidArgument` if the path is unusable, or :class:`Unavailable` if another agent is using it.
+        """
         activated = _activated_socket()
         if activated is not None:
             path = Path(activated.getsockname())
         elif (size := len(os.fsencode(path))) > PATH_BYTES_MAX:
-            raise InvalidArgument(f"cannot listen at {path}: it must have at most {PATH_BYTES_MAX} bytes, got {size}")
+            raise InvalidArgument(
+                f"cannot listen at {path}: the path must be at most {PATH_BYTES_MAX} bytes, got {size}"
+            )
         try:
             _check_replaceable(path)
             found = cls(path, mode, _lock(path))
@@ -76,7 +82,7 @@ class Listening:
 
     @classmethod
     def resumed(cls, lock: int, listening: int, mode: int, *, is_own: bool) -> Self:
-        """Go on with the descriptors that an earlier run left."""
+        """Continue with the descriptors that the previous run passed on during a reload."""
         stream = socket.socket(fileno=listening)
         found = cls(Path(stream.getsockname()), mode, lock)
         os.set_inheritable(lock, False)
@@ -84,7 +90,7 @@ class Listening:
         return found
 
     def _adopt(self, stream: socket.socket, *, is_own: bool) -> None:
-        """Use a socket that is listening already, and find out whether the file at the path still leads to it."""
+        """Use a socket that is already listening, and check whether the file at the path still leads to it."""
         stream.setblocking(False)
         stream.set_inheritable(False)
         self.own, self.activated = (stream, None) if is_own else (None, stream)
@@ -95,7 +101,8 @@ class Listening:
 
     @property
     def sockets(self) -> list[socket.socket]:
-        """The socket of systemd comes first. It stays in use, because its file may be in another mount namespace."""
+        """The listening sockets, systemd's first. That one stays in use because its file may be in another mount
+        namespace."""
         return [each for each in (self.activated, self.own) if each is not None]
 
     @property
@@ -107,10 +114,11 @@ class Listening:
         return self._file is not None and _is_at(self.path, self._file)
 
     def restore(self, accept_from: Callable[[list[socket.socket]], None]) -> None:
-        """Make the folder, the lock file and the socket again if they were removed or replaced.
+        """Recreate the directory, the lock file and the socket if they were removed or replaced.
 
-        Raises :class:`Unavailable` if another agent has taken the path, and :class:`InvalidArgument` if the socket
-        could not be made for ``FAILURES_MAX`` calls."""
+        Raise :class:`Unavailable` if another agent has taken the path, and :class:`InvalidArgument` if creating the
+        socket has failed ``FAILURES_MAX`` times in a row.
+        """
         try:
             if not self._has_lock_file:
                 removed, self.lock = self.lock, _lock(self.path)
@@ -133,7 +141,7 @@ class Listening:
             self._failures = 0
 
     def _bind(self) -> None:
-        """Make the socket, in place of one on which no process listens."""
+        """Create the socket, replacing a stale socket file if there is one."""
         _check_replaceable(self.path)
         pid = _listener_at(self.path)
         if pid is not None:
@@ -151,7 +159,7 @@ class Listening:
             raise
 
     def remove(self) -> None:
-        """Remove the agent's own socket file. That of systemd stays, and keeps callers for the next agent."""
+        """Remove the agent's own socket file. A systemd socket stays, and queues connections for the next agent."""
         with contextlib.suppress(OSError):
             if self.own is not None and self._file is not None and os.path.samestat(self.path.stat(), self._file):
                 self.path.unlink()
@@ -187,7 +195,7 @@ def _lock_path(path: Path) -> Path:
 
 
 def _lock(path: Path) -> int:
-    """Make the socket's folder and lock file, and return the descriptor that holds the lock."""
+    """Create the socket's directory and lock file, and return the descriptor that holds the file lock."""
     with _creating_with(_FOLDER_MODE):
         path.parent.mkdir(parents=True, exist_ok=True)
     lock = os.open(_lock_path(path), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
@@ -227,8 +235,8 @@ def _activated_socket() -> socket.socket | None:
     if os.environ.get("LISTEN_PID") != str(os.getpid()):
         return None
     if os.environ.get("LISTEN_FDS") != "1":
-        raise InvalidArgument("the agent listens on one socket: its systemd unit has one ListenStream=")
+        raise InvalidArgument("the agent's systemd socket unit must have exactly one ListenStream=")
     passed = socket.socket(fileno=_FIRST_PASSED)
     if passed.family != socket.AF_UNIX or passed.type != socket.SOCK_STREAM or isinstance(passed.getsockname(), bytes):
-        raise InvalidArgument("the agent listens on a Unix socket: ListenStream= names a file")
+        raise InvalidArgument("ListenStream= must be a file path, because the agent listens on a Unix socket")
     return passed

@@ -1,7 +1,6 @@
-"""Locks that the agent holds for processes: how they are granted, renewed, lost and given back.
+"""The locks that the agent holds for processes: how they are granted, renewed, lost and released.
 
-A lock of a process is a hold of the agent's own client of the service, so that what many processes ask for at once
-leaves together, and leases are renewed together.
+Each lock is a hold of the agent's own client, so the requests and renewals of many processes share batches.
 """
 
 from __future__ import annotations
@@ -35,8 +34,8 @@ from .saved import SavedAdoptedLock, SavedKey, SavedOwnLock, SavedRelease, Saved
 from .tracing import OpenSpan
 
 DETACHED_MS: Final = 600_000.0
-"""How long locks are renewed for a process that lives and has closed all its connections, as a daemon does that closes
-what it finds open."""
+"""The time for which locks are renewed after a live process has closed all its connections, as a daemon does when it
+closes its inherited descriptors."""
 
 _HELD = int(AgentMsg.HELD)
 _DONE = int(AgentMsg.DONE)
@@ -52,16 +51,16 @@ class Outlet(Protocol):
 @dataclass(frozen=True, slots=True)
 class Settings:
     idle_locks: int = IDLE_LOCKS
-    """Locks that are kept, of each API key, for the next process that asks; 0: none."""
+    """The maximum number of idle locks kept per API key. 0 disables delegation."""
     max_hold_ms: int = MAX_HOLD_MS_DEFAULT
-    """How long a lock is renewed at most without a sign of life from its process."""
+    """The longest time for which a lock is renewed without a sign of life from its process."""
 
 
 DEFAULTS: Final = Settings()
 
 
 class Upstream:
-    """The client of one API key, with what its processes share."""
+    """The agent's client for one API key, and the state that all processes with that key share."""
 
     def __init__(self, core: ClientCore, settings: Settings = DEFAULTS) -> None:
         self.core = core
@@ -69,25 +68,25 @@ class Upstream:
         self.idle = IdleLocks(core, settings.idle_locks)
         self.cache = NegativeCache(core)
         self.refusal: HoldfastError | None = None
-        """The error with which the service refuses the API key, if it does."""
+        """The error with which the service rejects the API key, if it does."""
         self.reads: set[Reply] = set()
-        """Those that wait for the service."""
+        """The reads that are waiting for the service."""
         self.adopted: dict[tuple[str, int], AdoptedLock] = {}
-        """What processes held through an agent that is gone."""
+        """The locks that processes have reclaimed from a previous agent, by name and token."""
         self._releases: dict[SavedRelease, None] = {}
         self.granted = 0
         self.granted_here = 0
-        """Without asking the service."""
+        """The number of locks granted locally, without a request to the service."""
         self.operations = 0
         self.merged = 0
-        """Those that were answered together with others."""
+        """The number of operations whose response arrived in the same message as another one."""
         self.events: Counter[str] = Counter()
-        """For metrics: by their name, and after a dot the value of their label."""
+        """Event counts for metrics. A key is the metric name, optionally followed by a dot and a label value."""
         self._answered_ms = 0.0
         self._alone = False
 
     def counts(self) -> dict[str, int]:
-        """Since the agent was started."""
+        """Return the operation counts since the agent started."""
         return {
             "operations": self.operations,
             "merged": self.merged,
@@ -97,13 +96,13 @@ class Upstream:
         }
 
     def check_acquire(self, name: str, options: Options | None) -> None:
-        """Raise the error with which the service would refuse this acquire for its API key."""
+        """Raise an error if the service would reject this acquire because of its API key."""
         if self.refusal is not None:
             raise copy(self.refusal)
         self.core.check_acquire(name, options)
 
     def knows_free(self, name: str) -> bool:
-        """Nothing is told under a key that the service refuses."""
+        """Return whether the negative cache shows the name as free. Return False if the API key has been rejected."""
         return self.idle.is_open and self.cache.knows(name)
 
     def release_when_due(self, release: SavedRelease) -> None:
@@ -116,7 +115,7 @@ class Upstream:
 
     @property
     def is_settled(self) -> bool:
-        """Whether it can be saved. What is repeated under a key that the service refuses would never end."""
+        """Whether the client can be saved. Retries under a rejected API key never finish, so they are ignored."""
         return self.core.is_settled and not self.reads and not (self.core.repeats and self.idle.is_open)
 
     def save(self, key: str, welcome: Welcome | None) -> SavedKey:
@@ -124,10 +123,10 @@ class Upstream:
         return SavedKey(key, welcome, self.core.save(), self.idle.save(), counts, tuple(self._releases))
 
     def resume(self, saved: SavedKey) -> None:
-        """What an earlier run had; before its processes are resumed."""
+        """Restore the state of the previous run. Call this before resuming the processes."""
         self.core.resume(saved.client)
         if saved.welcome is not None:
-            # Processes ask before there is a router, which would refuse all of them for one name that is not allowed.
+            # Requests may arrive before a router is connected, and one forbidden name would fail their whole batch.
             self.core.restrict(saved.welcome.role, saved.welcome.prefix)
         self.idle.resume(saved.idle)
         for release in saved.releases:
@@ -139,7 +138,7 @@ class Upstream:
         self.events.update({name: counts[name] for name in counts.keys() - self.counts().keys()})
 
     def count(self) -> None:
-        """An operation was answered. Those of one message have one time."""
+        """Count a completed operation. Operations that complete at the same ``now_ms`` arrived in the same message."""
         self.operations += 1
         if self.core.now_ms != self._answered_ms:
             self._answered_ms, self._alone = self.core.now_ms, True
@@ -149,7 +148,7 @@ class Upstream:
 
 
 class Reply:
-    """The answer that a process waits for. As a waiter of the core's: DONE when it ends well."""
+    """A pending response to a process. When used as a waiter, it sends DONE on success and REFUSED on failure."""
 
     __slots__ = ("arrived_ms", "number", "outlet", "span", "trace", "upstream")
 
@@ -159,7 +158,7 @@ class Reply:
         self.upstream = upstream
         self.arrived_ms = upstream.core.clock()
         self.trace: TraceContext | None = None
-        """Of a sampled request: what travels with it to the service."""
+        """The trace context to send to the service, if the request is sampled."""
         self.span: OpenSpan | None = None
 
     def done(self) -> bool:
@@ -174,7 +173,7 @@ class Reply:
     def set_exception(self, exception: BaseException, /) -> None:
         assert isinstance(exception, HoldfastError)
         if isinstance(exception, Unavailable) and self.upstream.refusal is not None:
-            # The request found no router because the key has ended.
+            # No router was available because the API key has been rejected, so report that instead.
             definite, exception = exception.definite, copy(self.upstream.refusal)
             exception.definite = definite
         self.outlet.send(_REFUSED, 0, self.number, encode(lock_refusal_of(exception)))
@@ -182,13 +181,16 @@ class Reply:
             self.span.end(exception)
 
     def done_here(self) -> None:
-        """The service need not know of it."""
+        """Send DONE for a request that the agent handled without contacting the service."""
         self.outlet.send(_DONE, 0, self.number, b"")
         if self.span is not None:
             self.span.end(local=True)
 
     def held(self, token: int, until_ms: float) -> float:
-        """Returns the end of the lease as the process is told it, which reckons from before it sent its request."""
+        """Send HELD, and return the latest time until which the process may rely on the lock.
+
+        The process counts the remaining time from before it sent the request, so its own deadline is earlier.
+        """
         remaining_ms = max(int(until_ms - self.arrived_ms), 0)
         self.outlet.send(_HELD, 0, self.number, encode(Held(token, remaining_ms)))
         if self.span is not None:
@@ -198,39 +200,39 @@ class Reply:
 
 class _Nowhere:
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
-        """Nobody is to be told."""
+        """Discard the message."""
 
 
 _NOWHERE: Final = _Nowhere()
 
 
 class Holder:
-    """What one process has and awaits. Its locks are its own, not those of a connection."""
+    """The locks that one process holds and awaits. They belong to the process, not to any of its connections."""
 
     def __init__(self, upstream: Upstream) -> None:
         self.upstream = upstream
-        """The client for its new requests. It changes when the key in a key file is replaced."""
+        """The client for new requests. It changes when the key in the process's key file is replaced."""
         self.listeners: dict[Outlet, int] = {}
-        """With the request number of their LISTEN."""
+        """The connections that get loss notifications, each with the request number of its LISTEN."""
         self.asked: dict[int, OwnLock] = {}
-        """What it awaits, by id."""
+        """The pending acquires, by id."""
         self.held: dict[tuple[str, int], HeldLock] = {}
-        """By name and token: names of two groups may have the same."""
+        """The held locks, by name and token. Locks in different groups can have the same token."""
         self.deserted_ms = inf
-        """From then on nothing is renewed, for it has no connection any more."""
+        """The time at which renewals stop because the process has no connection left."""
         self.hands_over = False
-        """Whether it sends HAND_OVER before it exits, so that an end without that message is a crash."""
+        """Whether the process sends HAND_OVER before it exits, so that an exit without that message is a crash."""
 
 
 class HeldLock:
-    """What a process holds, or has lost and not let go of."""
+    """A lock that a process holds, or has lost but not yet released."""
 
     __slots__ = (
         "alive_ms", "is_silent", "lost_ms", "max_hold_ms", "may_be_unknown", "name", "process", "renews", "token",
         "told_ms", "upstream",
     )  # fmt: skip
     is_released = False
-    """Whether its process has let go of it, and nobody knows whether an agent that is gone has heard of that."""
+    """Whether the process sent a release that the previous agent may or may not have received."""
 
     def __init__(self, process: Holder, upstream: Upstream, name: str, max_hold_ms: int, renews: bool) -> None:
         self.process = process
@@ -242,18 +244,18 @@ class HeldLock:
         limit_ms = upstream.settings.max_hold_ms
         self.max_hold_ms = min(max_hold_ms or limit_ms, limit_ms)
         self.alive_ms = 0.0
-        """When the process last gave a sign of life for this lock."""
+        """The time at which the process last sent a sign of life for this lock."""
         self.told_ms = 0.0
-        """Until when the process may rely on it."""
+        """The latest deadline that was reported to the process."""
         self.lost_ms = inf
         self.is_silent = False
-        """Whether it is not renewed, because its process was silent for too long."""
+        """Whether renewal has stopped because the process was silent for too long."""
         self.may_be_unknown = False
-        """Whether the process may not have read that it has the lock."""
+        """Whether the process may not have read the response that granted the lock."""
 
     @property
     def until_ms(self) -> float:
-        """The end of its lease; 0 when it is lost."""
+        """The end of the lease, or 0 if the lock is lost."""
         raise NotImplementedError
 
     @property
@@ -264,18 +266,19 @@ class HeldLock:
         raise NotImplementedError
 
     def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
-        """The waiter ends when the service has answered; ``ttl_ms`` 0: as before."""
+        """Renew the lease, and complete the waiter when the service responds. A ``ttl_ms`` of 0 keeps the current
+        TTL."""
         raise NotImplementedError
 
     def release(self, reply: Reply) -> None:
         raise NotImplementedError
 
     def abandon(self) -> None:
-        """Its process has ended. What was not to be renewed is meant to run out by itself."""
+        """Handle the exit of the process. A lock with ``renew=False`` is left to expire instead of being released."""
         raise NotImplementedError
 
     def leave(self) -> None:
-        """The process goes on holding it through another agent."""
+        """Stop managing the lock, so that the process can reclaim it through the next agent."""
         raise NotImplementedError
 
     def drop(self) -> bytes:
@@ -283,7 +286,8 @@ class HeldLock:
         raise NotImplementedError
 
     def hand_over(self, waiter: Waiter) -> None:
-        """Leave the lock to callers that know its LockID. The waiter ends when their release would free it at once."""
+        """Leave the lock to callers that know its LockID. The waiter completes when their release would free it at
+        once."""
         if not self.until_ms:
             self.let_go()
             waiter.set_result(None)
@@ -291,23 +295,23 @@ class HeldLock:
         core, options = self.upstream.core, Options(metadata=self.drop())
         if core.group_of(self.name).level < DELEGATING:
             waiter.set_result(None)
-        else:  # drop() may send a SETTLE too, which is repeated until it arrives but reports nothing.
+        else:  # drop() may also send a SETTLE, but that one does not report its result.
             Call(core, _HandingOver(self, waiter), int(Kind.SETTLE), self.name, self.token, options)
 
     def renewal_changed(self) -> None:
-        """``is_silent`` has."""
+        """Handle a change of ``is_silent``."""
 
     def let_go(self) -> None:
-        """It is lost, and the process does not rely on it any more."""
+        """Release the lock in the service if it is lost. The process no longer relies on it."""
 
     @property
     def in_doubt(self) -> bool:
-        """Whether the machine may have stood still since the lease was renewed."""
+        """Whether the machine may have been paused since the lease was renewed."""
         return False
 
     @property
     def is_short(self) -> bool:
-        """Whether it lasts for much less than its TTL."""
+        """Whether the remaining lease time is much shorter than the TTL."""
         return False
 
     def look(self, reply: Reply, *, renew: bool = False, ttl_ms: int = 0) -> None:
@@ -321,7 +325,7 @@ class HeldLock:
         self.tell(reply)
 
     def tell(self, reply: Reply) -> None:
-        """Until when the process may rely on it."""
+        """Respond with the time until which the process may rely on the lock, or with the reason why it was lost."""
         until_ms = self.until_ms
         if until_ms:
             self.told_ms = max(self.told_ms, reply.held(self.token, until_ms))
@@ -336,7 +340,7 @@ class HeldLock:
             self.renewal_changed()
 
     def sweep(self, now_ms: float) -> bool:
-        """Whether it can be forgotten."""
+        """Do the periodic checks for this lock, and return whether it was lost long enough ago to be forgotten."""
         if self.until_ms:
             self.heed_silence(now_ms)
             return False
@@ -354,7 +358,7 @@ class HeldLock:
 
 
 class _Renewed:
-    """Waits for a renewal that a process asked for."""
+    """The waiter for a renewal that a process requested."""
 
     __slots__ = ("_is_repeated", "_lock", "_reply")
 
@@ -368,7 +372,7 @@ class _Renewed:
 
     def set_result(self, result: object, /) -> None:
         if self._lock.is_short and not self._is_repeated:
-            # Others had just asked who has it, and until the service knows that it extends nothing.
+            # The hold had just been recalled, and the service does not extend a recalled hold until it is settled.
             self._is_repeated = True
             self._lock.renew(self, 0)
         else:
@@ -379,7 +383,7 @@ class _Renewed:
 
 
 class _HandingOver(Nobody):
-    """Waits for the SETTLE that hands a lock over."""
+    """The waiter for the SETTLE that hands a lock over."""
 
     def __init__(self, lock: HeldLock, waiter: Waiter) -> None:
         self._lock = lock
@@ -389,7 +393,7 @@ class _HandingOver(Nobody):
         lock = self._lock
         if result[0] == Status.OK:
             self._waiter.set_result(None)
-        else:  # It may be being revoked, and then the next holder waits for this release.
+        else:  # The lock may be in the middle of a revocation, and then the next holder is waiting for this release.
             Call(lock.upstream.core, self._waiter, int(Kind.RELEASE), lock.name, lock.token)
 
     def set_exception(self, exception: BaseException, /) -> None:
@@ -397,7 +401,7 @@ class _HandingOver(Nobody):
 
 
 class OwnLock(HeldLock):
-    """One ACQUIRE and what becomes of it. The waiter of its hold, and then its listener."""
+    """A lock that was requested from this agent. It is the waiter of its hold, and after the grant its listener."""
 
     __slots__ = ("hold", "id", "reply")
 
@@ -409,13 +413,13 @@ class OwnLock(HeldLock):
 
     @staticmethod
     def acquire(process: Holder, asked: Acquire, reply: Reply) -> None:
-        """From the idle locks if it is there, else from the service."""
+        """Grant an idle lock if a suitable one exists, and otherwise request the lock from the service."""
         upstream = process.upstream
         hold = upstream.idle.take(asked)
         if hold is not None:
             OwnLock(process, asked, reply, hold)._take_over(asked)
             return
-        upstream.cache.give_back(asked.name)  # or the service would have to recall it first
+        upstream.cache.give_back(asked.name)  # Otherwise the service would have to recall the cache entry first.
         hold = DelegatedHold(
             upstream.core, asked.name, asked.ttl_ms, asked.wait_ms, asked.options, asked.renews,
             upstream.idle.asks(asked.name),
@@ -425,7 +429,7 @@ class OwnLock(HeldLock):
         hold.acquire(lock, lock)
 
     def _take_over(self, asked: Acquire) -> None:
-        """What no process uses."""
+        """Grant an idle lock to the process, with the next token of its range."""
         hold, process = self.hold, self.process
         self.token = hold.grant_next()
         hold.listen(self)
@@ -473,7 +477,7 @@ class OwnLock(HeldLock):
         self.upstream.idle.note_recall(self.name)
         self.hold.settle()
 
-    # What it is.
+    # The held lock.
 
     @property
     def until_ms(self) -> float:
@@ -491,16 +495,16 @@ class OwnLock(HeldLock):
     def loss(self) -> LockLost:
         text = self.hold.text
         if self.is_silent and self.hold.reason == Reason.EXPIRED:
-            text = "its process was silent for too long"
+            text = "the agent stopped renewing it because the process was silent for too long"
         return LockLost(self.name, self.token, self.hold.reason, text)
 
     def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
         lease = self.hold.lease
-        assert lease is not None, "only what is held is renewed"
+        assert lease is not None, "cannot renew a lock that is not held"
         if ttl_ms:
             self.hold.ttl_ms = lease.ttl_ms = ttl_ms
             if ttl_ms > DELEGATED_TTL_MS_MAX:
-                self.hold.settle()  # if this agent died after the release, the name would be closed for so long
+                self.hold.settle()  # An idle lock would block the name for the whole TTL if the agent crashed.
         lease.renew(waiter, trace)
 
     def renewal_changed(self) -> None:
@@ -517,12 +521,15 @@ class OwnLock(HeldLock):
             self.hold.release(reply)
 
     def _let_go_here(self, reply: Reply | None = None) -> bool:
-        """Whether the service need not know of it: others who want the lock ask it to recall what it delegated."""
+        """Release a delegated lock locally, and return whether that was possible.
+
+        The service does not need to know, because it recalls the lock when another client requests it.
+        """
         hold = self.hold
         if hold.state is not HELD or not hold.is_delegated or hold.is_recalled:
             return False
         if reply is not None:
-            # First: what goes back then leaves with what the process asks for next.
+            # Respond first, so that any release to the service shares a batch with the process's next request.
             reply.done_here()
         self.upstream.idle.add(hold)
         return True
@@ -532,7 +539,7 @@ class OwnLock(HeldLock):
             self.hold.release(None)
 
     def cancel(self) -> None:
-        """Whatever has become of it comes to nothing."""
+        """Undo the acquire, whether it is still pending or was granted."""
         if self.reply.span is not None:
             self.reply.span.abandon("cancelled")
         if not self.token:
@@ -562,7 +569,7 @@ class OwnLock(HeldLock):
 
     @property
     def is_settled(self) -> bool:
-        """Whether it can be saved."""
+        """Whether the lock can be saved, which requires it to be held or queued."""
         return self.hold.lease is not None
 
     def save(self, outlets: list[Outlet], key: int | None) -> SavedOwnLock:
@@ -596,8 +603,10 @@ class OwnLock(HeldLock):
 
 
 class AdoptedLock(HeldLock):
-    """A lock that a process held through an agent that is gone. It is named by its token: to the service it is still
-    that agent's."""
+    """A lock that a process has reclaimed from a previous agent.
+
+    The service still attributes the lock to that agent, so this agent renews and releases it by token.
+    """
 
     def __init__(self, process: Holder, upstream: Upstream, claimed: ClaimedHold) -> None:
         super().__init__(
@@ -609,15 +618,15 @@ class AdoptedLock(HeldLock):
         self._metadata = claimed.metadata
         self.is_released = claimed.is_released
         self._until_ms = inf
-        """Infinite until the service has confirmed it."""
+        """The end of the lease, or infinity until the service has confirmed the lock."""
         self._asked_ms = 0.0
-        """When the renewal was sent that was answered last."""
+        """The send time of the last renewal that succeeded."""
         self._is_timed = False
-        """Whether the next renewal has its time."""
+        """Whether the next renewal is scheduled."""
         self._waiters: list[Waiter] = []
         self._reason, self._text = Reason.NONE, ""
         self._is_over = False
-        """Whether it is let go of, or lost."""
+        """Whether the lock has been released or lost."""
 
     @property
     def is_confirmed(self) -> bool:
@@ -626,7 +635,7 @@ class AdoptedLock(HeldLock):
     @property
     def until_ms(self) -> float:
         if not self._is_over and self._until_ms <= self.upstream.core.clock():
-            self._lose(Reason.EXPIRED, "it could not be renewed in time")
+            self._lose(Reason.EXPIRED, "the lease could not be renewed in time")
         return 0.0 if self._is_over else self._until_ms
 
     @property
@@ -656,8 +665,8 @@ class AdoptedLock(HeldLock):
     def _ask(self, trace: TraceContext | None = None) -> None:
         core = self.upstream.core
         if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING:
-            # It may have been delegated: then the service does not know yet which of its tokens is in use. Or the agent
-            # that is gone has left it to its process: then nobody else relies on it, and a release frees it at once.
+            # Settle the lock first. If it was delegated, the service does not know yet which token is in use. If the
+            # previous agent left it to the process, no other client relies on it, and a release frees it at once.
             options = Options(metadata=self._metadata)
             Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, options, lease=SDK_HELD)
         extending = _Extending(self, core.clock())
@@ -686,7 +695,7 @@ class AdoptedLock(HeldLock):
                 reason, text = answer.detail
                 self._lose(Reason(reason), text)
             else:
-                self._lose(Reason.EXPIRED, "the service does not know it any more")
+                self._lose(Reason.EXPIRED, "the service has no record of this lock")
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             waiter.set_result(None)
@@ -697,7 +706,7 @@ class AdoptedLock(HeldLock):
             waiter.set_exception(error)
         self._ask_after(RETRY_MS_MAX)
 
-    # Going on in another run.
+    # Saving and resuming across a reload.
 
     def save(self, key: int | None) -> SavedAdoptedLock:
         claimed = ClaimedHold(
@@ -713,7 +722,7 @@ class AdoptedLock(HeldLock):
         lock._until_ms, lock._asked_ms = saved.until_ms, saved.asked_ms
         return lock
 
-    # Letting go.
+    # Releasing.
 
     def leave(self) -> None:
         core = self.upstream.core
@@ -742,7 +751,7 @@ class AdoptedLock(HeldLock):
 
 
 class _Extending(Nobody):
-    """Waits for a renewal of what was adopted. An answer that comes after it was given up counts all the same."""
+    """The waiter for the renewal of an adopted lock. It also accepts a response that arrives after the timeout."""
 
     def __init__(self, lock: AdoptedLock, asked_ms: float) -> None:
         self._lock = lock
@@ -756,7 +765,7 @@ class _Extending(Nobody):
 
 
 class _Returning(Nobody):
-    """Waits for the release of what was adopted."""
+    """The waiter for the release of an adopted lock."""
 
     def __init__(self, lock: AdoptedLock, reply: Reply) -> None:
         self._lock = lock

@@ -1,7 +1,7 @@
-"""Who holds a name? One cached "not held" answers all processes of an API key.
+"""Handles GET requests from processes. All processes with the same API key share one negative cache.
 
-Processes remember nothing, so one that is stopped keeps no acquire waiting. A reload passes on no entry: they run out
-in about the time that it takes.
+Processes cache nothing themselves, so a stopped process cannot delay another client's acquire. Cache entries are not
+saved across a reload, because they expire in about the time that a reload takes.
 """
 
 from __future__ import annotations
@@ -17,22 +17,24 @@ from holdfast.protocol.frames import Kind, LockView, Status, encode
 from .locks import Reply
 
 READS_MAX: Final = 10_000
-"""Of one API key, that wait for the service at a time."""
+"""The maximum number of reads per API key that may wait for the service at a time."""
 
 
 def get(name: str, reply: Reply) -> None:
-    """Raises why it is refused."""
+    """Respond with the holders of a lock, from the negative cache if possible. Raise an error if the read is
+    rejected."""
     upstream = reply.upstream
-    upstream.check_acquire(name, None)  # an entry keeps others waiting, as a lock does
+    upstream.check_acquire(name, None)  # A cache entry delays other clients, so it needs the same permission as a lock.
     if upstream.knows_free(name):
         upstream.events["cache_reads.hit"] += 1
         _show(reply, LockView(name, 0, 0, []))
         return
     if len(upstream.reads) >= READS_MAX:
-        raise Overloaded(f"{READS_MAX} reads of this API key wait for the service already", 1000)
+        raise Overloaded(f"too many pending reads for this API key (limit: {READS_MAX})", 1000)
     upstream.events["cache_reads.miss"] += 1
     upstream.reads.add(reply)
-    # An idle lock proves nothing: it can be broken while this agent is cut off. And no entry is granted beside it.
+    # An idle lock does not prove that the name is free, because it can be broken while this agent is disconnected. It
+    # would also prevent the service from granting a cache entry.
     upstream.idle.give_back(name)
     upstream.cache.learn(name, _Learning(name, reply))
 
@@ -56,19 +58,19 @@ class _Read(Nobody):
 
 
 class _Learning(_Read):
-    """Waits for an entry of the cache."""
+    """The waiter for a negative cache entry."""
 
     def set_result(self, result: Any, /) -> None:
         name, reply = self._name, self._reply
         if reply.upstream.knows_free(name):
             _show(reply, LockView(name, 0, 0, []))
         else:
-            # Each asks for itself: the answer to an earlier question may be older than this one.
+            # Send a separate GET for each read: a shared response could be older than this request.
             Call(reply.upstream.core, _Getting(name, reply), int(Kind.GET), name)
 
 
 class _Getting(_Read):
-    """Waits for the service to say who holds it."""
+    """The waiter for a GET that was forwarded to the service."""
 
     def set_result(self, result: Any, /) -> None:
         status, _, detail = result

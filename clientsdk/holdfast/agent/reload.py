@@ -1,6 +1,6 @@
-"""The agent executes itself anew, and its next run goes on: with another release, or other options in its unit.
+"""Reloads the agent by executing it again, for example to run a new release or new options.
 
-The process stays the same, and so do its sockets. What else is needed is passed on in a file in memory.
+The process and its sockets stay the same. The rest of the state is passed on in an in-memory file.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from .saved import Passed, SavedAgent
 from .server import AgentServer
 
 VARIABLE: Final = "HOLDFAST_AGENT_PASSED"
-"""Names the descriptor of that file."""
+"""The environment variable that contains the descriptor of the state file."""
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-"""That the agent listens to."""
+"""The signals that the agent handles."""
 SETTLE_S: Final = 5.0
-"""How long the service may take to answer what is under way."""
+"""The longest time that a reload waits for pending responses from the service."""
 _IMPORTS: Final = "import holdfast.cli.agent, holdfast.agent.reload"
-_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - only unnamed files are made there
+_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - only unnamed files are created there
 _MAIN: Final = "import sys; from holdfast.cli import main; sys.exit(main())"
 
 log = logging.getLogger("holdfast.agent")
@@ -43,16 +43,19 @@ async def reload(
     is_wanted: Callable[[], bool],
     flush: Callable[[], Awaitable[None]] | None,
 ) -> None:
-    """Returns only when it did not work, which the log says, or is not wanted any more; the agent goes on then.
-    ``flush`` sends off what is not passed on."""
-    # What cannot even be imported would end the agent. It also makes the next start faster.
+    """Replace this process with a new run of the agent.
+
+    Return only if the reload failed, which is logged, or is no longer wanted. The current agent then keeps running.
+    ``flush`` exports the telemetry that would otherwise be lost.
+    """
+    # Try the imports first, because a broken installation would kill the agent. This also speeds up the next start.
     trial = await asyncio.create_subprocess_exec(sys.executable, "-c", _IMPORTS)
     if await trial.wait():
         log.error("not reloaded: the installed release cannot be run")
         return
     if flush is not None:
         await flush()
-    # What comes from here on is for the next run, which lets it in when it listens to signals.
+    # Block signals until the next run has installed its handlers and unblocks them.
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     if not await server.settle(SETTLE_S):
         log.error("not reloaded: the service does not answer", extra={"seconds": SETTLE_S})
@@ -64,7 +67,7 @@ async def reload(
 
 
 def _execute(agent: SavedAgent, listening: Listening) -> None:
-    """Returns when that fails."""
+    """Write the state file and execute the agent again. Return only if that fails."""
     others = [each.descriptor for caller in agent.callers for each in caller.connections]
     others += [each for caller in agent.callers for each in (caller.pidfd, caller.memory) if each is not None]
     passed = Passed(listening.lock, listening.sockets[0].fileno(), listening.activated is None, others, encode(agent))
@@ -88,13 +91,16 @@ def _execute(agent: SavedAgent, listening: Listening) -> None:
 
 def _unnamed_file() -> IO[bytes]:
     """Open a file without a name, in memory if possible, because the agent's state contains API keys."""
-    if hasattr(os, "memfd_create"):  # missing from builds of Python for an old C library, such as conda-forge's
+    if hasattr(os, "memfd_create"):  # Python built for an old C library, such as conda-forge's, lacks it.
         return os.fdopen(os.memfd_create("holdfast-agent"), "w+b")
     return tempfile.TemporaryFile(dir=_SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None)
 
 
 def passed_on(mode: int) -> tuple[Listening, SavedAgent | None] | None:
-    """What an earlier run left; None when there was none. The agent is None when it cannot be read."""
+    """Return the sockets and state that the previous run passed on, or None if this is not a reload.
+
+    The state is None if it cannot be decoded.
+    """
     file = os.environ.pop(VARIABLE, "")
     if not file:
         return None
@@ -104,7 +110,7 @@ def passed_on(mode: int) -> tuple[Listening, SavedAgent | None] | None:
     try:
         agent = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
     except UNREADABLE as error:
-        # Processes find their connections closed, and claim what they hold.
+        # The processes will find their connections closed, reconnect and reclaim their locks.
         log.error("the state of the earlier run cannot be read: %s", error)
         for descriptor in passed.others:
             with contextlib.suppress(OSError):

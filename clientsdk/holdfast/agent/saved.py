@@ -1,4 +1,4 @@
-"""What an agent writes down when it reloads, for its next run."""
+"""The state that the agent saves for its next run when it reloads."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from holdfast.protocol.messages import Welcome
 
 
 class SavedReply(Struct, array_like=True):
-    """Who waits for an answer."""
+    """A response that a process is still waiting for."""
 
     outlet: int
-    """Which of the process's connections."""
+    """The index of the connection among those of the process."""
     number: int
     arrived_ms: float
 
@@ -26,9 +26,9 @@ class SavedOwnLock(Struct, array_like=True):
     told_ms: float
     hold: SavedHold
     reply: SavedReply | None
-    """None when it is held."""
+    """The pending response, or None if the lock is already held."""
     key: int | None = None
-    """The index of its API key, if that is not the present key of its process."""
+    """The index of the lock's API key, or None if it is the current key of the process."""
 
 
 class SavedAdoptedLock(Struct, array_like=True):
@@ -38,11 +38,11 @@ class SavedAdoptedLock(Struct, array_like=True):
     until_ms: float
     asked_ms: float
     key: int | None = None
-    """As in :class:`SavedOwnLock`."""
+    """The index of the lock's API key, or None if it is the current key of the process."""
 
 
 class SavedRelease(Struct, array_like=True, frozen=True):
-    """Of an adopted lock whose process has ended. It is due when the lock delay is over."""
+    """The pending release of an adopted lock whose process has exited. It is due when the lock delay has passed."""
 
     name: str
     token: int
@@ -55,7 +55,7 @@ class SavedProcess(Struct, array_like=True):
     cancelled: list[int]
     deserted_ms: float
     listeners: list[tuple[int, int]]
-    """Connection and request number of each LISTEN."""
+    """The connection index and request number of each LISTEN."""
     hands_over: bool = False
     reconnects: bool = False
 
@@ -63,14 +63,14 @@ class SavedProcess(Struct, array_like=True):
 class SavedConnection(Struct, array_like=True):
     descriptor: int
     unfinished: bytes
-    """What has come of a message."""
+    """The bytes of a partly received message."""
 
 
 class SavedCaller(Struct, array_like=True):
-    """A process as the server knows it."""
+    """The server's record of a process."""
 
     key: int
-    """Which of the API keys."""
+    """The index of the process's API key in :attr:`SavedAgent.keys`."""
     identity: str
     pid: int
     uid: int
@@ -78,7 +78,7 @@ class SavedCaller(Struct, array_like=True):
     connections: list[SavedConnection]
     process: SavedProcess
     uses_key_file: bool | None = None
-    """None in the state of release 0.4.0, which did not record it."""
+    """Whether the process takes its key from a key file. None if the state is from 0.4.0, which did not record it."""
     memory: int | None = None
     """The descriptor from :func:`holdfast.agent.callers.memory_of`."""
 
@@ -88,7 +88,7 @@ class SavedKey(Struct, array_like=True):
     welcome: Welcome | None
     client: SavedClient
     idle: list[SavedHold]
-    """Locks that no process uses."""
+    """The delegated locks that no process is using."""
     counts: dict[str, int]
     releases: tuple[SavedRelease, ...] = ()
 
@@ -100,13 +100,16 @@ class SavedAgent(Struct, array_like=True):
 
 
 class Passed(Struct, array_like=True):
-    """All that the next run gets. Whatever release it is of, it reads the descriptors: what it cannot use it closes, or
-    processes would wait for answers there for ever."""
+    """The contents of the state file.
+
+    Every release can read the descriptors, even if it cannot decode ``agent``. It must close those that it cannot use,
+    or processes would wait on them forever.
+    """
 
     lock: int
     listening: int
     is_own: bool
-    """Whether the agent made the socket."""
+    """Whether the agent created the listening socket itself."""
     others: list[int]
     agent: bytes
     """An encoded :class:`SavedAgent`."""

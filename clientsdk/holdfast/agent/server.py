@@ -1,4 +1,4 @@
-"""The agent's socket: who connects there, as what, and when their processes end."""
+"""The agent's server: it accepts and authenticates connections, and detects when their processes exit."""
 
 from __future__ import annotations
 
@@ -54,19 +54,21 @@ from .tunnel import End, Routers
 from .upstream import KeyLink
 
 REQUEST_BYTES_MAX: Final = 1 << 20
-"""Largest message of a process; a CLAIM of ``CLAIMS_MAX`` locks fits."""
+"""The largest message that a process may send. A CLAIM of ``CLAIMS_MAX`` locks fits."""
 UNSENT_BYTES_MAX: Final = 4 << 20
-"""What waits for a process that does not read. Beyond, its connection ends."""
+"""The limit on unsent data for a process that is not reading. Above it, the connection is closed."""
 IDENTITY_CHARS_MAX: Final = 64
 KEYS_MAX: Final = 1_000
-"""API keys in use at a time, each with a connection to a router."""
+"""The maximum number of API keys in use at a time. Each has its own router connection."""
 KEY_IDLE_S: Final = 120.0
-"""How long such a connection outlives the last process that used it: longer than any lock delay, for which what a dead
-process held is kept."""
+"""The time for which a key's router connection stays open after its last process has left.
+
+It is longer than any lock delay, during which the agent keeps the locks of an exited process.
+"""
 WRONG_KEYS_BURST: Final = 5
 WRONG_KEYS_EVERY_S: Final = 20.0
-"""Wrong API keys that one user may show in a row, and how soon each is forgiven. Routers count those of the whole
-machine together."""
+"""A user may send ``WRONG_KEYS_BURST`` wrong API keys in a row, and then one every ``WRONG_KEYS_EVERY_S``. The limit is
+per user because routers count the failed logins of the whole machine together."""
 SETTLE_LOOK_S: Final = 0.002
 PROCESSES_SHOWN_MAX: Final = 1_000
 
@@ -75,7 +77,7 @@ log = logging.getLogger("holdfast.agent")
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What the server knows of a process."""
+    """The server's record of a process."""
 
     caller: Caller
     key: str
@@ -86,7 +88,7 @@ class Known:
 
 
 class AgentServer:
-    """``key_files``: by user id, the file with the API key of processes that show none."""
+    """The agent's server. ``key_files`` maps a user id to the file with the API key for processes that send no key."""
 
     def __init__(
         self,
@@ -106,7 +108,7 @@ class AgentServer:
         self._routers = Routers(address, self._tls)
         self._links: dict[str, KeyLink] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
-        """By API key, counted from when the last of its processes left."""
+        """The timers that close unused router connections, by API key."""
         self._known: dict[Process, Known] = {}
         self._connections: set[ProcessConnection] = set()
         self._tunnels: set[End] = set()
@@ -123,7 +125,7 @@ class AgentServer:
         self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._look_at_time)
 
     def accept_from(self, listening: list[socket.socket]) -> None:
-        """Accept connections from these sockets instead of the former ones."""
+        """Accept connections from these sockets instead of the previous ones."""
         self._acceptor.pause()
         self._acceptor.serve(listening)
 
@@ -136,10 +138,10 @@ class AgentServer:
         if self._key_files and not self.is_paused:
             self._follow_key_files()
 
-    # Another run of the program goes on with everything but the connections of SDKs, which connect again.
+    # Reloading. The next run takes over everything except tunnels, whose SDKs reconnect.
 
     async def settle(self, seconds: float) -> bool:
-        """Hear nobody until all has been answered, so that it can be saved. False when it takes longer: then go on."""
+        """Stop reading requests, and wait until the state can be saved. On timeout, resume serving and return False."""
         self.is_paused = True
         self._acceptor.pause()
         for connection in self._connections:
@@ -155,7 +157,7 @@ class AgentServer:
             for connection in [*self._connections]:
                 late = self._loop.time() > began + seconds / 2 and connection.stream.has_unsent
                 if late or connection.stream.unfinished is None:
-                    connection.stream.abort()  # it does not read, or sends what is too large
+                    connection.stream.abort()  # The process is not reading, or is sending an oversized message.
 
     @property
     def _is_settled(self) -> bool:
@@ -172,7 +174,7 @@ class AgentServer:
             connection.heed_pause()
 
     def save(self) -> SavedAgent:
-        """Once it is settled. The descriptors in it are still used here."""
+        """Return the state for the next run. Call :meth:`settle` first. The saved descriptors stay in use here."""
         keys = [*self._links]
         saved = [link.upstream.save(key, link.welcome) for key, link in self._links.items()]
         upstreams = [link.upstream for link in self._links.values()]
@@ -189,7 +191,7 @@ class AgentServer:
         return SavedAgent(self.agent.instance, saved, callers)
 
     async def resume(self, saved: SavedAgent) -> None:
-        """Before it serves."""
+        """Restore the state of the previous run. Call this before :meth:`serve`."""
         self.agent.instance = saved.instance
         links = [KeyLink(self._address, key.key, self._tls, self._settings) for key in saved.keys]
         connections = [
@@ -240,7 +242,7 @@ class AgentServer:
                 connection.hear_held_back()
 
     async def close(self) -> None:
-        """Processes keep their locks, and claim them from the next agent. What they await is given up."""
+        """Shut down and cancel waiting acquires. Processes keep their locks and reclaim them from the next agent."""
         self.is_closing = True
         self._acceptor.close()
         self._sweep.cancel()
@@ -259,43 +261,46 @@ class AgentServer:
     # Connections.
 
     def enter(self, caller: Caller) -> bool:
-        """Whether there is room for one more. What has entered has to leave."""
+        """Count a new connection, or return False if a limit is reached. Call :meth:`leave` for each counted
+        connection."""
         return self._limit.enter(f"uid {caller.uid}")
 
     def leave(self, caller: Caller) -> None:
         self._limit.leave(f"uid {caller.uid}")
 
     def begin(self, door: Door, kind: int, request: int, body: bytes | None) -> None:
-        """The first message of a connection. Raises why it is refused."""
+        """Handle the first message of a connection. Raise an error if the connection is rejected."""
         if body is None:
-            raise TooLarge(f"the first message has at most {HELLO_BYTES_MAX} bytes")
+            raise TooLarge(f"the first message must be at most {HELLO_BYTES_MAX} bytes")
         if kind == Msg.STATUS:
             if door.caller.uid not in (0, os.getuid()):
-                raise Forbidden("the agent shows its status to its own user and to root")
+                raise Forbidden("only the agent's own user and root may read its status")
             door.transport.write(pack(Msg.STATUS, 0, request, encode(self.status())))
             door.transport.close()
             return
         if kind != Msg.HELLO:
-            raise BadMessage("a connection begins with HELLO")
+            raise BadMessage("the first message must be HELLO")
         hello = decode_hello(body)
         if hello.version != PROTOCOL_VERSION:
-            raise VersionMismatch(f"this agent speaks version {PROTOCOL_VERSION}, the caller {hello.version}")
+            raise VersionMismatch(f"the protocol version must be {PROTOCOL_VERSION}, got {hello.version}")
         door.uses_key_file = not hello.key
         hello.key = hello.key or self._present_key(door.caller, hello.identity) or self._key_of(door.caller.uid)
         link = self._links.get(hello.key)
         is_good = link is not None and link.welcome is not None and link.refusal is None
         wait_s = 0.0 if is_good else self._failed_logins.wait_s(f"uid {door.caller.uid}")
         if wait_s:
-            text = "this user has shown too many wrong API keys"
+            text = "this user has sent too many wrong API keys"
             raise Throttled(text, int(wait_s * 1000) + 1, "failed_logins", WRONG_KEYS_BURST)
         if hello.role == Role.CLIENT:
             self._spawn(self._tunnel(door, hello, body))
         elif hello.role == Role.PROCESS:
             if not 0 < len(hello.identity) <= IDENTITY_CHARS_MAX:
-                raise BadMessage(f"a process has an identity of 1 to {IDENTITY_CHARS_MAX} characters")
+                raise BadMessage(
+                    f"identity must be 1 to {IDENTITY_CHARS_MAX} characters long, got {len(hello.identity)}"
+                )
             self._spawn(self._welcome(door, hello, request))
         else:
-            raise BadMessage(f"an agent serves clients and processes, not the role {hello.role!r}")
+            raise BadMessage(f"the role must be client or process, got {hello.role!r}")
 
     def _spawn(self, work: Any) -> None:
         task = self._loop.create_task(work)
@@ -307,15 +312,14 @@ class AgentServer:
     def _key_of(self, uid: int) -> str:
         file = self._key_files.get(uid)
         if file is None:
-            raise Unauthenticated(
-                f"set HOLDFAST_API_KEY, or start the agent with --key-file {uid}:FILE, a file with the key"
-            )
+            raise Unauthenticated(f"no API key: set HOLDFAST_API_KEY, or start the agent with --key-file {uid}:FILE")
         return key_of_file(file, f"--key-file {uid}")
 
     def _present_key(self, caller: Caller, identity: str) -> str | None:
-        """Return a valid key that a known process has from its file: its present one, or one that it has locks under.
+        """Return a valid key-file key of a known process: its current key, or one under which it holds locks.
 
-        The file may be empty or have a wrong key by now, and the process must still be able to release its locks."""
+        The file may now be empty or contain a wrong key, and the process must still be able to release its locks.
+        """
         for tenant in {link.tenant for link in self._links.values()}:
             process = self.agent.processes.get((caller.pid, identity, tenant))
             if process is None or self._known[process].caller.uid != caller.uid:
@@ -326,7 +330,8 @@ class AgentServer:
         return None
 
     def _keys_in_files(self, uids: set[int]) -> dict[int, str]:
-        """Read the keys of these users. A file that cannot be read, perhaps while it is being written, is left out."""
+        """Read the key files of these users. Skip a file that cannot be read, for example because it is being
+        written."""
         keys = {}
         for uid in uids:
             with contextlib.suppress(HoldfastError):
@@ -348,7 +353,7 @@ class AgentServer:
                 self._change_key(process, key)
 
     def _change_key(self, process: Process, key: str) -> None:
-        """Send the new requests of a process with this key. Its locks stay with the key that acquired them."""
+        """Use this key for the process's new requests. Its existing locks stay with the key that acquired them."""
         known, link = self._known[process], self._links[key]
         if key == known.key:
             return
@@ -368,7 +373,7 @@ class AgentServer:
                 await link.ready()
             except (Unauthenticated, Forbidden):
                 self._failed_logins.failed(f"uid {door.caller.uid}")
-                self._close_unused(hello.key)  # it would go on showing the key
+                self._close_unused(hello.key)  # Otherwise the link would keep retrying the rejected key.
                 raise
             if link.refusal is not None:
                 raise link.refusal
@@ -382,7 +387,7 @@ class AgentServer:
         except CallerEnded:
             door.transport.abort()
             return
-        assert link.welcome is not None, "whoever is ready was welcomed"
+        assert link.welcome is not None, "a ready link must have received WELCOME"
         connection = ProcessConnection(self, door.caller, process, link)
         self._connections.add(connection)
         door.hand_over(connection.stream)
@@ -401,12 +406,12 @@ class AgentServer:
         found = self._links.get(key)
         if found is None:
             if len(self._links) >= KEYS_MAX:
-                raise Overloaded(f"processes of this machine use {KEYS_MAX} API keys already", 1000)
+                raise Overloaded(f"too many API keys are in use on this machine (limit: {KEYS_MAX})", 1000)
             found = self._links[key] = KeyLink(self._address, key, self._tls, self._settings)
         return found
 
     def _expect_use(self, key: str) -> None:
-        """Close the connection of a key that no process uses, after a while."""
+        """Restart the timer that closes the key's router connection if no process is using it."""
         self._cancel_idle_timer(key)
         self._idle_timers[key] = self._loop.call_later(KEY_IDLE_S, self._close_unused, key)
 
@@ -424,11 +429,11 @@ class AgentServer:
             self._expect_use(key)
         else:
             del self._links[key]
-            link.upstream.idle.close()  # or closing would release what is kept for a lock delay
+            link.upstream.idle.close()  # Otherwise closing the link would release locks during their lock delay.
             self._spawn(link.close())
 
     def _process(self, door: Door, hello: Hello, link: KeyLink) -> Process:
-        """Find or create the process of a connection. Raises :class:`CallerEnded`."""
+        """Find or create the process of a connection. Raise :class:`CallerEnded` if it has already exited."""
         caller = door.caller
         for scope in (hello.key, link.tenant):
             process = self.agent.processes.get((caller.pid, hello.identity, scope))
@@ -438,7 +443,7 @@ class AgentServer:
                     # Either the new program has the same identity, or the old one connected just before its exec.
                     os.close(known.memory)
                     known, process.hides_exec = replace(known, memory=None), True
-                self._known[process] = replace(known, caller=caller)  # its user may have changed
+                self._known[process] = replace(known, caller=caller)  # Its user id may have changed.
                 if not process.uses(link.upstream):
                     self._change_key(process, hello.key)
                 return process
@@ -447,8 +452,8 @@ class AgentServer:
         return self._new_process(hello.identity, link, known)
 
     def _new_process(self, identity: str, link: KeyLink, known: Known) -> Process:
-        # A child that C code has forked has the identity of its parent, so the pid is needed. The key in a file may be
-        # replaced by another of its tenant.
+        # Include the pid, because a child forked by C code has its parent's identity. For a key file use the tenant,
+        # because the key may be replaced by another key of the same tenant.
         scope = link.tenant if known.uses_key_file else known.key
         process = self.agent.process(
             (known.caller.pid, identity, scope), link.upstream, end_is_seen=known.pidfd is not None
@@ -492,7 +497,7 @@ class AgentServer:
         self._connections.discard(connection)
         self.leave(connection.caller)
 
-    # SDKs.
+    # Tunnels for SDK clients.
 
     async def _tunnel(self, door: Door, hello: Hello, body: bytes) -> None:
         door.transport.pause_reading()
@@ -515,25 +520,25 @@ class AgentServer:
         near.transport.resume_reading()
 
     def _heed_refusal(self, caller: Caller, first: bytes) -> None:
-        """``first``: what a router said first to an SDK of this caller."""
+        """Count a failed login for the caller if the router's first message in a tunnel rejects the API key."""
         with contextlib.suppress(HoldfastError, *UNREADABLE):
             for kind, _, _, body in Splitter().feed(first):
                 if kind == Msg.REFUSED and decode_refusal(body or b"").code in (Code.UNAUTHENTICATED, Code.FORBIDDEN):
                     self._failed_logins.failed(f"uid {caller.uid}")
                 return
 
-    # Looking at it.
+    # Status.
 
     @property
     def links(self) -> Mapping[str, KeyLink]:
-        """By API key."""
+        """The router connections, by API key."""
         return self._links
 
     def connection_counts(self) -> dict[str, int]:
         return {"process": len(self._connections), "tunnel": len(self._tunnels)}
 
     def status(self) -> dict[str, Any]:
-        """For ``holdfast agent status``. It shows no secrets."""
+        """Return the data for ``holdfast agent status``. It contains no secrets."""
         processes = [*self._known]
         held = Counter(lock.upstream for process in processes for lock in process.held.values())
         awaited = Counter(lock.upstream for process in processes for lock in process.asked.values())
@@ -571,7 +576,7 @@ class AgentServer:
 
 
 class Door(asyncio.Protocol):
-    """A connection that has not said yet what it is."""
+    """The protocol of a new connection, until its first message shows whether it is a process or a tunnel."""
 
     def __init__(self, server: AgentServer) -> None:
         self._server = server
@@ -587,7 +592,7 @@ class Door(asyncio.Protocol):
         self.first_request = 0
         self.uses_key_file = False
         self.after_first = b""
-        """What came behind the first message."""
+        """The bytes that were received after the first message."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -599,7 +604,7 @@ class Door(asyncio.Protocol):
             self.refuse(0, Overloaded("the agent has too many connections", 1000))
 
     def _late(self) -> None:
-        self.refuse(0, BadMessage(f"a connection begins with HELLO, within {HELLO_TIMEOUT_S:g} s"))
+        self.refuse(0, BadMessage(f"the first message must be HELLO and arrive within {HELLO_TIMEOUT_S:g} s"))
 
     def data_received(self, data: bytes) -> None:
         if self._has_begun:
@@ -629,7 +634,7 @@ class Door(asyncio.Protocol):
         self.transport.close()
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """From now on the connection is this one's, which also has to leave the server."""
+        """Pass the connection to ``protocol``, which must call :meth:`AgentServer.leave` when the connection closes."""
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
 
@@ -641,10 +646,11 @@ class Door(asyncio.Protocol):
 
 
 class ProcessConnection:
-    """A connection of a process that was welcomed."""
+    """An authenticated connection of a process."""
 
     def __init__(self, server: AgentServer, caller: Caller, process: Process | None, link: KeyLink) -> None:
-        """``process`` None: it is to be set. What comes before :meth:`hear_held_back` is held back then."""
+        """Create the connection. If ``process`` is None, set it later; messages are buffered until
+        :meth:`replay_buffered`."""
         self._server = server
         self._held_back: list[tuple[int, int, bytes | None]] | None = None if process is not None else []
         self.process = process
@@ -660,7 +666,7 @@ class ProcessConnection:
         self.stream.send(kind, group, request, body)
 
     def heed_pause(self) -> None:
-        """Who does not read its answers is not heard, nor is anybody while the agent is paused."""
+        """Stop reading while the process is not reading its responses or the agent is paused, and resume otherwise."""
         transport = self.stream.transport
         if transport is not None and not self.stream.closed:
             (transport.pause_reading if self.stream.paused or self._server.is_paused else transport.resume_reading)()
@@ -686,7 +692,7 @@ class ProcessConnection:
     def _closed(self, stream: Connection, error: Exception | None) -> None:
         if self.process is not None:
             self.link.gathering.asked(self)
-            # So Linux says that the other end was closed before all was read there.
+            # Linux reports a ConnectionError if the peer closed its socket with data unread.
             self.process.disconnected(self, unread=isinstance(error, ConnectionError))
             self._server.notice_exec(self.process)
         self._server.disconnected(self)

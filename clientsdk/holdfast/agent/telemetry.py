@@ -1,4 +1,4 @@
-"""The agent's metrics and spans (``docs/guide/agent.md``, Telemetry). Importing it needs the extra ``telemetry``."""
+"""The agent's metrics and spans (``docs/guide/agent.md``, Telemetry). This module requires the ``telemetry`` extra."""
 
 from __future__ import annotations
 
@@ -36,39 +36,39 @@ if TYPE_CHECKING:
 
 SCOPE: Final = "holdfast.agent"
 FLUSH_S: Final = 0.5
-"""How long a reload waits for the collector to take the spans."""
+"""The longest time that a reload waits for the collector to accept the spans."""
 
 _GAUGES: Final = {
     "processes": "Processes that are connected or hold locks",
     "locks_held": "Locks that processes hold",
     "locks_delegated": "Locks that the service has delegated to the agent, in use or idle",
     "locks_idle": "Delegated locks that wait for the next process",
-    "waiters": "Acquires that have no answer yet",
+    "waiters": "Acquires that have no response yet",
     "upstream_connected": "1 while there is a connection to a router",
 }
 _COUNTERS: Final = {
-    "recalls": "Delegated locks that somebody else needed",
+    "recalls": "Delegated locks that the service recalled for another client",
     "upstream_operations": "Acquires and releases that went to the service",
     "upstream_disconnects": "Connections to routers that were lost",
 }
 _LABELLED: Final = (
-    ("grants", "source", ("local", "upstream"), "Locks that processes got"),
-    ("cache_reads", "result", ("hit", "miss"), "Reads that the negative cache may answer"),
+    ("grants", "source", ("local", "upstream"), "Locks granted to processes"),
+    ("cache_reads", "result", ("hit", "miss"), "Reads that were looked up in the negative cache"),
     ("losses", "reason", ("expired", "stolen", "forced", "released"), "Locks that processes lost"),
 )
-"""Counters with one more label, and its values that are shown even while they are 0."""
+"""The counters with an extra label: name, label, the values that are exported even while 0, and description."""
 
 log = logging.getLogger(SCOPE)
 
 
 class AgentMetrics:
-    """Copies the agent's counts on the event loop, when somebody asks. Requests pay nothing for it."""
+    """The agent's metrics. They are copied from its counters at collection time, so they add no cost to requests."""
 
     def __init__(self, server: AgentServer, certificates: list[Path]) -> None:
         self._server = server
         self._keys: Mapping[str, Counter[str]] = {}
         self.instruments = Instruments(SCOPE, KEYS_MAX * len(Reason), lambda: certificates, self._look)
-        self.instruments.gauge("agent.connections", self._connections, "Of processes, and tunnels of SDKs to routers")
+        self.instruments.gauge("agent.connections", self._connections, "Open process connections and SDK tunnels")
         for name, description in _GAUGES.items():
             self.instruments.gauge(f"agent.{name}", partial(self._by_key, name), description)
         for name, description in _COUNTERS.items():
@@ -82,7 +82,7 @@ class AgentMetrics:
         for key, link in self._server.links.items():
             if link.welcome is None and link.refusal is not None:
                 continue
-            # Until a router has accepted it, a key is any text that a process sent.
+            # Until a router has accepted a key, it is an arbitrary string from a process and must not become a label.
             parts = split_key(key) if link.welcome is not None else None
             upstream = link.upstream
             counts = of_upstream[upstream] = keys[parts[0] if parts else "unverified"]
@@ -130,7 +130,7 @@ class AgentSpan:
             end_span(self._span, time_ns(), error, token)
 
     def abandon(self, outcome: str) -> None:
-        """It ends without an answer."""
+        """End the span of a request that will get no response."""
         if self in self._open:
             self._open.remove(self)
             self._span.set_attribute("holdfast.outcome", outcome)
@@ -138,7 +138,7 @@ class AgentSpan:
 
 
 class AgentTracer:
-    """Makes spans of the requests that processes have sampled, ``per_second`` of a tenant at most."""
+    """Creates spans for the requests that processes have sampled, at most ``per_second`` per tenant."""
 
     def __init__(self, otlp: Otlp, per_second: int) -> None:
         self._provider = otlp.tracer_provider()
@@ -159,17 +159,19 @@ class AgentTracer:
         return AgentSpan(span, context, self._open) if context is not None else None
 
     async def flush(self) -> None:
-        """Before a reload. Spans of waiters end here, or those of routers would have no parent."""
+        """Export all spans before a reload. End the spans of waiting acquires, or the routers' spans would have no
+        parent."""
         for span in [*self._open]:
             span.abandon("reloaded")
         thread = threading.Thread(target=self._provider.force_flush, name="otlp", daemon=True)
-        # Started by a thread of the pool, so that it inherits its blocked signals.
+        # Start the thread from a pool thread, so that it inherits the pool's blocked signals.
         await asyncio.to_thread(thread.start)
         await asyncio.to_thread(thread.join, FLUSH_S)
 
 
 class AgentTelemetry:
-    """``values``: the agent's settings. Raises :class:`SettingError`."""
+    """The agent's metrics server and exporters. The constructor raises :class:`SettingError` if ``values`` are
+    invalid."""
 
     def __init__(self, server: AgentServer, values: Mapping[str, Any], otlp: Otlp | None) -> None:
         self._address = values["metrics"]
@@ -215,10 +217,11 @@ class AgentTelemetry:
 
 
 def _guard(values: Mapping[str, Any]) -> Certificates | None:
-    """Other machines get the metrics only with a certificate, unless the operator allows plain text."""
+    """Return the certificates for the metrics port. A non-local port requires TLS unless the operator allows plain
+    text."""
     files = values["tls_cert"], values["tls_key"], values["tls_ca"]
     if any(files) and not all(files):
-        raise SettingError("--tls-cert, --tls-key and --tls-ca go together")
+        raise SettingError("--tls-cert, --tls-key and --tls-ca must be given together")
     try:
         if all(files):
             return Certificates(TlsFiles(*files))

@@ -20,13 +20,13 @@ from holdfast.protocol.tracing import (
 )
 
 AGE_US_MAX: Final = 1 << 40
-"""Longer than any wait. Ages grow on the way, and must still be encodable."""
+"""The largest accepted age of a hop. It exceeds any wait, and leaves room for the age to grow and still be encoded."""
 
 _decode = decoder(Traced)
 
 
 class OpenSpan(Protocol):
-    """The agent's span of one request. Only its first end counts."""
+    """The agent's span for one request. Only the first call that ends it has an effect."""
 
     context: TraceContext
 
@@ -39,7 +39,10 @@ class Tracer(Protocol):
 
 
 def context_in(raw: msgspec.Raw, now_ms: float) -> TraceContext | None:
-    """None unless it is valid and sampled. It is cut to size, because it shares a batch with other processes."""
+    """Decode a trace context, or return None if it is invalid or not sampled.
+
+    The context is truncated to its size limits, because it shares a batch with the requests of other processes.
+    """
     try:
         traced = _decode(bytes(raw))
     except UNREADABLE:
@@ -57,6 +60,7 @@ def context_in(raw: msgspec.Raw, now_ms: float) -> TraceContext | None:
 
 
 def with_hop(context: TraceContext, operation: str) -> TraceContext:
-    """Shows the agent in the router's console when it exports no span. The hop bears the id of the caller's span."""
+    """Add a hop, so that the router's console shows an agent that exports no spans. The hop uses the caller's span
+    id."""
     _, span_id, _ = parse_traceparent(context.traceparent) or (0, 0, False)
     return replace(context, hops=(*context.hops, Hop("agent", f"agent {operation}", span_id, 0)))

@@ -1,4 +1,4 @@
-"""Connections of ordinary SDKs: bytes go to a router and back."""
+"""Tunnels for ordinary SDK connections. The agent forwards their bytes to a router and back."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from holdfast.protocol.stream import notice_silence, open_connection
 
 
 class End(asyncio.Protocol):
-    """One end of a tunnel. What comes in here goes out at the other, no faster than that end takes it."""
+    """One end of a tunnel. It writes the data that it receives to the other end, with flow control."""
 
     def __init__(self, on_closed: Callable[[], None], on_first: Callable[[bytes], None] | None = None) -> None:
         self._on_closed = on_closed
         self._on_first = on_first
-        """Hears what comes in first."""
+        """A callback for the first data that this end receives."""
         self.transport: asyncio.Transport
         self.other: End
         self.is_closed = True
@@ -50,22 +50,22 @@ class End(asyncio.Protocol):
         self.other.close()
 
     def close(self) -> None:
-        """When the peer has taken what was sent, which it has ``CLOSING_S`` to do."""
+        """Close the connection after sending the buffered data, or abort it after ``CLOSING_S``."""
         if not self.is_closed:
             self.transport.close()
             asyncio.get_running_loop().call_later(CLOSING_S, self.transport.abort)
 
 
 class Routers:
-    """Finds one that answers."""
+    """Connects tunnels to the first router that is reachable."""
 
     def __init__(self, address: Address, tls: ssl.SSLContext | None) -> None:
         self._hosts: Final = list(address.hosts)
-        """The next to try comes first."""
+        """The router addresses, in the order in which they will be tried."""
         self._tls = tls
 
     async def connect(self, end: End) -> None:
-        """Raises :class:`Unavailable` when none answers."""
+        """Connect ``end`` to a router. Raise :class:`Unavailable` if no router is reachable."""
         trouble = ""
         for _ in range(len(self._hosts)):
             host, port = self._hosts[0]
@@ -73,7 +73,7 @@ class Routers:
                 async with asyncio.timeout(DIAL_S):
                     await self._connect(end, host, port)
             except (OSError, TimeoutError) as error:
-                trouble = f"{host}:{port}: {str(error) or 'no answer in time'}"
+                trouble = f"{host}:{port}: {str(error) or 'timed out'}"
                 self._hosts.append(self._hosts.pop(0))
             else:
                 notice_silence(end.transport)

@@ -1,4 +1,4 @@
-"""The agent's clients of the service, one for each API key, and what leaves together."""
+"""The agent's router connections, one for each API key, and the delay that batches the requests of processes."""
 
 from __future__ import annotations
 
@@ -15,22 +15,26 @@ from holdfast.protocol.messages import Welcome
 from .locks import DEFAULTS, Settings, Upstream
 
 TIMEOUT_S: Final = 5.0
-"""How long any answer of the service may take, as the SDK has it."""
+"""The timeout for responses from the service. It equals the SDK's default."""
 GATHER_S: Final = 0.001
-"""Longest wait for processes that were answered just now. Without it the first to ask again leaves alone, and all
-others wait for the log entry that it gets for itself. With eight busy processes this makes 1.6 times as many
-operations."""
+"""The longest time that a flush waits for processes that have just received a response.
+
+Without the wait, the first new request is sent alone and all others wait for its log entry. With eight busy processes,
+the wait raises throughput by a factor of 1.6.
+"""
 
 
 class Gathering:
-    """Puts off what is to be sent until those who were answered just now have asked again, ``GATHER_S`` at most."""
+    """Delays a flush for up to ``GATHER_S``, until the processes that just got a response have sent their next
+    request."""
 
     def __init__(self, flush_soon: Callable[[], None], clock_ms: Callable[[], float]) -> None:
         self._flush_soon = flush_soon
         self._clock_ms = clock_ms
         self._loop = asyncio.get_running_loop()
         self._away: dict[object, float] = {}
-        """Who was answered, and when; the first of them first."""
+        """The connections that got a response and have sent nothing since, with the time of the response, oldest
+        first."""
         self._timer: asyncio.TimerHandle | None = None
 
     def answered(self, who: object) -> None:
@@ -38,7 +42,7 @@ class Gathering:
         self._away[who] = self._clock_ms()
 
     def asked(self, who: object) -> None:
-        """Or has gone."""
+        """Record that a connection has sent a request or has closed."""
         if self._away.pop(who, None) is not None and not self._away and self._timer is not None:
             self._end()
 
@@ -59,9 +63,9 @@ class Gathering:
 
 
 class KeyLink(Link):
-    """The connection of one API key."""
+    """The router connection of one API key."""
 
-    says_farewell = False  # What processes hold is not given back because the agent ends.
+    says_farewell = False  # The locks of processes are not released when the agent exits.
 
     def __init__(
         self,
@@ -71,11 +75,11 @@ class KeyLink(Link):
         settings: Settings = DEFAULTS,
         **surroundings: Any,
     ) -> None:
-        """``surroundings``: as of :class:`Link`."""
+        """Create the link. Additional keyword arguments are passed to :class:`Link`."""
         super().__init__(address, api_key, TIMEOUT_S, tls, **surroundings)
         self.upstream = Upstream(self.core, settings)
         self.welcome: Welcome | None = None
-        """What the router said last; None before it has."""
+        """The router's latest WELCOME, or None before the first connection."""
         self.gathering: Gathering
 
     def start(self) -> None:
@@ -91,7 +95,7 @@ class KeyLink(Link):
 
     @property
     def refusal(self) -> HoldfastError | None:
-        """Why the service does not take the key any more."""
+        """The error with which the service rejects the API key, if it does."""
         return self._refusal
 
     def _connected(self, welcome: Welcome, peer: str) -> None:

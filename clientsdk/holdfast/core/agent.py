@@ -1,10 +1,10 @@
-"""The back end that holds a process's locks through the agent of its machine.
+"""The back end that holds a process's locks through the local agent.
 
-It does no I/O and has no clock of its own. Its steps are coroutines that await nothing but the transport. A transport
-for threads runs a step to its end in the calling thread, and one for asyncio runs it as a task.
+This module does no I/O and has no clock of its own. Its steps are coroutines that await only the transport. A blocking
+transport runs a step to completion in the calling thread, and an asyncio transport runs it as a task.
 
-The core has no mutex, because a signal handler may use it in the middle of any call. It relies on single operations
-on lists and dictionaries being atomic.
+The core has no mutex, because a signal handler may use it in the middle of any call. It relies on single operations on
+lists and dictionaries being atomic.
 """
 
 from __future__ import annotations
@@ -38,17 +38,18 @@ from .clocks import JUMP_MS, Clocks
 from .lock import HELD, LOST
 
 CLAIMS_PER_MESSAGE: Final = 500
-"""So many holds fit into one message, whatever their names and metadata."""
+"""The number of holds that always fit into one message, even with the longest names and metadata."""
 EARLY_MAX: Final = 1_000
-"""The number of losses remembered for locks that are not known yet: another thread may read the grant later."""
+"""The maximum number of losses remembered for unknown locks. A loss can be read before another thread reads the
+grant."""
 EARLY_MS: Final = 5.0
-"""The timer expires locks up to this much before their deadlines, so that one pass serves many."""
+"""The timer expires locks up to this long before their deadlines, so that one pass handles many locks."""
 STALL_MS: Final = 250.0
-"""If the timer is this late, the process was stopped, and may not have read the agent's responses."""
+"""The timer delay above which the process is assumed to have been stopped, with the agent's responses still unread."""
 REPEAT_MS: Final = 1_000.0
-"""The pause before a background request is repeated."""
+"""The pause before a background request is retried."""
 REFUSED_MS: Final = 30_000.0
-"""The pause after the agent has refused the API key. It counts such refusals against the user."""
+"""The pause after the agent has rejected the API key. It is long because the agent counts failed logins per user."""
 FAREWELL_MS: Final = 1_000.0
 """The longest time that an exiting program waits for its agent."""
 
@@ -60,32 +61,32 @@ class AgentTransport(Dialer, Protocol):
     """The interface between the core and the code that does its I/O."""
 
     def start(self, step: Step, /) -> None:
-        """Run a step for a caller. It may have ended when this returns."""
+        """Run a step on behalf of a caller. The step may already have finished when this method returns."""
 
     def spawn(self, step: Callable[[], Step]) -> None:
-        """Run a step in the background, at once."""
+        """Start a step in the background immediately."""
 
     def enqueue(self, step: Callable[[], Step]) -> None:
-        """Run a step in the background. It may have to wait for those that were enqueued before."""
+        """Queue a step to run in the background, possibly after the steps that were queued earlier."""
 
     def wake(self) -> None:
-        """Call :meth:`AgentCore.advance` at :attr:`AgentCore.wake_ms`, which has just become earlier."""
+        """Schedule a call of :meth:`AgentCore.advance` for :attr:`AgentCore.wake_ms`, which has just moved earlier."""
 
     def is_there(self) -> bool:
         """Return whether an agent listens on the socket."""
 
     def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
-        """Report that the connection on which losses arrive could not be opened."""
+        """Report that the connection for loss notifications could not be opened."""
 
 
 class ProcessMarker(Protocol):
-    """``marker[0]`` has another value in a forked child."""
+    """A cheap fork detector: ``marker[0]`` has a different value in a forked child."""
 
     def __getitem__(self, index: int, /) -> int: ...
 
 
 class AgentCore:
-    """A :class:`holdfast.core.backend.Backend`. ``clock`` and ``wall`` return milliseconds."""
+    """The :class:`holdfast.core.backend.Backend` that uses the agent. ``clock`` and ``wall`` return milliseconds."""
 
     ready = True
 
@@ -111,28 +112,28 @@ class AgentCore:
         self.held: dict[tuple[str, int], AgentHold] = {}
         """The holds by name and token, including those that are being released."""
         self.lost: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
-        """The lost holds, for a release by LockID."""
+        """The lost holds, kept so that they can still be released by LockID."""
         self._early: dict[tuple[str, int], Lost] = {}
         self.on_retry: Callable[[str, int], None] = lambda reason, operations: None
         self.on_connection: Callable[[bool], None] = lambda connected: None
         self.is_watched = False
-        """Whether the program listens for losses."""
+        """Whether the program has asked to be notified of lost locks."""
         self._is_listening = False
         self._listening: Connection | None = None
         self.wake_ms = inf
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
         self._refresh_ms = 0.0
-        """The earliest time of the next refresh; infinite while one is under way."""
+        """The earliest time of the next deadline refresh, or infinity while a refresh is in progress."""
         self._clocks = Clocks(clock, wall)
         self._checked_ms = clock()
         self.jumped_ms = 0.0
-        """When the wall clock was last found to have jumped ahead."""
+        """The time at which a forward jump of the wall clock was last detected."""
         self.closing = False
         self._closed_by_ms = inf
 
     @property
     def is_forked(self) -> bool:
-        """Whether this is a child of the client's process, even one that C code has forked."""
+        """Whether this process is a fork of the one that created the client. Forks made by C code are detected too."""
         return self._owner != self._process[0]
 
     @property
@@ -152,7 +153,7 @@ class AgentCore:
             raise ClientClosed(_CLOSED)
 
     def check_acquire(self, name: str, options: Options | None) -> None:
-        """Leave the check to the agent."""
+        """Do nothing, because the agent checks permissions itself."""
 
     # Clocks.
 
@@ -161,14 +162,14 @@ class AgentCore:
         return self._clocks.has_jumped
 
     def check_clocks(self) -> None:
-        """Notice a jump of the wall clock, after which every deadline has to be confirmed."""
+        """Detect a jump of the wall clock. After a jump, the agent has to confirm every deadline again."""
         jump_ms, self._checked_ms = self._clocks.look(), self.clock()
         if jump_ms:
             self.jumped_ms = self._checked_ms
             self._wake(self.jumped_ms)
 
     def is_current(self, asked_ms: float, until_ms: float) -> bool:
-        """Return whether a response to a request of ``asked_ms`` still stands, without any check that costs more."""
+        """Return whether the response to a request sent at ``asked_ms`` is still valid, using only cheap checks."""
         wall_ms, now_ms = self._wall(), self.clock()
         return (
             now_ms < until_ms
@@ -192,15 +193,17 @@ class AgentCore:
     async def take_back(
         self, kind: int, body: bytes, limit_ms: float, hold: Releasing | None = None
     ) -> HoldfastError | None:
-        """Send a RELEASE or a CANCEL. If the agent may not have received it, repeat it in the background: the agent
-        would renew the lock for as long as this process lives."""
+        """Send a RELEASE or a CANCEL, and retry it in the background if the agent may not have received it.
+
+        Without the retry, the agent would renew the lock for as long as this process lives.
+        """
         if self._owner != self._process[0]:
             return ClientClosed("the client belongs to the parent process")
         now_ms = self.clock()
         if self.closing:
             limit_ms = min(limit_ms, self._closed_by_ms - now_ms)
         answer = await self.pool.request(kind, body, now_ms, limit_ms, hold)
-        if isinstance(answer, NotHeard):  # The next agent may be there already.
+        if isinstance(answer, NotHeard):  # A new agent may have started already.
             answer = await self.pool.request(kind, body, self.clock(), limit_ms, hold)
         if isinstance(answer, bytes):
             return None
@@ -209,7 +212,7 @@ class AgentCore:
         return answer
 
     async def cancel(self, number: int) -> None:
-        """Undo the ACQUIRE with this id, whatever has become of it."""
+        """Undo the ACQUIRE with this id, whether it is still waiting or was granted."""
         await self.take_back(AgentMsg.CANCEL, encode(number), LOOK_LIMIT_MS)
 
     async def release(self, name: str, token: int) -> None:
@@ -222,7 +225,7 @@ class AgentCore:
             self.transport.enqueue(lambda: self._repeat(AgentMsg.RELEASE, encode(Release(name, token))))
 
     async def _repeat(self, kind: int, body: bytes) -> None:
-        """Send a request until the agent has received it, or has ended and so renews nothing."""
+        """Retry a request until the agent has received it, or has exited and therefore renews nothing."""
         while self.transport.is_there():
             answer = await self.pool.request(kind, body, self.clock(), self.timeout_ms)
             if not isinstance(answer, _NOT_RECEIVED):
@@ -232,11 +235,11 @@ class AgentCore:
     # Grants and losses.
 
     def granted(self, hold: AgentHold) -> None:
-        """Keep track of a lock that was granted just now."""
+        """Start tracking a lock that has just been granted."""
         self.held[hold.name, hold.token] = hold
         if self._early and (lost := self._early.pop((hold.name, hold.token), None)) is not None:
             hold.lose(Reason(lost.reason), lost.text)
-        if self.closing:  # Checked after the hold is listed, so that either this or close() sees it.
+        if self.closing:  # Check after registering the hold, so that either this method or close() sees it.
             hold.lose(Reason.RELEASED, "the client was closed")
             self.release_later(hold.name, hold.token)
         elif hold.refresh_ms < self.wake_ms or hold.deadline_ms < self.wake_ms:
@@ -245,7 +248,7 @@ class AgentCore:
     def _note_loss(self, lost: Lost) -> None:
         key = (lost.name, lost.token)
         if key not in self.held:
-            # Remembered before the second check, so that either this or granted() sees it.
+            # Store the loss before the second check, so that either this method or granted() sees it.
             self._early[key] = lost
             if len(self._early) > EARLY_MAX:
                 self._early.pop([*self._early][0], None)  # noqa: RUF015 - another thread may change it during a loop
@@ -254,7 +257,7 @@ class AgentCore:
             hold.lose(Reason(lost.reason), lost.text)
 
     def watch(self) -> None:
-        """Report losses from now on when they happen, and not only when the program checks."""
+        """Start reporting lost locks as soon as they are lost, instead of only when the program checks them."""
         if self.closed:
             return
         if not self.is_watched:
@@ -276,7 +279,7 @@ class AgentCore:
                 try:
                     connection = self._listening = await self.pool.connect(self.clock() + self.timeout_ms)
                 except (Unauthenticated, Forbidden) as error:
-                    # Only once: after several wrong keys the agent makes other programs of this user wait, too.
+                    # Do not retry: after several wrong keys the agent also delays this user's other programs.
                     self.transport.cannot_listen(error, is_final=True)
                     return
                 except HoldfastError as error:
@@ -286,7 +289,7 @@ class AgentCore:
                     continue
                 self.on_connection(True)
                 with contextlib.suppress(OSError):
-                    if not self.closing:  # Checked last: close() may not have seen this connection.
+                    if not self.closing:  # Check again: close() may have missed this connection.
                         await connection.listen()
                 connection.close()
                 self.on_connection(False)
@@ -296,7 +299,7 @@ class AgentCore:
     # The timer.
 
     def after(self, delay_ms: float, callback: Callable[[], object]) -> None:
-        """Call back in the background, where the callback may wait for the agent."""
+        """Run the callback after a delay. It runs in the background, so it may wait for the agent."""
         due_ms = self.clock() + delay_ms
         heappush(self._timers, (due_ms, self.new_id(), callback))
         self._wake(due_ms)
@@ -311,14 +314,14 @@ class AgentCore:
                 self.wake_ms = min(max(due_ms, self.clock()), self.wake_ms)
                 self.transport.wake()
             except BaseException:
-                self.transport.wake()  # After an interruption. Later holds count on the timer being set.
+                self.transport.wake()  # An interruption must not leave the timer unset: later holds rely on it.
                 raise
 
     def advance(self) -> None:
-        """Refresh the deadlines that are due, and expire the locks for which that has failed. Never wait."""
+        """Start the deadline refreshes that are due, and expire the locks whose refresh has failed. Never block."""
         has_stalled = self.clock() > self.wake_ms + STALL_MS
         self.check_clocks()
-        self.wake_ms = inf  # Before the holds are read: one that is granted meanwhile sets it itself.
+        self.wake_ms = inf  # Reset before reading the holds. A hold that is granted meanwhile sets it again.
         now_ms = self.clock()
         while self._timers and self._timers[0][0] <= now_ms:
             self.transport.enqueue(partial(_call, heappop(self._timers)[2]))
@@ -347,7 +350,7 @@ class AgentCore:
         self._wake(due_ms)
 
     async def _refresh(self) -> None:
-        """Ask for later deadlines. Holds that are halfway to their turn join in, so that few requests serve all."""
+        """Request new deadlines from the agent. To save requests, include holds that are halfway to their refresh."""
         pause_ms = RETRY_MS_MAX
         again_ms = 0.0
         try:
@@ -373,7 +376,7 @@ class AgentCore:
             self._wake(self._refresh_ms)
 
     async def _reclaim(self, connection: Connection, instance: str, until_ms: float) -> None:
-        """Claim every lock from a new agent, also those whose deadlines have passed: the service decides."""
+        """Reclaim every lock from a restarted agent. Include locks whose deadlines have passed: the service decides."""
         holds = [*self.held.values()]
         for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
             claim = _Claim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
@@ -382,7 +385,7 @@ class AgentCore:
                 raise answer
             claim.answered(answer)
 
-    # The end.
+    # Closing and exiting.
 
     @property
     def holds_locks(self) -> bool:
@@ -395,7 +398,7 @@ class AgentCore:
         return any(not hold.renews for hold in [*self.held.values()])
 
     async def farewell(self) -> None:
-        """Hand over the locks that are not renewed, so that a release by LockID frees them at once."""
+        """Hand over the locks that are not renewed, so that a release by LockID frees them immediately."""
         until_ms = self.clock() + min(FAREWELL_MS, self.timeout_ms)
         left = {key: hold for key, hold in [*self.held.items()] if hold.state is HELD and not hold.renews}
         for hold in left.values():
@@ -405,7 +408,7 @@ class AgentCore:
             body = encode(releases[:CLAIMS_PER_MESSAGE])
             if not isinstance(await self.request(AgentMsg.HAND_OVER, body, now_ms, until_ms - now_ms), NotHeard):
                 del releases[:CLAIMS_PER_MESSAGE]
-        for key in left:  # Not before: a new agent has to adopt these locks before it can hand them over.
+        for key in left:  # Remove them only now: a restarted agent has to adopt the locks before it can hand them over.
             self.held.pop(key, None)
 
     async def close(self) -> None:
@@ -416,7 +419,7 @@ class AgentCore:
         self.closing = True
         held = {**self.held}
         self._lose_all()
-        self.held.update(held)  # A new agent has to adopt these locks before it can release them.
+        self.held.update(held)  # A restarted agent has to adopt these locks before it can release them.
         for hold in [*self.asked]:
             await self.cancel(hold.request_id)
         for key, hold in self._unreleased():
@@ -463,7 +466,7 @@ class _Claim:
         self._asked_ms = 0.0
 
     def encode(self, instance: str, *, passive: bool) -> bytes:
-        # A hold that has been released since it was picked may be in use for another acquire.
+        # A hold that was released after it was selected may already be in use for another acquire.
         pairs = [(hold, hold.as_claimed()) for hold in self._holds]
         pairs = [(hold, claimed) for hold, claimed in pairs if (claimed.name, claimed.token) in hold.core.held]
         self._holds, self._tokens = [hold for hold, _ in pairs], [claimed.token for _, claimed in pairs]
@@ -471,7 +474,7 @@ class _Claim:
         return encode(Claim(instance, [claimed for _, claimed in pairs], passive, partial=True))
 
     def answered(self, body: bytes) -> bool:
-        """Record the response, and return whether it is complete. An unconfirmed hold keeps its deadline."""
+        """Apply the response, and return whether it covers every hold. An unconfirmed hold keeps its old deadline."""
         is_complete = True
         for hold, token, told in zip(self._holds, self._tokens, decode_claimed(body), strict=True):
             if told.remaining_ms:

@@ -1,10 +1,11 @@
-"""A lock that the agent of this machine holds for the process.
+"""A lock that the local agent holds on behalf of this process.
 
-The agent renews the lease. The process knows only the deadline that the agent reported last, and has to ask for a
-later one. A deadline that has passed therefore means "not known" until the agent has had its chance to answer:
+The agent renews the lease. The process knows only the last deadline that the agent reported, and has to request a new
+one. When that deadline has passed, the state of the lock is unknown until the agent has had time to respond:
 
-- If the program listens for losses, the client asks in good time and the lock is lost at its deadline.
-- Otherwise the lock is lost only when the program needs to know, and the agent does not answer within ``timeout``.
+- If the program listens for lost locks, the client refreshes the deadline early, and the lock is lost when the deadline
+  passes.
+- Otherwise the lock is lost only if the program checks it and the agent does not respond within ``timeout``.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ from .runtime import Waiter, fail, settle
 from .trace import TraceContext
 
 REFRESH_AFTER: Final = 1 / 3
-"""The share of the remaining time after which the client's timer asks for a later deadline."""
+"""The fraction of the remaining lease time after which the client's timer requests a new deadline."""
 REFRESH_MS_MIN: Final = 30.0
-"""The timer does not ask for a later deadline if less than this is left."""
+"""The timer does not request a new deadline if less than this much lease time is left."""
 LOOK_AFTER: Final = 2 / 3
-"""The share of the remaining time after which a program that checks its lock gives the agent a sign of life."""
+"""The fraction of the remaining lease time after which checking the lock also sends the agent a sign of life."""
 LOOK_LIMIT_MS: Final = 250.0
-"""How long a program that checks its lock waits for the agent."""
+"""The timeout for lease queries to the agent. It is short because callers expect ``held`` to return immediately."""
 LOOK_AGAIN_MS: Final = 1_000.0
-"""The pause after a look that the agent did not answer."""
-UNKNOWN_TO_AGENT: Final = "the agent does not know it"
+"""The pause before the next lease query if the agent did not respond to the last one."""
+UNKNOWN_TO_AGENT: Final = "the agent has no record of this lock"
 
 _ACQUIRE: Final = int(AgentMsg.ACQUIRE)
 _RELEASE: Final = int(AgentMsg.RELEASE)
@@ -73,7 +74,8 @@ class HoldOwner(Backend, Protocol):
 
 
 class AgentHold:
-    """A :class:`holdfast.core.backend.BackendHold`, and its own lease."""
+    """The :class:`holdfast.core.backend.BackendHold` for locks held through the agent. It also acts as its own
+    lease."""
 
     __slots__ = (
         "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms",
@@ -104,26 +106,26 @@ class AgentHold:
         self.text = ""
         self.trace: TraceContext | None = None
         self.deadline_ms = 0.0
-        """The time until which the process may rely on the lock, as the agent reported last."""
+        """The time until which the process may rely on the lock, as last reported by the agent."""
         self.refresh_ms = inf
-        """When the timer is to ask for a later deadline."""
+        """The time at which the timer will request a new deadline."""
         self.refreshing_ms = inf
-        """Since when the timer has been asking without an answer."""
+        """The time at which the timer started the pending refresh, or infinity if there is none."""
         self.is_released = False
-        """Whether the agent may have received the release, and granted the lock to another process since."""
+        """Whether the agent may have received the release, and so may have granted the lock to another process."""
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
         self._max_hold_ms = 0
         self._id = 0
         """The id of the latest ACQUIRE."""
         self._asked_ms = 0.0
-        """When the request was sent that gave ``deadline_ms``."""
+        """The send time of the request whose response provided ``deadline_ms``."""
         self._alive_ms = 0.0
-        """When the program last gave the agent a sign of life for this lock."""
+        """The time at which the program last sent the agent a sign of life for this lock."""
         self._look_ms = 0.0
-        """From this time on, a check by the program gives the agent a sign of life."""
+        """The time after which checking the lock sends the agent a sign of life."""
         self._releases_later = False
-        """Whether the release of this lost lock must not wait for the agent."""
+        """Whether this lost lock must be released in the background, without waiting for the agent."""
 
     # Acquiring.
 
@@ -139,7 +141,7 @@ class AgentHold:
         core.start(self._acquire(waiter, self._id, self.trace))
 
     async def _acquire(self, waiter: Waiter, number: int, trace: TraceContext | None) -> None:
-        """Send the ACQUIRE, and send it again if the agent ends before it answers."""
+        """Send the ACQUIRE, and send it again if the agent exits before it responds."""
         core = self.core
         began_ms = asked_ms = core.clock()
         left_ms = self.wait_ms
@@ -176,26 +178,28 @@ class AgentHold:
             number = self._id = core.new_id()
 
     def _outlasts_cancel(self, error: OutcomeUnknown) -> bool:
-        """Return whether an unanswered ACQUIRE may have an effect that its CANCEL does not undo.
+        """Return whether an ACQUIRE that got no response may have an effect that a CANCEL does not undo.
 
-        The request of a killed agent stays in the queue until its lease ends, and a steal may have robbed a holder."""
+        The request of a killed agent stays in the queue until its lease expires, and a steal may already have revoked
+        the holder's lock.
+        """
         if isinstance(error, ConnectionLost):
             return not isinstance(error, NotHeard)
         return self.options is not None and self.options.steal
 
     def _final_error(self, error: HoldfastError, elapsed_ms: float, left_ms: int) -> HoldfastError | None:
-        """Return the error that ends the acquire, or None if it is to be sent again."""
+        """Return the error with which the acquire fails, or None if the acquire should be retried."""
         if self.core.closing:
             return ClientClosed("the client is closed")
         if not isinstance(error, OutcomeUnknown):
             return error
         if not isinstance(error, ConnectionLost) or (not self.wait_ms and elapsed_ms >= self.core.timeout_ms):
-            return Unavailable(f"lock {self.name!r} could not be acquired; the request is cancelled: {error}")
+            return Unavailable(f"lock {self.name!r} could not be acquired, and the request was cancelled: {error}")
         return LockTimeout(self.name, self.wait_ms / 1000) if self.wait_ms and not left_ms else None
 
     def _granted(self, number: int, asked_ms: float, answer: bytes) -> None:
         core, held = self.core, decode_held(answer)
-        if self._id != number:  # The acquire was given up, and its CANCEL may have gone to an earlier agent.
+        if self._id != number:  # The acquire was cancelled, but an earlier agent may have got the CANCEL.
             core.release_later(self.name, held.token)
             return
         self.token = held.token
@@ -210,7 +214,7 @@ class AgentHold:
         self.state, self._listener, self._id = IDLE, None, 0
 
     def _traced(self, request: Acquire | Release | Look, trace: TraceContext) -> bytes:
-        """Encode the request with the context as a trailing field, which older agents skip."""
+        """Encode the request with the trace context as a trailing field, which older agents ignore."""
         return encode((*astuple(request), trace.sent(0, self.core.clock())))
 
     @property
@@ -241,17 +245,17 @@ class AgentHold:
         self._asked_ms = asked_ms
         self.deadline_ms = asked_ms + remaining_ms
         self.refreshing_ms = inf
-        # Agents before 0.5 take the timer's requests for signs of life, so the timer stops at max_hold.
+        # Agents before 0.5 treat the timer's requests as signs of life, so the timer must stop at max_hold.
         is_renewed = self.renews and not 0 < self._max_hold_ms < asked_ms - self._alive_ms
         is_due = is_renewed and remaining_ms >= REFRESH_MS_MIN
         self.refresh_ms = asked_ms + remaining_ms * REFRESH_AFTER if is_due else inf
 
     def confirmed(self, token: int, asked_ms: float, remaining_ms: int) -> None:
-        """Record a later response about the grant. Responses to several threads may overtake each other."""
+        """Record a new deadline for the grant. Responses to different threads may arrive out of order."""
         if self.token != token or self.state is not HELD:
             return
         deadline_ms = asked_ms + remaining_ms
-        if min(asked_ms, self._asked_ms) >= self.core.jumped_ms:  # Both responses stand.
+        if min(asked_ms, self._asked_ms) >= self.core.jumped_ms:  # Both responses are still valid.
             asked_ms, deadline_ms = max(asked_ms, self._asked_ms), max(deadline_ms, self.deadline_ms)
         elif asked_ms < self._asked_ms:
             return
@@ -259,15 +263,15 @@ class AgentHold:
         self.core.schedule(self)
 
     def wants_refresh(self, now_ms: float) -> bool:
-        """Return whether the timer is asking for a later deadline, or is at least halfway there."""
+        """Return whether a deadline refresh is pending, or at least half of the time until the next one has passed."""
         return self.state is HELD and (self.refreshing_ms != inf or 2 * now_ms >= self._asked_ms + self.refresh_ms)
 
     @property
     def expiry_ms(self) -> float:
-        """The time at which a program that listens is told that the lock is lost."""
+        """The time at which a listening program is notified that the lock is lost."""
         if self.refresh_ms == inf or self.refreshing_ms < self.deadline_ms:
             return self.deadline_ms
-        # The timer has not asked before the deadline, which happens if the process was stopped.
+        # The refresh did not start before the deadline, which happens if the process was stopped.
         return self.refreshing_ms + LOOK_LIMIT_MS
 
     @property
@@ -304,7 +308,7 @@ class AgentHold:
             self.expire()
 
     async def _verify(self, token: int) -> None:
-        """Ask the agent about a lock whose deadline has passed, for as long as the answer may take."""
+        """Query the agent about a lock whose deadline has passed, retrying until it responds or the timeout expires."""
         core = self.core
         until_ms = core.clock() + (core.timeout_ms if self.renews and not core.is_watched else LOOK_LIMIT_MS)
         while self.state is HELD and self.token == token and self.deadline_ms <= (now_ms := core.clock()) < until_ms:
@@ -315,7 +319,8 @@ class AgentHold:
     async def _look(
         self, renewal: Waiter | None, token: int, limit_ms: float, trace: TraceContext | None = None
     ) -> None:
-        """Ask the agent for the deadline, as a sign of life. With a waiter, ask it to renew the lease first."""
+        """Request the lock's deadline, which also counts as a sign of life. If ``renewal`` is given, renew the lease
+        first."""
         core = self.core
         core.check_clocks()
         asked_ms = core.clock()
@@ -335,7 +340,7 @@ class AgentHold:
         fail(renewal, answer)
 
     def _as_loss(self, error: HoldfastError, token: int) -> HoldfastError:
-        """Translate the agent's "not held" about a lock that the process believes it holds."""
+        """Convert the agent's :class:`NotHeld` into :class:`LockLost`, because the process was relying on the lock."""
         return LockLost(self.name, token, Reason.EXPIRED, UNKNOWN_TO_AGENT) if isinstance(error, NotHeld) else error
 
     @property
@@ -363,20 +368,20 @@ class AgentHold:
         self.core.lost[self.name, self.token] = self
         listener, self._listener = self._listener, None
         if listener is not None:
-            # The caller may be waiting for a response, or be the timer: a release by the listener must not hold it up.
+            # This may run in the timer or inside another request, so a release by the listener must not block.
             before, self._releases_later = self._releases_later, True
             listener.hold_lost(reason, text)
             self._releases_later = before
 
     def expire(self) -> None:
-        """Lose the lock because no later deadline is known."""
+        """Treat the lock as lost because its deadline has passed and no later one is known."""
         if self.state is not HELD:
             return
         self._releases_later = True
         release = partial(self.core.release_later, self.name, self.token)
-        self.lose(Reason.EXPIRED, "it could not be renewed in time")
+        self.lose(Reason.EXPIRED, "the lease could not be renewed in time")
         if self.renews:
-            # An agent that was only slow would go on renewing it for a program that has given it up.
+            # If the agent was only slow, it would keep renewing a lock that the program no longer relies on.
             self.core.after(self.options.lock_delay_ms if self.options is not None else 0, release)
 
     # Releasing.
@@ -386,7 +391,7 @@ class AgentHold:
         return self._waiter if self.state is RELEASING else None
 
     def release(self, waiter: Waiter | None) -> None:
-        if self.state is not HELD:  # Another thread may have lost it since the caller checked.
+        if self.state is not HELD:  # Another thread may have detected a loss since the caller checked.
             self._release_lost()
             if waiter is not None:
                 fail(waiter, LockLost(self.name, self.token, self.reason or Reason.RELEASED, self.text))
@@ -405,14 +410,14 @@ class AgentHold:
         self.core.start(self._release(waiter, self.token, self.trace))
 
     def leave_to_its_caller(self) -> None:
-        """Stop relying on the lock without releasing it: the program exits, and another one has the LockID."""
+        """Stop relying on the lock without releasing it. This program is exiting, and another one has the LockID."""
         self.state, self._listener = IDLE, None
 
     async def _release(self, waiter: Waiter | None, token: int, trace: TraceContext | None) -> None:
         core, release = self.core, Release(self.name, token)
         body = encode(release) if trace is None else self._traced(release, trace)
         error = await core.take_back(_RELEASE, body, core.timeout_ms, self)
-        core.held.pop((self.name, token), None)  # Not before: a new agent has to learn that the process has it.
+        core.held.pop((self.name, token), None)  # Remove it only now: a restarted agent must reclaim it first.
         if self.token == token and self.state is RELEASING:
             self.state = IDLE
         if error is not None:
@@ -421,9 +426,9 @@ class AgentHold:
             waiter.set_result(None)
 
     def _release_lost(self) -> None:
-        """Let the next holder have the lock before the last deadline that this process was given."""
+        """Release a lost lock, so that the next holder does not have to wait for this process's last deadline."""
         core = self.core
-        if self.state is not LOST or core.closing:  # Closing releases every lock itself.
+        if self.state is not LOST or core.closing:  # close() releases every lock itself.
             return
         if self._releases_later:
             core.release_later(self.name, self.token)

@@ -1,7 +1,7 @@
-"""A process's connections to its agent: how they are opened and reused, and what a failed request means.
+"""The pool of connections from a process to its agent. It opens and reuses connections and classifies failures.
 
-This module does no I/O. Its steps are coroutines that await nothing but the transport, so the calling thread can run
-them, and so can an event loop.
+This module does no I/O. Its steps are coroutines that await only the transport, so either the calling thread or an
+event loop can run them.
 """
 
 from __future__ import annotations
@@ -19,26 +19,27 @@ RETRY_MS: Final = 20.0
 RETRY_MS_MAX: Final = 250.0
 """The first and the longest pause between two attempts to reach the agent."""
 READ_MS: Final = 1.0
-"""For this long after a read, no connection is checked for unread losses."""
+"""The minimum time between two checks of a connection for unread loss notifications."""
 IDLE_MS: Final = 10_000.0
-"""A connection that was not used for this long is closed, unless it is the last one."""
+"""The idle time after which a connection is closed, unless it is the only one."""
 _LISTEN: Final = encode(Listen(hands_over=True, reconnects=True))
 
 Step = Coroutine[Any, Any, None]
 
 
 class ConnectionLost(OutcomeUnknown):
-    """The agent has ended, closed the connection or fallen silent, and there is time left to repeat the request."""
+    """The agent exited, closed the connection or stopped responding, and there is still time to retry the request."""
 
 
 class NotHeard(ConnectionLost):
-    """The agent had ended before the request was sent."""
+    """The agent had already exited when the request was sent, so it never received the request."""
 
 
 class Connection(Protocol):
     """A connection to the agent, used for one request at a time.
 
-    It fails with an ``OSError`` that has an ``errno``. One without was raised by a signal handler."""
+    A connection failure is an ``OSError`` with an ``errno``. An ``OSError`` without one comes from a signal handler.
+    """
 
     has_sent: bool
     """Whether the latest request was sent completely."""
@@ -46,16 +47,17 @@ class Connection(Protocol):
     """The time at which the connection was last returned to the pool."""
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
-        """Send a request, and return the body of the response or the agent's refusal.
+        """Send a request, and return the body of the response or the error that the agent reported.
 
-        Raise ``TimeoutError`` at ``until_ms``, or sooner if the agent does not answer a ping. ``limit_ms`` is the time
-        left until then, if the caller knows it."""
+        Raise ``TimeoutError`` at ``until_ms``, or earlier if the agent does not respond to a ping. ``limit_ms`` is the
+        time left until ``until_ms``, if the caller knows it.
+        """
 
     def read_losses(self) -> None:
-        """Process the losses that have arrived, without waiting."""
+        """Process the loss notifications that have already arrived, without blocking."""
 
     async def listen(self) -> None:
-        """Process losses as they arrive, until the connection fails."""
+        """Process loss notifications as they arrive, until the connection fails."""
 
     def interrupt(self) -> None:
         """Make :meth:`listen` fail."""
@@ -72,7 +74,7 @@ class Dialer(Protocol):
 
     @property
     def has_routers(self) -> bool:
-        """Whether routers serve the client while there is no agent, so that it does not wait for one."""
+        """Whether the client can fall back to routers when there is no agent, instead of waiting for one."""
 
     async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
         """Open a connection. Raise ``BlockingIOError`` if the agent's backlog is full."""
@@ -80,7 +82,7 @@ class Dialer(Protocol):
     async def pause(self, delay_ms: float) -> None: ...
 
     async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
-        """Run the step when no other one runs. Return None if its turn does not come in time."""
+        """Run the step while no other exclusive step runs. Return None if it cannot start within ``limit_ms``."""
 
 
 class Releasing(Protocol):
@@ -90,9 +92,10 @@ class Releasing(Protocol):
 
 
 class AgentPool:
-    """The connections of one process. Any thread may use the pool, and so may a signal handler during a request.
+    """The agent connections of one process. Any thread may use the pool, and so may a signal handler during a request.
 
-    ``reclaim(connection, instance, until_ms)`` runs before any other request reaches a new run of the agent."""
+    After an agent restart, ``reclaim(connection, instance, until_ms)`` runs before any other request is sent.
+    """
 
     def __init__(
         self,
@@ -108,12 +111,12 @@ class AgentPool:
         self._on_lost = on_lost
         self._reclaim = reclaim
         self.idle: list[Connection] = []
-        """The last one is used next, so the first one has been idle longest."""
+        """The idle connections, as a stack: the first one has been idle longest."""
         self.instance = ""
-        """The run of the agent that knows this process's locks."""
+        """The id of the agent instance that knows this process's locks."""
         self.tenant, self.signing_key = 0, b""
         self.read_ms = 0.0
-        """All losses that were sent before this time have been read."""
+        """The time up to which all loss notifications have been read."""
         self.retries = True
         """Whether :meth:`connect` waits for an agent that is starting."""
         self.is_closed = False
@@ -126,9 +129,11 @@ class AgentPool:
         limit_ms: float,
         hold: Releasing | None = None,
     ) -> bytes | HoldfastError:
-        """Return the body of the response, or the error. An exception is an interruption, whatever its class.
+        """Send a request, and return the body of the response or the error.
 
-        A callable ``body`` is called once there is a connection, and so after any reclaim."""
+        Errors are returned, so any exception that is raised is an interruption. If ``body`` is a callable, it is called
+        after connecting, and therefore after any reclaim.
+        """
         until_ms = now_ms + limit_ms
         try:
             connection = self.idle.pop()
@@ -139,7 +144,7 @@ class AgentPool:
                 return error
             limit_ms = 0.0
         if hold is not None:
-            hold.is_released = True  # Only now: a reclaim until here said that the process relies on the lock.
+            hold.is_released = True  # Set only now, so that an earlier reclaim reports the lock as in use.
         try:
             answer = await connection.exchange(kind, body if isinstance(body, bytes) else body(), until_ms, limit_ms)
         except OSError as error:
@@ -147,25 +152,25 @@ class AgentPool:
             if error.errno is None:
                 raise
             if isinstance(error, TimeoutError) and self._clock() >= until_ms:
-                return OutcomeUnknown(f"the agent at {self._dialer.path} did not answer in time")
-            self.close_idle()  # One connection has ended, so most likely all have.
+                return OutcomeUnknown(f"the agent at {self._dialer.path} did not respond in time")
+            self.close_idle()  # If one connection has failed, the others most likely have too.
             if not connection.has_sent and hold is not None:
                 hold.is_released = False
             lost = ConnectionLost if connection.has_sent else NotHeard
-            return lost(f"the agent at {self._dialer.path} is gone: {error}")
+            return lost(f"lost the connection to the agent at {self._dialer.path}: {error}")
         except BaseException:
-            connection.close()  # The response may still come.
+            connection.close()  # The response may still arrive, so the connection cannot be reused.
             raise
         self.read_ms = connection.used_ms = self._clock()
         self.idle.append(connection)
-        if self.is_closed:  # Checked last: another thread may have closed the pool just now.
+        if self.is_closed:  # Check last: another thread may have just closed the pool.
             self.close_idle()
         elif len(self.idle) > 1:
             self._close_unused()
         return answer
 
     def read_losses(self) -> None:
-        """Process the losses that the agent has sent by now."""
+        """Process the loss notifications that the agent has sent so far."""
         now_ms = self._clock()
         if now_ms < self.read_ms + READ_MS:
             return
@@ -183,7 +188,7 @@ class AgentPool:
             self.close_idle()
         else:
             self.idle.append(connection)
-            if self.is_closed:  # by another thread, which did not see this connection
+            if self.is_closed:  # Another thread closed the pool and missed this connection.
                 self.close_idle()
 
     def close_idle(self) -> None:
@@ -192,7 +197,7 @@ class AgentPool:
                 self.idle.pop().close()
 
     def _close_unused(self) -> None:
-        """Close the connections of threads that have ended."""
+        """Close connections that have been idle for ``IDLE_MS``, such as those opened by threads that have exited."""
         with contextlib.suppress(IndexError):  # Another thread may take one, or close it.
             while len(self.idle) > 1 and self.idle[0].used_ms < self.read_ms - IDLE_MS:
                 unused = self.idle.pop(0)
@@ -203,11 +208,11 @@ class AgentPool:
     # Connecting.
 
     async def connect(self, until_ms: float) -> Connection:
-        """Open a connection. Other callers wait until the agent knows what this process holds."""
+        """Open a connection. Other callers wait until the agent knows which locks this process holds."""
         limit_ms = max(until_ms - self._clock(), 0.0)
         connection = await self._dialer.exclusively(lambda: self._connect(until_ms), limit_ms)
         if connection is None:
-            raise Unavailable(f"the agent at {self._dialer.path} does not answer")
+            raise Unavailable(f"the agent at {self._dialer.path} is not responding")
         return connection
 
     async def _connect(self, until_ms: float) -> Connection:
@@ -220,7 +225,7 @@ class AgentPool:
                     raise
                 is_over = not self.retries or self._clock() + pause_ms >= until_ms
                 if is_over or (self._dialer.has_routers and not isinstance(error, BlockingIOError)):
-                    raise Unavailable(f"no agent answers at {self._dialer.path}: {error}") from None
+                    raise Unavailable(f"cannot connect to the agent at {self._dialer.path}: {error}") from None
             await self._dialer.pause(pause_ms)
             pause_ms = min(2 * pause_ms, RETRY_MS_MAX)
 
@@ -235,7 +240,7 @@ class AgentPool:
             await connection.exchange(AgentMsg.LISTEN, _LISTEN, until_ms)
             self.tenant, self.signing_key = welcome.tenant, welcome.signing_key
             if self.instance and welcome.identity != self.instance:
-                self.close_idle()  # The former agent may still run, if its socket was removed.
+                self.close_idle()  # The previous agent may still be running if its socket was removed.
                 await self._reclaim(connection, self.instance, until_ms)
             self.instance = welcome.identity
         except BaseException:

@@ -1,4 +1,4 @@
-"""The SDK's exceptions as an agent passes them on, so that its processes raise what they would raise without it."""
+"""Encodes and decodes SDK exceptions, so that a process gets the same exception with and without an agent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ def lock_refusal_of(error: HoldfastError) -> LockRefusal:
 
 
 def error_of(refusal: LockRefusal) -> HoldfastError:
-    """What the agent met. An exception that only a newer agent knows becomes that of its code."""
+    """Rebuild the exception that the agent caught. If only a newer agent knows its class, use the error code
+    instead."""
     if refusal.exception not in errors.__all__:
         return refusal.error()
     kind = getattr(errors, refusal.exception)

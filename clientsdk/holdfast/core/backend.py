@@ -1,11 +1,11 @@
 """The interface between a lock object and the back end that holds its lock.
 
 There are two back ends, and neither does I/O or reads a clock of its own. :class:`holdfast.core.lock.Hold` talks to a
-router, and :class:`holdfast.core.agent_hold.AgentHold` to the agent of its machine. Both keep these rules:
+router, and :class:`holdfast.core.agent_hold.AgentHold` talks to the local agent. Both follow these rules:
 
-- A hold leaves HELD only through its owner's release or through ``lose``, which notifies the listener once.
-- A call that takes a waiter may settle it before it returns.
-- An acquire that fails or is given up leaves nothing behind.
+- A hold leaves the HELD state only when its owner releases it or through ``lose``, which notifies the listener once.
+- A method that takes a waiter may complete the waiter before it returns.
+- An acquire that fails or is cancelled leaves no hold or queue entry behind.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ class Backend(Protocol):
 
     @property
     def closing(self) -> bool:
-        """Whether the client refuses new requests."""
+        """Whether the client rejects new requests."""
 
     @property
     def closed(self) -> bool:
-        """Whether the client has ended, or belongs to the parent of this forked process."""
+        """Whether the client is closed, or belongs to the parent of this forked process."""
 
     @property
     def has_jumped(self) -> bool:
@@ -49,10 +49,10 @@ class Backend(Protocol):
         """Return the time in milliseconds, on the clock that leases are measured with."""
 
     def check_open(self) -> None:
-        """Raise :class:`ClientClosed` if the client refuses new requests."""
+        """Raise :class:`ClientClosed` if the client rejects new requests."""
 
     def check_acquire(self, name: str, options: Options | None) -> None:
-        """Raise the error with which the service is already known to refuse this acquire."""
+        """Raise an error if the service is already known to reject this acquire."""
 
 
 class RenewableLease(Protocol):
@@ -61,11 +61,11 @@ class RenewableLease(Protocol):
     ttl_ms: int
 
     def renew(self, waiter: Waiter, trace: TraceContext | None = None) -> None:
-        """Renew the lease now. The waiter ends when the service has answered."""
+        """Renew the lease now. The waiter completes when the service responds."""
 
 
 class BackendHold(Protocol):
-    """One lock, from its acquire to its release. It can then be acquired again."""
+    """The state of one lock from acquire to release. A released hold can be acquired again."""
 
     ttl_ms: int
     wait_ms: int
@@ -84,7 +84,7 @@ class BackendHold(Protocol):
 
     @property
     def renews(self) -> bool:
-        """Whether the lease is renewed without a call from the program."""
+        """Whether the lease is renewed automatically."""
 
     @property
     def state(self) -> State: ...
@@ -114,10 +114,10 @@ class BackendHold(Protocol):
 
     @property
     def releasing(self) -> Waiter | None:
-        """The waiter of the release that is under way."""
+        """The waiter of the release in progress, if there is one."""
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
-        """Request the lock. The waiter ends when it is held, or with the reason why it is not."""
+        """Request the lock. The waiter completes when the lock is held, or fails if it cannot be acquired."""
 
     def listen(self, listener: Listener) -> None:
         """Replace the listener that was passed to :meth:`acquire`."""
@@ -126,13 +126,14 @@ class BackendHold(Protocol):
         """Set how long an agent renews the lock without a sign of life from this process."""
 
     def check_clock(self) -> None:
-        """Notice a loss that no timer or message has reported yet."""
+        """Detect a loss that no timer or message has reported yet."""
 
     def lose(self, reason: Reason, text: str = "") -> None:
         """Move from HELD to LOST and notify the listener. Do nothing in any other state."""
 
     def release(self, waiter: Waiter | None) -> None:
-        """Release a held or lost lock. The waiter ends with the response or the first error; the release goes on."""
+        """Release a held or lost lock. The waiter gets the response or the first error; retries continue after an
+        error."""
 
     def release_by_token(self, waiter: Waiter) -> None:
         """Release the lock for a caller that knows its LockID, and notify the listener."""

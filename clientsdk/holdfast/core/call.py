@@ -1,4 +1,4 @@
-"""One operation or read that somebody waits for, other than of a lock object of ours."""
+"""Single operations and reads that a caller waits for. Operations of lock objects are in :mod:`holdfast.core.lock`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _MOVED = int(Status.MOVED)
 _UNREGISTERED = int(Status.UNREGISTERED)
 
 Answer = tuple[int, int, Any]
-"""(status, token, detail)."""
+"""The result of a call: ``(status, token, detail)``."""
 
 
 class Nobody:
-    """Waits for nothing."""
+    """A waiter that discards its result."""
 
     __slots__ = ()
 
@@ -38,10 +38,13 @@ class Nobody:
 
 
 class Call:
-    """The waiter's result is an :data:`Answer`. Without a ``group`` the name says which, also after it has moved.
+    """One operation whose waiter receives an :data:`Answer`.
 
-    To take a call back, cancel or settle its waiter. A write of an ``ORDERED`` kind is then left out if no copy of it
-    can have been carried out. Otherwise later writes to its name wait until it is answered.
+    If no ``group`` is given, the operation goes to the group that owns the name, and follows the name if its slot
+    moves.
+
+    To cancel a call, cancel or complete its waiter. A write of an ``ORDERED`` kind is then dropped if no copy of it can
+    have been applied. Otherwise later writes to the same name wait for its response.
     """
 
     __slots__ = (
@@ -74,7 +77,7 @@ class Call:
         self._trace = trace
         self._deadline_ms = core.clock() + core.timeout_ms
         self._ordered_by: WriteChannel | None = None
-        """The channel that keeps it in order with other writes to its name."""
+        """The channel that orders this call with other writes to the same name."""
         if kind in ORDERED and not is_priority(kind, options, token=token):
             self._issue_in_order((group or core.group_of(name)).writes)
         else:
@@ -97,7 +100,7 @@ class Call:
             self._fail(ClientClosed("the client was closed") if is_closed else earlier_write_unanswered(self._name))
 
     def _fail(self, error: HoldfastError) -> None:
-        """End a call that will never take effect."""
+        """Fail a call that will never take effect."""
         fail(self._waiter, error)
         self._leave_order()
 
@@ -129,29 +132,31 @@ class Call:
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if status in (_MOVED, _UNREGISTERED) and self._core.clock() < self._deadline_ms:
-            # A write waits in its channel for the new registration.
+            # A write can be reissued at once: its channel holds it until the client has registered again.
             at_once = status == _UNREGISTERED and kind < FIRST_READ
             self._repeat_after(0.0 if at_once else ELSEWHERE_MS)
         elif status == _MOVED:
             timeout_s = self._core.timeout_ms / 1000
-            self._fail(Unavailable(f"who has lock {self._name!r} could not be found out within {timeout_s:g} s"))
+            self._fail(
+                Unavailable(f"the request for lock {self._name!r} did not reach its shard group within {timeout_s:g} s")
+            )
         else:
             settle(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms))
             self._leave_order()
 
     def result(self, status: int, token: int, deadline_ms: int, detail: Any, sent_ms: float) -> object:
-        """What the waiter gets."""
+        """Build the waiter's result from the group's response."""
         return (status, token, detail)
 
     def failed(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, OutcomeUnknown):
-            fail(self._waiter, error)  # It is still under way.
+            fail(self._waiter, error)  # The operation is still in flight, so it keeps its place in the order.
         else:
             self._fail(error)
 
 
 class CoordinatingCall(Call):
-    """A :class:`Call` that needs level 4. Like an acquire, it asks again while a quota share may be on its way."""
+    """A :class:`Call` that needs cluster level 4. Like an acquire, it retries while its group may get more quota."""
 
     _out_of_share = 0
 
@@ -180,12 +185,12 @@ class CoordinatingCall(Call):
 
 
 class LeaseAnswer(Struct, frozen=True):
-    """The answer to one operation."""
+    """The response to an operation that may return a lease deadline."""
 
     status: int
     token: int
     until_ms: float
-    """End of the lease on the client's clock; 0 when the answer has none."""
+    """The end of the lease on the client's clock, or 0 if the response has no deadline."""
     detail: Any
 
 

@@ -1,7 +1,8 @@
-"""The way of operations to one group, and of its answers: gathered while the window is full, sent until answered, given
-up in time.
+"""Sends operations to one shard group and delivers the responses.
 
-A written batch keeps its numbers and its bytes through every copy, so that any hop may lose or repeat any of them.
+Operations are collected into a batch while the in-flight window is full. A batch is retried until it gets a response or
+its deadline passes. Every copy of a write batch has the same sequence numbers and bytes, so any hop may safely lose or
+duplicate it.
 """
 
 from __future__ import annotations
@@ -30,35 +31,42 @@ from .runtime import RETRY_MS_MAX, Runtime
 from .trace import TraceContext
 
 _OPERATION_BYTES: Final = 64
-"""Room for the numbers of one operation; names and options are counted apart."""
+"""An upper bound for the encoded numeric fields of one operation. Names and options are counted separately."""
 _OPTIONS_BYTES: Final = 96
 _FULL_BYTES: Final = BATCH_BYTES_MAX - CLAIM_BYTES_MAX - 16_384
-"""A batch takes no more once it is this large: whatever the last operation carries, it stays within bounds."""
+"""The size at which a batch is full. It leaves room for the largest possible last operation."""
 
 RELEASE: Final = int(Kind.RELEASE)
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
 _PARKED: Final = bytes([Kind.ACQUIRE, Kind.FINISH, Kind.WITHDRAW])
-"""Operations that wait for an abandoned write to their name, which could otherwise undo them."""
+"""The kinds of operations that wait for an abandoned write to the same name, because that write could undo them."""
 BATCHES_IN_FLIGHT_MAX: Final = 2
-"""A second one leaves when it is full: else it would cut the same operations into smaller batches, and every entry
-costs three nodes as much as a hundred operations (docs/internals/adr/0008-batching.md). Nagle's rule, RFC 896."""
+"""The size of the in-flight window. As in Nagle's algorithm (RFC 896), a second batch is sent only when it is full.
+
+Sending it earlier would only produce smaller batches, and each log entry costs the three nodes as much as a hundred
+operations (docs/internals/adr/0008-batching.md).
+"""
 OUT_LONG_MS: Final = 500.0
-"""Or when the first has been out for so long that it may never be answered: keepalives must not wait for it."""
+"""The time after which a batch in flight may be lost. A second batch then follows, so that keepalives are not
+delayed."""
 KEEPALIVE_WAIT_PART: Final = 8
 KEEPALIVE_BATCHES_MAX: Final = 2
-"""A keepalive waits for the window for this part of its TTL at most, because a router may delay the batches in flight.
-Then keepalives leave in a batch of their own, and so many of those may exceed the window."""
+"""A keepalive waits for the window for at most ``1 / KEEPALIVE_WAIT_PART`` of its TTL, because a router may delay the
+batches in flight. Keepalives are then sent in their own batch, and ``KEEPALIVE_BATCHES_MAX`` such batches may exceed
+the window."""
 TIME_LEFT_MS_MIN: Final = 100.0
 OVERDUE_MS: Final = 2000.0
-"""A router answers within the time that it was told; one that has not done so for this much longer never will."""
+"""The time past a request's deadline after which the request counts as lost. A router responds by the deadline."""
 RETRY_MS: Final = 10.0
 SHARED_TIME: Final = 8
-"""A batch that waits takes newcomers for this fraction of their time only, for they share its deadline."""
+"""A queued batch accepts new operations only for ``1 / SHARED_TIME`` of the timeout, because they share its
+deadline."""
 THROTTLE_JITTER: Final = 0.25
-"""Who is told to come again in a second comes after 1 to 1.25: callers told the same do not come all at once."""
+"""The random fraction added to a retry-after delay, so that throttled clients do not all retry at the same time."""
 THROTTLE_BACKOFF_MS: Final = 5.0
 THROTTLE_BACKOFF_MS_MAX: Final = 100.0
-"""And up to so much later for each time it came: others, too, took what it was told of."""
+"""The maximum extra random delay for a throttled batch. The delay grows with each attempt, because other clients
+compete for the same quota."""
 
 _UNREGISTERED = int(Status.UNREGISTERED)
 _MOVED = int(Status.MOVED)
@@ -69,45 +77,51 @@ _FATAL: Final = frozenset(
         Code.FORBIDDEN,
     }
 )
-"""Refusals that the same bytes would get again."""
+"""The error codes that a retry of the same batch would get again."""
 _FOR_OTHERS: Final = frozenset({Code.OVERLOADED, Code.UNAVAILABLE})
-"""Refusals that may be of a part of the batch only."""
+"""The error codes that may apply to only some operations of a batch."""
 _ELSEWHERE: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP})
 
 
 class Caller(Protocol):
-    """Who issued an operation."""
+    """The object that issued an operation and receives its outcome."""
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
-        """The group's answer; ``sent_ms`` is a moment before the first copy left."""
+        """Handle the group's response. ``sent_ms`` is a time just before the first copy of the operation was sent."""
 
     def failed(self, kind: int, error: HoldfastError) -> None:
-        """No answer. A rejection: nothing happened or will. ``OutcomeUnknown``: time is up, but the operation is
-        still under way; its answer follows, or a rejection."""
+        """Handle an operation that got no response.
+
+        A rejection means that the operation had no effect and never will. ``OutcomeUnknown`` means that the deadline
+        has passed but the operation is still in flight, so a response or a rejection will follow.
+        """
 
 
 class _Nobody:
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
-        """Nobody waits for this."""
+        """Ignore the response."""
 
     def failed(self, kind: int, error: HoldfastError) -> None:
-        """Nobody waits for this."""
+        """Ignore the error."""
 
 
 NOBODY: Final[Caller] = _Nobody()
 
 
 def earlier_write_unanswered(name: str) -> Unavailable:
-    return Unavailable(f"an earlier write to {name!r} has not been answered, so this one was not sent: try again")
+    return Unavailable(f"an earlier write to {name!r} is still pending, so this write was not sent: try again")
 
 
 class Batch:
-    """Invariant: all columns have one length. Sealed (numbered and encoded) when it first leaves, and not changed after
-    that as long as a copy may be carried out: all that are under way at a time have the same bytes."""
+    """Operations that are sent to a group together, stored as columns of equal length.
+
+    A batch is sealed (numbered and encoded) when it is first sent. It does not change while any copy may still be
+    applied, so all copies in flight have the same bytes.
+    """
 
     __slots__ = (
         "attempts", "begun_ms", "callers", "client", "deadline_ms", "encoded", "expired", "full", "kinds", "leases",
@@ -124,28 +138,28 @@ class Batch:
         self.waits: list[int] = []
         self.options: dict[int, Options] = {}
         self.traces: dict[int, TraceContext] = {}
-        """Of the sampled operations, by position."""
+        """The trace contexts of the sampled operations, by position."""
         self.callers: list[Caller] = []
         self.size = 0
         self.full = False
-        """Whether it takes no more."""
+        """Whether the batch has reached its size limit."""
         self.begun_ms = begun_ms
         self.deadline_ms = deadline_ms
-        """That of its callers."""
+        """The deadline that all operations in the batch share."""
         self.expired = False
         self.encoded = b""
         self.client = 0
         self.seqs: Sequence[int] = ()
-        """Numbers of the operations, ascending. Reads have none of their own: 0."""
+        """The sequence numbers of the operations, in ascending order. They are 0 for reads."""
         self.sent_ms = 0.0
-        """A moment before the first copy left; 0 before that."""
+        """A time just before the first copy was sent, or 0 if the batch has not been sent."""
         self.maybe = False
-        """Whether some copy may have been applied without our having heard of it."""
+        """Whether a copy may have been applied without the client receiving the response."""
         self.attempts = 0
         self.resend_ms = 0.0
-        """When to send the next copy. While one is under way: when it must be taken for lost."""
+        """The time at which to send the next copy. While a copy is in flight, the time at which it counts as lost."""
         self.throttled: Refusal | None = None
-        """What the last copy was refused with, if that was a quota of the tenant."""
+        """The rejection of the last copy, if a tenant quota caused it."""
 
     def add(
         self,
@@ -175,7 +189,7 @@ class Batch:
         self.traces[len(self.callers) - 1] = trace
 
     def add_from(self, batch: Batch, at: int) -> None:
-        """The operation that stands there in ``batch``."""
+        """Append the operation at position ``at`` of ``batch``."""
         self.add(
             batch.callers[at], batch.kinds[at], batch.names[at], batch.leases[at], batch.tokens[at], batch.ttls[at],
             batch.waits[at], batch.options.get(at),
@@ -184,7 +198,7 @@ class Batch:
             self.trace_last(batch.traces[at])
 
     def priority(self, vouched: bool) -> list[int]:
-        """Where operations stand that are never refused for load, and somebody waits for."""
+        """Return the positions of the priority operations that a caller still waits for."""
         callers, options, tokens = self.callers, self.options, self.tokens
         return [
             at
@@ -193,11 +207,14 @@ class Batch:
         ]
 
     def shrink(self) -> list[int]:
-        """Drop what nobody waits for; only while no copy can have been carried out. Returns the numbers of the rest."""
+        """Drop the operations that no caller waits for, and return the sequence numbers of the rest.
+
+        Call this only if no copy of the batch can have been applied.
+        """
         return self.keep([at for at, caller in enumerate(self.callers) if caller is not NOBODY])
 
     def keep(self, kept: list[int]) -> list[int]:
-        """Drop all operations but those at these positions. Return their numbers, if the batch has been sealed."""
+        """Keep only the operations at these positions. Return their sequence numbers if the batch has been sealed."""
         self.kinds = [self.kinds[at] for at in kept]
         self.names = [self.names[at] for at in kept]
         self.leases = [self.leases[at] for at in kept]
@@ -211,16 +228,17 @@ class Batch:
 
     @property
     def idle(self) -> bool:
-        """Whether nobody waits for any of it."""
+        """Whether no caller waits for any operation in the batch."""
         return all(caller is NOBODY for caller in self.callers)
 
     def take_back(self, at: int) -> None:
-        """Nobody waits for this operation any more. One that has not left becomes one that changes nothing."""
+        """Detach the caller from the operation at position ``at``. If the batch is unsent, make the operation a
+        no-op."""
         self.callers[at] = NOBODY
         self.traces.pop(at, None)
         if not self.sent_ms:
             if self.kinds[at] == Kind.CLAIM:
-                # As the name of a release, its prefix may belong to another group: the whole batch would be refused.
+                # Used as a lock name, the claim's prefix may belong to another group, which would fail the whole batch.
                 self.names[at] = ""
             self.kinds[at] = RELEASE
             self.leases[at] = self.tokens[at] = 0
@@ -228,7 +246,8 @@ class Batch:
 
 
 class ReadChannel:
-    """Reads; they change nothing, need no numbers, and are dropped at their deadline."""
+    """The channel for reads. Reads change nothing, so they need no sequence numbers and are dropped at their
+    deadline."""
 
     message: int = Msg.READ
 
@@ -236,36 +255,36 @@ class ReadChannel:
         self._runtime = runtime
         self.group = group
         self.client = 0
-        """This process's number in the group; 0 while it has none."""
+        """The client number that the group assigned, or 0 before registration."""
         self.queue: deque[Batch] = deque()
-        """Not yet sent, oldest first."""
+        """The unsent batches, oldest first."""
         self._open: Batch | None = None
-        """The youngest of the queue while it takes operations."""
+        """The newest batch in the queue, as long as it accepts more operations."""
         self.urgent: deque[Batch] = deque()
-        """Likewise, of operations that are never refused for load, while the others are held back."""
+        """The unsent batches of priority operations. They bypass the queue while it is throttled."""
         self._open_urgent: Batch | None = None
         self.free_ms = 0.0
-        """Until then nothing new leaves but what is urgent, for the tenant's quota is used up; 0: it is not."""
+        """The time until which only priority operations are sent because a tenant quota is exhausted, or 0."""
         self._throttle: Refusal | None = None
-        """Why."""
+        """The rejection that caused the throttling."""
         self._in_flight: dict[int, Batch] = {}
         self.resend: list[Batch] = []
-        """To be sent again, each at its time."""
+        """The batches to send again, each at its ``resend_ms``."""
         self.order = WriteOrder()
         self._issuing: str | None = None
         self._parked: dict[str, Batch] = {}
-        """By name, unsent operations that wait for an abandoned write to that name."""
+        """The unsent operations that wait for an abandoned write to the same name, by name."""
         self._keepalives_due_ms = inf
-        """When the keepalives that wait for the window leave without the other operations."""
+        """The time at which queued keepalives stop waiting for the window and are sent in their own batch."""
 
     @property
     def busy(self) -> bool:
-        """Whether an answer is owed to us."""
+        """Whether a batch is in flight."""
         return bool(self._in_flight)
 
     @property
     def waiting(self) -> bool:
-        """Whether something has yet to be sent for the first time."""
+        """Whether any operation has not been sent yet."""
         return bool(self.queue or self.urgent or self._parked)
 
     def call(
@@ -279,8 +298,10 @@ class ReadChannel:
         wait_ms: int = 0,
         options: Options | None = None,
     ) -> Batch:
-        """Issue one operation; it is the last of the batch returned, and leaves with it: to send is asked for when a
-        batch is begun, when it is full, and when there may be room for one that waits."""
+        """Append an operation to a batch, and return that batch.
+
+        A flush is requested when a batch is created, when it becomes full, and when the window may have room again.
+        """
         if kind == _KEEPALIVE:
             self._expect_keepalive(ttl_ms)
         batch: Batch | None
@@ -320,7 +341,7 @@ class ReadChannel:
     def issue_in_order(self, name: str) -> None:
         """Issue the writes to this name that no earlier write can overtake any more."""
         if name == self._issuing:
-            return  # A write has failed while it was issued. The loop below goes on with the next one.
+            return  # A write failed while it was being issued. The outer call continues with the next one.
         before, self._issuing = self._issuing, name
         while True:
             batch = self._open
@@ -334,7 +355,7 @@ class ReadChannel:
 
     def _must_park(self, kind: int, name: str, token: int) -> bool:
         if kind == RELEASE:
-            # It must not overtake the withdrawal that needs its token.
+            # A release must not overtake the withdrawal that needs its token.
             return name in self._parked and token in self._parked[name].tokens
         if kind not in _PARKED or (kind == Kind.WITHDRAW and not token):
             return False
@@ -347,7 +368,7 @@ class ReadChannel:
                 self._unpark(batch)
             now = self._runtime.clock()
             batch = self._parked[name] = Batch(now, now + self._runtime.timeout_ms)
-            self._runtime.wake(now)  # The abandoned write may still be taken back.
+            self._runtime.wake(now)  # The abandoned write may still be dropped.
         return batch
 
     def _unpark(self, batch: Batch) -> None:
@@ -357,7 +378,7 @@ class ReadChannel:
         self._runtime.flush_soon()
 
     def _drop_abandoned(self) -> None:
-        """Take back the ordered writes whose callers have gone, if no copy of them can have been carried out."""
+        """Drop the ordered writes whose callers have stopped waiting, if no copy of them can have been applied."""
         dropped: list[tuple[Caller, int]] = []
         refused = [batch for batch in self.resend if not batch.maybe and batch.client == self.client]
         for batch in [*refused, *self.queue]:
@@ -390,7 +411,7 @@ class ReadChannel:
             elif batch is self._open_urgent:
                 self._open_urgent = None
 
-    # Keepalives behind batches that a router delays.
+    # Keepalives that are queued behind delayed batches.
 
     def _expect_keepalive(self, ttl_ms: int) -> None:
         due_ms = self._runtime.now_ms + ttl_ms / KEEPALIVE_WAIT_PART
@@ -400,7 +421,7 @@ class ReadChannel:
                 self._runtime.wake(due_ms)
 
     def _send_keepalives(self, now_ms: float) -> None:
-        """Send the keepalives that wait, although the window is full."""
+        """Send the queued keepalives even though the window is full."""
         if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX + KEEPALIVE_BATCHES_MAX:
             return
         self._keepalives_due_ms = inf
@@ -425,7 +446,7 @@ class ReadChannel:
     # Sending.
 
     def flush(self, now_ms: float) -> None:
-        """Send what the window has room for."""
+        """Send as many batches as the window allows."""
         if self.order.lines and self._may_send(now_ms):
             self._drop_abandoned()
         if self.resend:
@@ -443,8 +464,8 @@ class ReadChannel:
                     if not self._seal(batch, now_ms):
                         break
                 except (ValueError, OverflowError) as error:
-                    # What callers pass is checked before it comes here: this is for what was overlooked.
-                    unwritable = InvalidArgument(f"these operations cannot be written: {error}")
+                    # Arguments are validated earlier, so this only catches values that the validation missed.
+                    unwritable = InvalidArgument(f"cannot encode the request: {error}")
                 queue.popleft()
                 if batch is self._open:
                     self._open = None
@@ -462,7 +483,7 @@ class ReadChannel:
             self._send_keepalives(now_ms)
 
     def _may_send(self, now_ms: float) -> bool:
-        """Return whether a batch with ordinary operations is about to leave."""
+        """Return whether a batch of ordinary operations is about to be sent."""
         if any(batch.resend_ms <= now_ms for batch in self.resend):
             return True
         if not self.queue or self.free_ms > now_ms:
@@ -470,13 +491,13 @@ class ReadChannel:
         return not self._in_flight or self._may_follow(self.queue[0], now_ms)
 
     def _may_follow(self, batch: Batch, now_ms: float) -> bool:
-        """Whether it may leave although another is under way."""
+        """Return whether the batch may be sent while another batch is in flight."""
         if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX:
             return False
         return batch.full or now_ms - next(iter(self._in_flight.values())).sent_ms > OUT_LONG_MS
 
     def _seal(self, batch: Batch, now_ms: float) -> bool:
-        """Number and encode it. False when the group has no room for its answers yet."""
+        """Number and encode the batch. Return False if the group cannot store its responses yet."""
         self._encode(batch, now_ms, 0, [0] * len(batch.callers))
         return True
 
@@ -500,7 +521,7 @@ class ReadChannel:
             why = "throttled" if batch.throttled is not None else "unanswered" if batch.maybe else "refused"
             runtime.on_retry(why, len(batch.callers))
         if batch.throttled is not None and not batch.maybe:
-            # All copies before this one were refused: none can have been carried out.
+            # All earlier copies were rejected, so none of them was applied.
             batch.sent_ms = now_ms
         left_ms = runtime.timeout_ms if batch.expired else batch.deadline_ms - now_ms
         time_left_ms = int(min(max(left_ms, TIME_LEFT_MS_MIN), DEADLINE_MS_MAX))
@@ -515,7 +536,7 @@ class ReadChannel:
     # Receiving.
 
     def answered(self, request: int, body: bytes) -> None:
-        # First: what cannot be read ends the connection, and the batch must be there to be sent over the next.
+        # Decode first. An invalid message closes the connection, and the batch must remain so that it is sent again.
         answers = decode_answers(body)
         batch = self._in_flight.pop(request, None)
         if batch is None:
@@ -533,13 +554,13 @@ class ReadChannel:
                 else:
                     caller.answered(kind, status, token, deadline, details.get(at) if details else None, seq, sent_ms)
         else:
-            self._abandon(batch, OutcomeUnknown("the answer does not match the request"))
-        # Last: who was answered runs first, and what it issues then leaves with what waited.
+            self._abandon(batch, OutcomeUnknown("the response does not match the request"))
+        # Flush last, so that operations which the callers have just issued are sent together with the queued ones.
         if self.queue or self.urgent or self.resend:
             self._runtime.flush_soon()
 
     def _again(self, batch: Batch, at: int) -> None:
-        """The group had no room for this read beside others; its deadline stays what it was."""
+        """Queue a read again, with its original deadline, because its result did not fit into the response."""
         if self._open is None or self._open.deadline_ms != batch.deadline_ms or self._open.full:
             self._open = Batch(batch.begun_ms, batch.deadline_ms)
             self.queue.append(self._open)
@@ -547,10 +568,10 @@ class ReadChannel:
         self._open.add_from(batch, at)
 
     def _forget(self, batch: Batch) -> None:
-        """The batch has been answered, or certainly never will have happened."""
+        """Stop tracking a batch that got its response or will certainly never be applied."""
 
     def _unregistered(self, batch: Batch) -> None:
-        """The group does not know the client that sent the batch."""
+        """Handle a response which reports that the group does not know this client."""
 
     def refused(self, request: int, refusal: Refusal) -> None:
         batch = self._in_flight.pop(request, None)
@@ -575,11 +596,11 @@ class ReadChannel:
                 caller.answered(kind, _MOVED, 0, 0, None, batch.seqs[at], batch.sent_ms)
             return
         if batch.expired and not batch.maybe:
-            # No copy did anything or will, and the deadline had passed before.
+            # The deadline has passed, and no copy was or will be applied.
             self._abandon(batch, self._deadline_error(batch))
             return
         if code in _FOR_OTHERS:
-            # Load and a silent meta group refuse none of what lets go or keeps alive, but only what it travelled with.
+            # Overload and an unreachable meta group never reject priority operations, only the rest of their batch.
             self._part(batch)
             if batch.idle and not batch.maybe:
                 self._abandon(batch, self._deadline_error(batch))
@@ -594,10 +615,10 @@ class ReadChannel:
         self.resend.append(batch)
         self._runtime.wake(batch.resend_ms)
 
-    # Throttled.
+    # Throttling.
 
     def hold_back(self, refusal: Refusal) -> None:
-        """A quota is used up: what is new waits, but not what is never refused."""
+        """Pause new operations because a quota is exhausted. Move priority operations to the urgent queue."""
         now_ms = self._runtime.clock()
         self._throttle = refusal
         self.free_ms = max(self.free_ms, now_ms + refusal.retry_after_ms)
@@ -615,7 +636,7 @@ class ReadChannel:
                     self._open = None
 
     def _throttled(self, batch: Batch, refusal: Refusal) -> None:
-        """What is never refused goes on at once, apart; the rest when it was told to."""
+        """Resend the batch's priority operations immediately, and the rest after the retry-after delay."""
         self.hold_back(refusal)
         batch.throttled = refusal
         self._part(batch)
@@ -630,8 +651,11 @@ class ReadChannel:
         self._send_at(batch, now_ms + (pause_ms + jitter_ms if pause_ms + jitter_ms < left_ms else pause_ms))
 
     def _part(self, batch: Batch) -> None:
-        """Send the operations of a refused batch that are never refused in a batch of their own, under the same
-        numbers. When a copy of the batch may have been carried out, they stay in it too, and change nothing there."""
+        """Resend the priority operations of a rejected batch in their own batch, with the same sequence numbers.
+
+        If a copy of the original batch may have been applied, they also stay in that batch, where they have no further
+        effect.
+        """
         apart = batch.priority(self._runtime.vouched)
         if not apart or len(apart) == len(batch.callers) or batch.client != self.client:
             return
@@ -648,27 +672,27 @@ class ReadChannel:
         self._runtime.flush_soon()
 
     def _reseal(self, batch: Batch, seqs: list[int], sent_ms: float) -> None:
-        """What was sealed as a part of a larger one."""
+        """Encode a batch whose operations were already numbered as part of a larger batch."""
         self._encode(batch, sent_ms, 0, seqs)
 
     def _abandon(self, batch: Batch, error: HoldfastError) -> None:
-        """The batch will not be sent again."""
+        """Stop sending the batch, and fail its callers with ``error``."""
         self._forget(batch)
         batch.expired = True
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):
             caller.failed(kind, error)
         if self.order.lines and isinstance(error, OutcomeUnknown):
-            # Their callers expect an answer to follow.
+            # After OutcomeUnknown the writes keep their place until a response arrives, but none will.
             for caller, name in zip(batch.callers, batch.names, strict=True):
                 write = self.order.issued(name, caller)
                 if write is not None:
                     self.order.leave(name, write)
                     self.issue_in_order(name)
 
-    # Time and trouble.
+    # Timeouts and disconnects.
 
     def expire(self, now_ms: float) -> None:
-        """Tell the callers whose deadline has passed."""
+        """Fail the operations whose deadline has passed, and queue overdue batches for a retry."""
         if self._parked:
             self._drop_abandoned()
             for name in [name for name, batch in self._parked.items() if batch.deadline_ms <= now_ms]:
@@ -699,21 +723,21 @@ class ReadChannel:
         self._lost([self._in_flight.pop(request) for request in overdue])
 
     def _give_up(self, batch: Batch) -> None:
-        """The deadline has passed while a copy may be under way. A read may as well have been lost."""
+        """Fail a batch whose deadline passed while a copy may be in flight. Reads have no effect, so drop the batch."""
         self.resend = [other for other in self.resend if other is not batch]
         self._in_flight = {request: other for request, other in self._in_flight.items() if other is not batch}
         self._abandon(batch, self._deadline_error(batch))
 
     def _deadline_error(self, batch: Batch) -> HoldfastError:
-        """What callers of a batch of which no copy did anything are told when they wait no longer."""
+        """Return the error for a batch that reached its deadline without any copy being applied."""
         throttle = batch.throttled or (self._throttle if self.free_ms and not batch.sent_ms else None)
         if throttle is None:
-            return Unavailable(f"no answer within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
+            return Unavailable(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
         left_ms = max(int(self.free_ms - self._runtime.clock()), 1)
         return Throttled(throttle.message, left_ms, throttle.quota, throttle.limit)
 
     def disconnected(self) -> None:
-        """What was under way is sent again, over the next connection."""
+        """Queue the batches in flight to be sent again over the next connection."""
         flying, self._in_flight = self._in_flight, {}
         self._lost(flying.values())
 
@@ -724,17 +748,17 @@ class ReadChannel:
             self.resend.append(batch)
 
     def callers(self) -> list[Caller]:
-        """Whoever waits for an answer."""
+        """Return the callers of all operations that are queued or in flight."""
         batches = (*self._in_flight.values(), *self.resend, *self.urgent, *self.queue, *self._parked.values())
         return [caller for batch in batches for caller in batch.callers]
 
     def close(self, error: HoldfastError) -> None:
-        """Nothing is sent any more. What was sent may have been carried out; ``error`` is what became of the rest."""
+        """Stop sending. Fail sent operations with :class:`OutcomeUnknown`, and unsent operations with ``error``."""
         sent, unsent = [*self._in_flight.values(), *self.resend], [*self.urgent, *self.queue, *self._parked.values()]
         self._in_flight, self.resend, self.queue, self.urgent, self._parked = {}, [], deque(), deque(), {}
         self._open = self._open_urgent = None
         for batch in sent:
-            self._abandon(batch, OutcomeUnknown(f"{error} before the answer came"))
+            self._abandon(batch, OutcomeUnknown(f"{error} before the response arrived"))
         for batch in unsent:
             self._abandon(batch, error)
 
@@ -757,7 +781,8 @@ class ReadChannel:
 
 
 class WriteChannel(ReadChannel):
-    """Operations that change something: numbered without gaps, sent under their numbers until they are answered."""
+    """The channel for writes. It numbers them without gaps, and retries them under the same numbers until they get a
+    response."""
 
     message: int = Msg.OPS
 
@@ -766,14 +791,16 @@ class WriteChannel(ReadChannel):
         self._on_unregistered = on_unregistered
         self.next_seq = 1
         self._unanswered: dict[int, Batch] = {}
-        """By first seq, ascending. Invariant: the watermark that any batch carries is at or below the first of them."""
+        """The batches without a response, by first sequence number, ascending. No batch carries a watermark above the
+        first."""
         self._parts: dict[Batch, None] = {}
-        """Unanswered too, and numbered as parts of others."""
+        """The batches without a response that were split from other batches and kept their sequence numbers."""
         self._pinned: dict[int, None] = {}
-        """Answered, but their cancel is not: the watermark must not pass them."""
+        """The sequence numbers whose CANCEL has no response yet. The watermark must not pass them."""
 
     def registered(self, client: int) -> None:
-        """A new number in the group: numbering starts anew. Batches of the number before are answered, or refused."""
+        """Restart sequence numbers under a new client number. Batches of the old number still get a response or a
+        rejection."""
         self.client = client
         self.next_seq = 1
         self._unanswered = {}
@@ -781,7 +808,10 @@ class WriteChannel(ReadChannel):
         self._pinned = {}
 
     def unregister(self) -> None:
-        """The group knows the number no more. What was to be sent under it would mean something else under another."""
+        """Discard the client number, which the group no longer knows.
+
+        Queued operations complete with ``UNREGISTERED``, because they would mean something else under a new number.
+        """
         self.registered(0)
         queue = (*self.urgent, *self.queue, *self._parked.values())
         self.queue, self.urgent, self._open, self._open_urgent, self._parked = deque(), deque(), None, None, {}
@@ -806,11 +836,11 @@ class WriteChannel(ReadChannel):
         return seq in self._pinned
 
     def is_awaited(self, seq: int) -> bool:
-        """Whether ``seq`` has no answer."""
+        """Return whether the operation ``seq`` was sent and has no response yet."""
         return any(seq in batch.seqs for batch in (*self._unanswered.values(), *self._parts))
 
     def is_open(self, seq: int) -> bool:
-        """Whether the answer of ``seq`` may still come."""
+        """Return whether a response to the operation ``seq`` may still arrive."""
         return seq >= self.watermark
 
     def _seal(self, batch: Batch, now_ms: float) -> bool:
@@ -838,8 +868,8 @@ class WriteChannel(ReadChannel):
             self._on_unregistered()
 
     def _give_up(self, batch: Batch) -> None:
-        """It may have happened: it stays under way under its numbers, until some copy is answered."""
+        """Report :class:`OutcomeUnknown` to the callers, but keep retrying the batch until a copy gets a response."""
         batch.expired = True
-        error = OutcomeUnknown(f"no answer within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
+        error = OutcomeUnknown(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):
             caller.failed(kind, error)

@@ -1,4 +1,4 @@
-"""A claim in one group: a hold that learns its name when it is granted (``docs/internals/protocol.md``, Claims)."""
+"""A claim in one group: a hold whose lock name is chosen by the grant (``docs/internals/protocol.md``, Claims)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CLAIM: Final = int(Kind.CLAIM)
 
 
 class ClaimHold(Hold):
-    """Acquired once. ``options.cursor`` has the names to choose from; without any it claims what is offered."""
+    """A single-use hold for one of the names in ``options.cursor``, or for any offered name if the cursor is empty."""
 
     __slots__ = ("_deadline_ms", "_home", "_prefix", "unsure")
 
@@ -29,7 +29,8 @@ class ClaimHold(Hold):
         self._prefix = prefix
         self._deadline_ms = core.clock() + core.timeout_ms
         self.unsure: list[str] = []
-        """After a failed try: names that only an agent or a negative cache has. An acquire by name may get them."""
+        """After a failed attempt, the names held only by an agent or a negative cache. An acquire by name may get
+        them."""
 
     def issue(self, lease: int, wait_ms: int) -> None:
         group = self.group = self._home

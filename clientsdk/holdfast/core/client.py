@@ -1,4 +1,4 @@
-"""All groups of one client behind one connection at a time. Sans-io: the driver brings messages and time."""
+"""The client's state for all shard groups, which share one router connection. The driver supplies messages and time."""
 
 from __future__ import annotations
 
@@ -23,26 +23,27 @@ from .runtime import REQUEST_MAX, Driver, Receiver, Runtime, Waiter, Wheel, fail
 from .saved import SavedClient, SavedGroup
 
 LOOK_MS: Final = 1000.0
-"""Longest sleep while anything is under way or held: timers of an event loop stand still through suspend."""
+"""The longest sleep while a request is pending or a lock is held. Event loop timers do not advance during suspend."""
 SILENCE_MS: Final = 1500.0
-"""A router that owes us an answer and says nothing for so long is asked whether it lives."""
+"""The time after which the client pings a silent router while a response is pending."""
 WAITING_SILENCE_MS: Final = 4000.0
-"""Likewise while a lock is only waited for: a NAT forgets a silent connection, and the grant would not get through."""
+"""The ping interval while the client only waits for a lock. A NAT would drop an idle connection, and the grant with
+it."""
 DEAD_MS: Final = 2000.0
-"""A router that does not answer even that for so long is given up."""
+"""The time after which the client drops a connection whose router does not respond to pings."""
 
 _SLOT_GROUPS: Final = struct.Struct(f"<{SLOTS}H")
 
 
 class RegisteredSession(Protocol):
-    """What the client asks of a :class:`holdfast.core.session.SessionCore`."""
+    """The methods of :class:`holdfast.core.session.SessionCore` that the client uses."""
 
     def end(self, waiter: Waiter | None) -> None: ...
     def revoke(self, text: str) -> list[tuple[GroupClient, int]]: ...
 
 
 class RegisteredWatch(Protocol):
-    """What the client asks of a :class:`holdfast.core.watch.Watch`."""
+    """The methods of :class:`holdfast.core.watch.Watch` that the client uses."""
 
     def connected(self) -> None: ...
     def place(self) -> None: ...
@@ -50,7 +51,7 @@ class RegisteredWatch(Protocol):
 
 
 class ClientCore(Runtime):
-    """``wall`` is there to show that the machine stood still (:class:`Clocks`)."""
+    """The back end that talks to a router. ``wall`` is used only to detect a paused machine (see :class:`Clocks`)."""
 
     def __init__(
         self,
@@ -67,33 +68,33 @@ class ClientCore(Runtime):
         self.signing_key = b""
         """The tenant's key for LockIDs."""
         self._key: Principal | None = None
-        """What the router told of our API key. None before that, and when it has a role of a newer release: then the
-        router alone decides."""
+        """The API key's permissions as reported by the router. None before the first report, and for a role that this
+        release does not know. In both cases only the router checks permissions."""
         self._may_acquire = False
-        """Whether no name is forbidden to the key's acquires, as long as they carry no options."""
+        """Whether the API key may acquire any name, provided that the acquire has no options."""
         self.table_version = 0
         self.leases: Wheel[Lease] = Wheel(self.wake)
         self.waits: Wheel[AbstractHold] = Wheel(self.wake)
         self.groups: dict[int, GroupClient] = {}
         self.sessions: dict[bytes, RegisteredSession] = {}
-        """By id, those through which something is held or asked for."""
+        """The sessions that hold or await a lock, by session id."""
         self._owners: list[GroupClient] = []
-        """By slot; empty until a table has come."""
+        """The group that owns each slot. The list is empty until the slot table arrives."""
         self._all_groups: list[GroupClient] = []
         self.ready = False
-        """Whether one has, so that operations can be placed."""
+        """Whether the slot table has arrived, so that operations can be routed."""
         self.awaiting: dict[Waiter, None] = {}
-        """Whoever waits for that."""
+        """The waiters to complete when the slot table arrives."""
         self._statuses: dict[int, Waiter] = {}
         self.watches: dict[RegisteredWatch, None] = {}
         self.watched_names = 0
-        """That the watches keep in mind."""
+        """The number of names that all watches track."""
         self._watching: dict[int, Receiver] = {}
         self._heard_ms = self.now_ms
         self._listens = False
-        """Whether something was expected at the last look."""
+        """Whether a message from the router was expected at the last liveness check."""
 
-    # Where things are.
+    # Routing.
 
     def group(self, number: int) -> GroupClient:
         found = self.groups.get(number)
@@ -105,13 +106,13 @@ class ClientCore(Runtime):
         return self._owners[slot_of(self.tenant, name)]
 
     def all_groups(self) -> list[GroupClient]:
-        """Every group that owns a slot."""
+        """Return every group that owns a slot."""
         return self._all_groups
 
     # Connection.
 
     def start(self, tenant: int, signing_key: bytes = b"", role: str = "", prefix: str = "") -> None:
-        """A connection is open and we are welcome on it, with a key of this role and prefix."""
+        """Start using a connection on which the router has accepted an API key with this role and prefix."""
         self.connected = True
         self.tenant, self.signing_key = tenant, signing_key
         self.restrict(role, prefix)
@@ -124,7 +125,7 @@ class ClientCore(Runtime):
         self.wake(self.now_ms + LOOK_MS)
 
     def stop(self, why: str) -> None:
-        """The connection is gone. What was under way is sent again over the next."""
+        """Handle a lost connection. Requests in flight are sent again over the next connection."""
         self.connected = False
         self.trouble = why
         self._requests.clear()
@@ -139,7 +140,7 @@ class ClientCore(Runtime):
                     caller.limit_outage()
 
     def let_go(self) -> None:
-        """Give back everything that is held, awaited or asked for; nothing can be acquired any more."""
+        """Release all locks, cancel all pending acquires, and reject new ones."""
         self.closing = True
         for group in self.groups.values():
             for caller in group.writes.callers():
@@ -150,23 +151,23 @@ class ClientCore(Runtime):
 
     @property
     def is_engaged(self) -> bool:
-        """Whether the client has work to do between calls: a watch, a lease, or a request that is not finished."""
+        """Whether the client has work to do between calls: a watch, a lease or an unfinished request."""
         return bool(self.watches) or self.keeps_alive
 
     @property
     def holds_locks(self) -> bool:
-        """Whether the client has a lease or a session. Any thread may ask."""
+        """Whether the client has a lease or a session. This property is safe to read from any thread."""
         return bool(self.sessions) or any(group.leases for group in list(self.groups.values()))
 
     @property
     def keeps_alive(self) -> bool:
-        """Whether the service would keep something for this client if the program ended now without a farewell."""
+        """Whether the service would keep state for this client if the program exited now without cleaning up."""
         if self.sessions or self.repeats or self.busy:
             return True
         return any(group.leases or group.writes.resend for group in self.groups.values())
 
     def release_renewed(self) -> None:
-        """Release what is renewed or awaited, and hand over the locks with ``renew=False``."""
+        """Release renewed locks, cancel waiting acquires, and hand over the locks with ``renew=False``."""
         for session in list(self.sessions.values()):
             session.end(None)
         for group in self.groups.values():
@@ -174,25 +175,25 @@ class ClientCore(Runtime):
                 lease.give_up()
 
     def _hurry(self) -> None:
-        """Whoever pauses learns now that the client is closing."""
+        """Run all delayed callbacks now, so that they notice that the client is closing."""
         later, self._later = self._later, []
         for _, _, callback in later:
             callback()
 
     @property
     def busy(self) -> bool:
-        """Whether an answer is owed to us, or something has yet to be sent."""
+        """Whether a request is in flight or a write is waiting to be sent."""
         return any(group.busy or group.writes.waiting for group in self.groups.values())
 
-    # Going on in another run of the program.
+    # Saving and resuming across an agent reload.
 
     @property
     def is_settled(self) -> bool:
-        """Whether the service has answered everything, so that the client can be saved."""
+        """Whether every request has its response, so that the client can be saved."""
         return not self.busy and all(group.writes.watermark == group.writes.next_seq for group in self.groups.values())
 
     def save(self) -> SavedClient:
-        assert self.is_settled, "answers that are still to come would be lost"
+        assert self.is_settled, "cannot save a client that has pending requests"
         groups = self.groups.values()
         saved = [SavedGroup(group.number, group.writes.client, group.writes.next_seq) for group in groups]
         owners = _SLOT_GROUPS.pack(*(group.number for group in self._owners)) if self.ready else b""
@@ -200,11 +201,11 @@ class ClientCore(Runtime):
         return SavedClient(self.tenant, self.signing_key, table, saved, self._clocks.ahead_ms)
 
     def resume(self, saved: SavedClient) -> None:
-        """Before it connects, and before any hold is resumed."""
+        """Restore the saved state. Call this before connecting and before resuming any hold."""
         self._clocks.ahead_ms = saved.ahead_ms
         self.tenant, self.signing_key = saved.tenant, saved.signing_key
         if saved.table is not None:
-            # What is held and awaited may need it before there is a router.
+            # Resumed holds may need the slot table before a router is connected.
             self._place(saved.table)
         for each in saved.groups:
             group = self.group(each.group)
@@ -213,7 +214,7 @@ class ClientCore(Runtime):
             group.reads.client = each.client
 
     def close(self) -> None:
-        """No lease is valid and nothing is sent any more; who waits is told."""
+        """End all leases locally, stop sending, and fail all pending calls."""
         if self.closed:
             return
         self.closing = self.closed = True
@@ -229,12 +230,15 @@ class ClientCore(Runtime):
         self.connected = False
 
     def forked(self) -> None:
-        """This is the child of the process that the client belongs to: it holds nothing, and touches nothing."""
+        """Disable this copy of the client in a forked child, without affecting the parent's locks."""
         self.closing = self.closed = True
         self.connected = False
 
     def watching(self, receiver: Receiver, group: int, body: bytes) -> int:
-        """Send a WATCH; the receiver gets every WATCHED until :meth:`watching_no_more`, or a refusal, which ends it."""
+        """Send a WATCH and return its request number.
+
+        The receiver gets every WATCHED message until :meth:`stop_watching` is called or the watch is rejected.
+        """
         request = next(self._numbers) % REQUEST_MAX + 1
         self._watching[request] = receiver
         self.driver.send(Msg.WATCH, group, request, body)
@@ -244,7 +248,7 @@ class ClientCore(Runtime):
         self._watching.pop(request, None)
 
     def ask_status(self, waiter: Waiter) -> None:
-        """The waiter's result is the body of the router's answer."""
+        """Request the router's status. The waiter receives the body of the response."""
         if not self.connected:
             fail(waiter, Unavailable(self.trouble))
             return
@@ -255,7 +259,7 @@ class ClientCore(Runtime):
     # Input.
 
     def message(self, kind: int, group: int, request: int, body: bytes) -> None:
-        """A message came. Raises one of ``UNREADABLE`` for one that cannot be read: the connection is of no use."""
+        """Handle a message from the router. If this raises one of ``UNREADABLE``, the connection must be closed."""
         self.now_ms = self._heard_ms = self.clock()
         if kind == Msg.ANSWERS:
             receiver = self._requests.pop(request, None)
@@ -307,13 +311,13 @@ class ClientCore(Runtime):
     # Output.
 
     def flush(self) -> None:
-        """Send what was issued since the last time, as far as windows have room."""
+        """Send the operations issued since the last flush, as far as the windows allow."""
         self._flushing = False
         if not self.connected:
             return
         now_ms = self.now_ms = self.clock()
         if now_ms - self._looked_ms > 2 * LOOK_MS:
-            self._look_at_clocks()  # after a rest, in which the wall clock may have been slewed
+            self._look_at_clocks()  # The wall clock may have been slewed while the client was idle.
         for group in list(self.groups.values()):
             group.flush(now_ms)
 
@@ -321,7 +325,7 @@ class ClientCore(Runtime):
 
     @property
     def has_jumped(self) -> bool:
-        """Whether the machine may have stood still since the last look."""
+        """Whether the machine may have been paused since the clocks were last compared."""
         return self._clocks.has_jumped
 
     def _look_at_clocks(self) -> None:
@@ -334,7 +338,7 @@ class ClientCore(Runtime):
                     lease.doubt()
 
     def advance(self) -> None:
-        """Time has passed: end leases, renew, give up, send again."""
+        """Run the timers that are due: expire and renew leases, time out requests, and send retries."""
         now_ms = self.now_ms = self.clock()
         self._wake_ms = inf
         if self.closed:
@@ -353,16 +357,16 @@ class ClientCore(Runtime):
         self.wake(self._next_due_ms(now_ms))
 
     def _listen(self, now_ms: float) -> None:
-        """A stopped router keeps its connections open and says nothing."""
+        """Ping a silent router and drop it if it stays silent. A stopped router keeps its connections open."""
         groups = self.groups.values()
         busy = bool(self.watches) or any(group.busy for group in groups)
         before, self._listens = self._listens, self.connected and (busy or any(group.tickets for group in groups))
         silence_ms = SILENCE_MS if busy else WAITING_SILENCE_MS
         if not (before and self._listens):
-            self._heard_ms = now_ms  # a rest is no silence
+            self._heard_ms = now_ms  # Time without pending requests does not count as silence.
         elif now_ms - self._heard_ms > silence_ms + DEAD_MS:
             self._heard_ms = now_ms
-            self.driver.drop("the router does not answer")
+            self.driver.drop("the router is not responding")
         elif now_ms - self._heard_ms > silence_ms:
             self.driver.send(Msg.PING, 0, 0, b"")
 
@@ -379,17 +383,20 @@ class ClientCore(Runtime):
         return due_ms
 
     def restrict(self, role: str, prefix: str) -> None:
-        """What the API key allows, as a router has said."""
+        """Record the API key's role and name prefix, as reported by a router."""
         self._key = Principal(self.tenant, "", KeyRole(role), prefix) if role in set(KeyRole) else None
         self._may_acquire = self._key is None or Kind.ACQUIRE in kinds_allowed(self._key)
 
     def check_permission(self, kind: int, name: str, options: Options | None) -> None:
-        """Raises :class:`Forbidden`. Asked before anything is sent: a router refuses a batch as a whole."""
+        """Raise :class:`Forbidden` if the API key may not perform this operation.
+
+        The client checks this before sending, because a router would reject the whole batch.
+        """
         if self._key is not None:
             check_operations(self._key, bytes((kind,)), (name,), {} if options is None else {0: options})
 
     def check_acquire(self, name: str, options: Options | None) -> None:
-        """Raises :class:`ClientClosed`, and as :meth:`check_permission` does."""
+        """Raise :class:`ClientClosed` if the client is closing, or :class:`Forbidden` if the acquire is not allowed."""
         if self.closing:
             self.check_open()
         if options is not None or not self._may_acquire:

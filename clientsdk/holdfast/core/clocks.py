@@ -1,5 +1,7 @@
-"""Whether the machine has stood still. A virtual machine that its host stopped has no clock that ran on meanwhile, but
-its wall clock is put right then."""
+"""Detects that the machine was paused.
+
+No clock of a virtual machine advances while its host pauses it, but the wall clock is corrected when it resumes.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +9,11 @@ from collections.abc import Callable
 from typing import Final
 
 JUMP_MS: Final = 100.0
-"""So far ahead of the other clock the wall clock gets at once only when it is set: slewing is slower."""
+"""The smallest advance of the wall clock over the lease clock that counts as a jump. Slewing is slower than this."""
 
 
 class Clocks:
-    """Both in milliseconds; ``clock`` is that of leases."""
+    """Compares the wall clock with ``clock``, which measures leases. Both return milliseconds."""
 
     __slots__ = ("_clock", "_wall", "ahead_ms")
 
@@ -19,17 +21,20 @@ class Clocks:
         self._clock = clock
         self._wall = wall
         self.ahead_ms = wall() - clock()
-        """How far the wall clock was ahead at the last look."""
+        """The offset of the wall clock from the lease clock at the last check."""
 
     @property
     def has_jumped(self) -> bool:
-        """Whether the wall clock has jumped ahead since the last look: the machine may have stood still."""
-        # In this order: whoever is stopped in between reads too little, not too much.
+        """Whether the wall clock has jumped ahead since the last check, which means that the machine may have been
+        paused."""
+        # Read the wall clock first: a process that is stopped between the two reads then underestimates the offset.
         return self._wall() - self._clock() > self.ahead_ms + JUMP_MS
 
     def look(self) -> float:
-        """How far it has jumped since the last look; 0 if it has not. Call it every few seconds, for the wall clock may
-        be slewed."""
+        """Return how far the wall clock has jumped since the last check, or 0.
+
+        Call this every few seconds, so that slewing does not add up to a jump.
+        """
         ahead_ms = max(self._wall() - self._clock(), self._wall() - self._clock())
         jump_ms, self.ahead_ms = ahead_ms - self.ahead_ms, ahead_ms
         return jump_ms if jump_ms > JUMP_MS else 0.0

@@ -1,11 +1,11 @@
-"""A lock that its group has delegated to this client, with a range of tokens.
+"""A lock that its group has delegated to this client, together with a range of fencing tokens.
 
-Whoever has it may let one user after the other have the lock, each under the next token of the range, without asking
-the group. When somebody else needs to know about the name, the group recalls the hold; then it is released, if nobody
-uses it, or settled: from then on it is an ordinary one under the token in use.
+The client may grant the lock to one user after another without contacting the group, each time with the next token of
+the range. When another client needs the name, the group recalls the hold. The client then releases the hold if it is
+idle, or settles it, which turns it into an ordinary hold with the token in use.
 
-If the client does not answer a recall within ``SETTLE_MS_MAX``, a steal or break may take the whole range. So the right
-to grant is a short lease of its own, which counts from the last request whose response showed no recall.
+If the client does not respond to a recall within ``SETTLE_MS_MAX``, a steal or break may take the whole range. The
+right to grant is therefore a short lease of its own, which starts at the last request whose response showed no recall.
 """
 
 from __future__ import annotations
@@ -27,15 +27,16 @@ _SETTLE: Final = int(Kind.SETTLE)
 
 
 class Delegate(Listener, Protocol):
-    """Who listens to a :class:`DelegatedHold`."""
+    """The listener of a :class:`DelegatedHold`."""
 
     def hold_recalled(self) -> None:
-        """Somebody else needs to know about the name: answer with :meth:`DelegatedHold.release` if nobody uses it, else
-        with :meth:`DelegatedHold.settle`. Until then the lease is not extended."""
+        """Handle a recall: call :meth:`DelegatedHold.release` if the lock is idle, or :meth:`DelegatedHold.settle` if
+        it is in use. The lease is not extended until then."""
 
 
 class DelegatedHold(Hold):
-    """As a :class:`Hold`; it is a delegated one only if the group made it that (:attr:`is_delegated`)."""
+    """A :class:`Hold` that requests delegation. The group decides whether it is delegated (see
+    :attr:`is_delegated`)."""
 
     __slots__ = ("_settling", "_since_ms", "is_recalled", "last_token", "metadata", "tokens")
 
@@ -49,26 +50,26 @@ class DelegatedHold(Hold):
         renews: bool,
         tokens: int,
     ) -> None:
-        """``tokens``: how many to ask for, 1 to ``DELEGATED_TOKENS_MAX``; 0 for an ordinary hold."""
+        """Create a hold that requests ``tokens`` tokens: 1 to ``DELEGATED_TOKENS_MAX``, or 0 for an ordinary hold."""
         super().__init__(core, name, ttl_ms, wait_ms, options, None, renews)
         self.tokens = tokens
         self.last_token = 0
-        """The last of its range; 0 when it is an ordinary hold."""
+        """The last token of the delegated range, or 0 for an ordinary hold."""
         self.is_recalled = False
         self.metadata = options.metadata if options is not None else b""
-        """Of whoever uses it now: what others are shown once it is settled."""
+        """The current user's metadata. Other clients see it once the hold is settled."""
         self._since_ms = 0.0
-        """Since when that one has it."""
+        """The time at which the current user got the lock."""
         self._settling: _Settling | None = None
 
     @property
     def is_delegated(self) -> bool:
         return self.last_token != 0
 
-    # Granted by the group.
+    # Grants by the group.
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
-        """``listener`` is a :class:`Delegate`."""
+        """Request the lock. ``listener`` must be a :class:`Delegate`."""
         self.last_token, self.is_recalled, self._settling = 0, False, None
         super().acquire(waiter, listener)
 
@@ -83,7 +84,7 @@ class DelegatedHold(Hold):
             self.last_token, self._since_ms = detail, self.core.now_ms
         super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
-    # Granted here.
+    # Local grants.
 
     @property
     def grants_until_ms(self) -> float:
@@ -107,34 +108,34 @@ class DelegatedHold(Hold):
         self._since_ms = self.core.clock()
         held[self.token] = lease
         if self._since_ms > lease.renewed_ms + SETTLE_MS_MAX / 2:
-            lease.renew()  # so that a name in steady use never loses its right to grant
+            lease.renew()  # Renew early, so that a lock in steady use never loses its right to grant.
         return self.token
 
     def keep(self, renews: bool) -> None:
-        """Whether its lease is renewed from now on: not while nobody uses it."""
+        """Set whether the lease is renewed from now on. The lease of an idle hold is not renewed."""
         self.renews = renews
         lease = self.lease
-        # It may stand at its end. Mostly it has not come to its renewal since, and nothing needs to move.
+        # An idle lease may be scheduled for its expiry. Usually it is still scheduled for renewal and need not move.
         if renews and lease is not None and lease.bucket > int(lease.renewal_ms) >> GRAIN_BITS:
             lease.schedule()
 
     @property
     def used_ms(self) -> int:
-        """For how long its present user has it."""
+        """The time for which the current user has held the lock."""
         return int(self.core.clock() - self._since_ms) if self.is_delegated else 0
 
-    # Recalled.
+    # Recalls.
 
     @property
     def is_kept(self) -> bool:
-        # The group would not extend it.
+        # The group does not extend the lease of a recalled hold.
         return self.renews and not self.is_recalled
 
     def is_listed_as(self, row: HeldRow) -> bool:
         return row.token == self.token or row.token <= self.token <= row.last_token
 
     def recall(self) -> bool:
-        # A recall may come late, when what it asks for was settled long ago: that is no loss.
+        # A recall can arrive long after the hold was settled. That does not mean that the lock is lost.
         if self.is_delegated and not self.is_recalled and self.state is HELD:
             self.is_recalled = True
             if self._listener is not None:
@@ -142,8 +143,9 @@ class DelegatedHold(Hold):
         return True
 
     def settle(self) -> None:
-        """Its present user keeps it: it is an ordinary hold from here on. A release waits until the group knows."""
-        assert self.state is HELD, "only what is held is settled"
+        """Turn the hold into an ordinary one for its current user. A release waits until the group has confirmed
+        this."""
+        assert self.state is HELD, "cannot settle a lock that is not held"
         if self.is_delegated and self._settling is None:
             self.is_recalled = True
             self._settling = _Settling(self, SDK_HELD)
@@ -165,18 +167,18 @@ class DelegatedHold(Hold):
             super()._send_release()
 
     def leave_to_its_caller(self) -> None:
-        """From then on the name is free as soon as anybody releases the token."""
+        """Stop relying on the lock, so that any release of the current token frees the name immediately."""
         if self.group.level >= DELEGATING:
             _Settling(self, 0)
         super().leave_to_its_caller()
 
     def leave_to_its_user(self) -> None:
-        """Who takes it over through another client, and relies on it until then."""
+        """Stop renewing the lock. Its user keeps relying on it, and will take it over through another client."""
         if self.group.level >= DELEGATING:
             _Settling(self, LEFT)
         super().leave_to_its_caller()
 
-    # Going on in another run of the program.
+    # Saving and resuming across an agent reload.
 
     def save(self) -> SavedHold:
         saved = super().save()
@@ -194,12 +196,13 @@ class DelegatedHold(Hold):
 
 
 class _Settling:
-    """A SETTLE, said until it is answered."""
+    """A SETTLE that is retried until it gets a response."""
 
     __slots__ = ("_core", "_hold", "_mark", "_name", "_options", "_token")
 
     def __init__(self, hold: DelegatedHold, mark: int) -> None:
-        """``mark``: ``SDK_HELD`` if the client goes on relying on it, ``LEFT`` if its user does."""
+        """Send the SETTLE. ``mark`` says who keeps relying on the lock: this client, its user (``LEFT``), or neither
+        (0)."""
         self._hold = hold
         self._core, self._name, self._token = hold.core, hold.name, hold.token
         self._options = Options(metadata=hold.metadata) if hold.metadata else None

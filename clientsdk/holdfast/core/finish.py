@@ -20,14 +20,14 @@ from .trace import TraceContext
 def mark_ttl_ms(needed_ms: int) -> int:
     """Return the TTL with which a mark lasts ``needed_ms`` of real time, even if the group's clock runs fast.
 
-    0 means for ever. It is also the result when the longest TTL that a group accepts would not be enough.
+    A TTL of 0 means that the mark never expires. It is also returned if the longest allowed TTL would be too short.
     """
     ttl_ms = ceil(needed_ms * (1.0 + DRIFT) + ROUNDING_MS)
     return ttl_ms if needed_ms and ttl_ms <= MARK_TTL_MS_MAX else 0
 
 
 class Record(NamedTuple):
-    """The change of a mark that records the work as done."""
+    """The mark update that records the work as done."""
 
     kind: MarkKind
     value: int = 0
@@ -35,13 +35,15 @@ class Record(NamedTuple):
 
 
 class Finish:
-    """Takes over a held lock, records the work and releases the lock.
+    """Takes over a held lock, records the work as done and releases the lock.
 
-    From level 5 on this is one FINISH. Below that, the release is sent only after the record has been answered, so that
-    it cannot overtake it. Both are repeated until the lease has ended; the lease is not renewed any more.
+    At cluster level 5 and above this is one FINISH. Below that, the release is sent only after the response to the
+    record, so that it cannot overtake the record. Both are retried until the lease expires; the lease is no longer
+    renewed.
 
     The waiter succeeds only if the group has recorded the work. It fails with :class:`LockLost` if the token no longer
-    held the lock. If there is no response, it fails with the first error, or at the end of the lease if ``patient``.
+    held the lock. If there is no response, it fails with the first error, or at the end of the lease if ``patient`` is
+    set.
     """
 
     def __init__(
@@ -55,7 +57,7 @@ class Finish:
         self._patient = patient
         self._has_timer = False
         self._is_answered = False
-        """Below level 5: whether the record has been answered, so that only the release is left."""
+        """Whether the record has its response, so that only the release remains. Used below cluster level 5."""
         self._error: HoldfastError | None = None
         """The reason why the group did not record the work."""
         hold.leave_to_its_caller()
@@ -115,7 +117,7 @@ class Finish:
         elif not self._has_timer:
             self._has_timer = True
             self._core.after(self._until_ms - self._core.clock(), self._give_up)
-        if isinstance(error, Rejected) and not self._core.closed:  # else the channel goes on sending the request
+        if isinstance(error, Rejected) and not self._core.closed:  # After other errors the channel retries by itself.
             self._core.repeat_after(RETRY_MS_MAX, self._send_again)
 
     def _report(self) -> None:

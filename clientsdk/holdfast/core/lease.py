@@ -1,4 +1,5 @@
-"""Leases, and all that this process has in one shard group: its number there, its tickets, what it is told."""
+"""Leases on the client side: how long they are valid, when they are renewed, and how they track changes in the
+group."""
 
 from __future__ import annotations
 
@@ -26,11 +27,12 @@ from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Waiter, Wheel, fail, settle
 from .trace import TraceContext
 
 ELSEWHERE_MS: Final = 20.0
-"""Pause before an operation is sent again that met another slot table, for the table to arrive."""
+"""The pause before retrying an operation that was routed with an outdated slot table, so that the new table can
+arrive."""
 NOT_ASKED: Final = -1
 NO_REASON: Final = Reason.NONE
 
-# A member costs 70 ns when it is looked up through its class.
+# Looking up an enum member through its class costs 70 ns, so the hot path uses these constants.
 RELEASE: Final = int(Kind.RELEASE)
 SETTLE: Final = int(Kind.SETTLE)
 KEEPALIVE: Final = int(Kind.KEEPALIVE)
@@ -44,50 +46,57 @@ _MOVED = int(Status.MOVED)
 
 _REGISTER = encode(OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], {}))
 
-# For how long a lease is valid (``docs/internals/locks.md``), in milliseconds of a clock that runs through suspend.
+# Lease validity (``docs/internals/locks.md``). Times are milliseconds on a clock that keeps running during suspend.
 
 DRIFT: Final = 0.01
-"""Share of a deadline that is given up: more than twice the 0.4 % by which the clocks of both sides may be off."""
+"""The fraction of a lease reserved for clock drift. It is more than twice the 0.4 % by which the two clocks may
+differ."""
 ROUNDING_MS: Final = 2.0
-"""The group clock is whole milliseconds, rounded down, on both ends of an interval."""
+"""The allowance for rounding. The group clock is rounded down to milliseconds at both ends of an interval."""
 
 RENEWALS_PER_TTL: Final = 3
 RENEWALS_TOGETHER: Final = 32
-"""Keepalives wait for each other up to this part of the time between two of a lease: what leaves together costs a
-service with 100,000 sessions half of what it costs in small pieces (docs/internals/adr/0008-batching.md)."""
+"""A keepalive is delayed by up to ``1 / RENEWALS_TOGETHER`` of the renewal interval, so that it can share a batch.
+
+With 100,000 sessions this halves the cost for the service (docs/internals/adr/0008-batching.md).
+"""
 _GOLDEN: Final = 0.618
-"""Spreads numbers that follow on each other over a unit."""
+"""The golden ratio's fractional part. Its multiples spread consecutive integers evenly between 0 and 1."""
 _COUNTED: Final = 0xFFFF
-"""Bits of a client's number that tell it from others of its time; those above would cost the spread its digits."""
+"""The low bits of a client number, which distinguish concurrent clients. Higher bits would only cost float
+precision."""
 SESSION_RENEWAL_MS_MAX: Final = 20_000.0
-"""A group of the first release remembers for 60 s what a session lost: a part asks three times in that time, whatever
-its TTL."""
+"""The longest renewal interval of a session. A 0.1.0 group remembers a session's lost locks for only 60 s, so the
+session renews three times in that period regardless of its TTL."""
 
 
 def valid_until(first_sent_ms: float, deadline_ms: int) -> float:
-    """Until when a lease is valid whose deadline was told as ``deadline_ms`` after the reading of an operation.
+    """Return the local time until which a lease is valid, given the ``deadline_ms`` that the group reported.
 
-    ``first_sent_ms`` is a moment before the *first* copy of that operation left: whichever copy was applied, its
-    reading came later, and the group clock is never fast, so that this ends before another can be granted.
+    The group counts the deadline from when it read the operation. ``first_sent_ms`` is a time before the *first* copy
+    was sent, so the group read every copy later. The group clock never runs fast, so the lease ends here before the
+    group can grant the lock to another client.
     """
     return first_sent_ms + deadline_ms * (1.0 - DRIFT) - ROUNDING_MS
 
 
 def renewed_together(first_sent_ms: float, due_ms: float, client: int) -> float:
-    """When to send, with others of the process, a keepalive that is due at ``due_ms``, of a lease that was last renewed
-    by what left at ``first_sent_ms``: never before, and at most a 32nd of that time later. Processes (by their numbers)
-    have moments of their own, not to come all at once."""
+    """Return when to send a keepalive that is due at ``due_ms``, so that it shares a batch with other keepalives.
+
+    ``first_sent_ms`` is the send time of the last renewal. The result is never early, and is late by at most 1/32 of
+    the renewal interval. The phase depends on the client number, so that clients do not all renew at once.
+    """
     bits = int((due_ms - first_sent_ms) / RENEWALS_TOGETHER).bit_length() - 1
     if bits < 0:
         return due_ms
-    # Powers of two: moments of long leases are moments of short ones, too.
+    # With powers of two, every send time of a long lease is also a send time of shorter leases.
     grain_ms = 1 << bits
     phase_ms = (client & _COUNTED) * _GOLDEN % 1 * grain_ms
     return due_ms + (phase_ms - due_ms) % grain_ms
 
 
 def reason_of(detail: object) -> tuple[Reason, str]:
-    """Detail of ``LEASE_ENDED``: [reason, text]. What is not known any more has expired."""
+    """Parse the ``[reason, text]`` detail of a ``LEASE_ENDED`` response. An unknown reason counts as expiry."""
     match detail:
         case [int(reason), str(text)] if reason:
             return Reason(reason), text
@@ -96,39 +105,44 @@ def reason_of(detail: object) -> tuple[Reason, str]:
 
 
 class AbstractHold:
-    """What groups, leases and the client know of a :class:`holdfast.core.lock.Hold`."""
+    """The methods of :class:`holdfast.core.lock.Hold` that groups, leases and the client use."""
 
     __slots__ = ("bucket",)
     bucket: int
 
     def granted(self, token: int, name: str) -> None:
-        """The ticket became a hold of ``name``; the deadline stays what it was."""
+        """Handle the grant of ``name`` to the waiting ticket. The lease deadline does not change."""
         raise NotImplementedError
 
     def ticket_ended(self, reason: Reason) -> None:
-        """The ticket ended without a grant."""
+        """Handle a ticket that ended without a grant."""
         raise NotImplementedError
 
     def ask_ticket(self) -> None:
-        """Ask what has become of the ticket, or of what it became."""
+        """Query the group for the state of the ticket, or of the hold that it became."""
         raise NotImplementedError
 
     def refuse(self, error: HoldfastError) -> None:
-        """Nothing was sent, or nothing came of it."""
+        """Fail an acquire that was not sent or had no effect."""
         raise NotImplementedError
 
     def limit_outage(self) -> None:
-        """There is no connection, which may last longer than the caller wants to wait for the lock."""
+        """Start a timer for the caller's wait, because the connection is down and may stay down for longer than
+        that."""
         raise NotImplementedError
 
     def wait_over(self) -> None:
-        """The wheel's call: the time to wait for the lock is over."""
+        """Handle the timer that fires when the caller's wait for the lock is over."""
         raise NotImplementedError
 
 
 class Lease:
-    """It is extended by what was told in answer to a keepalive whose change number was ours, or by a promise whose
-    holds were fetched since: an answer to anything else says nothing about the holds we did not ask about."""
+    """The client's view of one lease.
+
+    Only two things extend it: a keepalive response that confirms the client's change number, or a deadline that came
+    with ``CHANGED``, once the holds have been fetched. Other responses do not prove that every hold of the lease still
+    exists.
+    """
 
     __slots__ = (
         "_busy", "_fetching", "_heard", "_promise_ms", "_redeemable_ms", "_waiters", "bucket", "change", "doubted",
@@ -140,90 +154,92 @@ class Lease:
         self.number = number
         self.ttl_ms = ttl_ms
         self.until_ms = valid_until(sent_ms, deadline_ms)
-        """It is valid until then, whatever timers do."""
+        """The time until which the lease is valid, even if timers fire late."""
         self.renewed_ms = sent_ms
         self.doubted = False
-        """Whether it has to be renewed before it counts as valid again."""
+        """Whether the lease must be renewed before it counts as valid again."""
         self.change = 0
-        """Change number up to which we know what this lease holds and awaits."""
+        """The change number up to which the client knows the holds and tickets of this lease."""
         self.over: Reason = NO_REASON
-        """Why it ended; NONE while it lives."""
+        """The reason why the lease ended, or ``NONE`` while it is active."""
         self.text = ""
         self.bucket = UNTIMED
         self._busy = 0
-        """The TTL for which the keepalive in flight asks, one at a time; 0 when there is none."""
+        """The TTL requested by the keepalive in flight, or 0 if there is none. At most one keepalive is in flight."""
         self._fetching = False
         self._heard = 0
-        """Highest change number that an event carried."""
+        """The highest change number seen in an event."""
         self._promise_ms = 0.0
-        """What a keepalive promised together with ``CHANGED``: it counts once the holds are known."""
+        """The deadline that a keepalive returned with ``CHANGED``. It takes effect once the holds have been fetched."""
         self._redeemable_ms = 0.0
-        """The promise that had been given when the holds were asked for: a later one needs a later look."""
+        """The value of ``_promise_ms`` when the current fetch started. A later promise needs another fetch."""
         self._waiters: tuple[Waiter, ...] = ()
 
-    # What kinds of leases differ in.
+    # Methods that subclasses override.
 
     @property
     def name(self) -> str:
-        """The lock's name, for its slot; empty for a session."""
+        """The lock name, which determines the slot. It is empty for a session."""
         raise NotImplementedError
 
     @property
     def wanted(self) -> bool:
-        """Whether it is to be kept alive."""
+        """Whether the lease should be renewed."""
         raise NotImplementedError
 
     def unwanted(self) -> None:
-        """Nothing wants it kept alive."""
+        """Handle a lease that is due for renewal but is no longer wanted."""
         raise NotImplementedError
 
     def give_up(self) -> None:
         """Release a lock that is renewed, and hand over one that is not. A session releases its own locks."""
 
     def out_of_sight(self) -> None:
-        """It is not valid any more; the group may keep the lease a little longer."""
+        """Handle the local expiry of the lease. The group may keep the lease slightly longer."""
 
     def reconcile(self, view: HoldsView) -> None:
-        """The group's own list of what this lease holds."""
+        """Update the local holds to match the group's list for this lease."""
         raise NotImplementedError
 
     def holds_of(self, token: int) -> tuple[AbstractHold, ...]:
-        """Several when a session holds it reentrantly."""
+        """Return the holds with this token. There are several if a session holds the lock reentrantly."""
         raise NotImplementedError
 
     def lost(self, token: int, reason: Reason, text: str) -> None:
-        """The hold ``token`` is gone or going; token 0: all of it."""
+        """Handle the loss or revocation of the hold with this token. Token 0 means the whole lease."""
         raise NotImplementedError
 
     def recalled(self, token: int) -> None:
-        """Somebody needs to know about the name of ``token``. What remembers that nobody holds it does so no more."""
-        self.lost(token, Reason.NONE, "somebody queues for it")
+        """Handle a recall of the hold with this token. By default this invalidates a negative cache entry."""
+        self.lost(token, Reason.NONE, "another client is waiting for the lock")
 
     def ended(self) -> None:
-        """It is over, for the reason in ``over``."""
+        """Handle the end of the lease. The reason is in ``over``."""
         raise NotImplementedError
 
     @property
     def renewal_ms(self) -> float:
-        """When to renew it: after a third of the time for which it was last renewed, which is less than its TTL where
-        the tenant's limit was lowered meanwhile."""
+        """The time of the next renewal: a third of the way through the period that was last granted.
+
+        That period is shorter than the TTL if the tenant's TTL limit has been lowered.
+        """
         given_ms = self.until_ms - self.renewed_ms
         return self.renewed_ms + (given_ms if given_ms < self.ttl_ms else self.ttl_ms) / RENEWALS_PER_TTL
 
     @property
     def confirmed_ms(self) -> float:
-        """A time up to which this client knows everything that happened to the lease in its group, or 0."""
+        """The time up to which the client knows every change that the group made to the lease, or 0."""
         return 0.0 if self._fetching or self.renewed_ms < self.group.runtime.jumped_ms else self.renewed_ms
 
     @property
     def is_renewed_rarely(self) -> bool:
-        """Whether it takes long until a renewal tells what events did not."""
+        """Whether the next renewal is too far away to rely on it for detecting missed events."""
         return self.renewal_ms > self.group.runtime.clock() + SESSION_RENEWAL_MS_MAX
 
-    # Time.
+    # Timers.
 
     def schedule(self) -> None:
-        """Stand in the wheel at whatever comes first: renewing, or its end."""
+        """Schedule the lease for its renewal or its expiry, whichever comes first."""
         due_ms = self.until_ms
         if self.wanted and not self._busy and not self._fetching:
             renewal_ms = self.renewal_ms
@@ -232,16 +248,16 @@ class Lease:
         self.group.wheel.add(self, due_ms)
 
     def due(self, now_ms: float) -> None:
-        """The wheel's call."""
+        """Handle the lease's timer: expire, renew or reschedule the lease."""
         if now_ms >= self.until_ms:
-            self.end(Reason.EXPIRED, "it could not be renewed in time" if self.wanted else "")
+            self.end(Reason.EXPIRED, "the lease could not be renewed in time" if self.wanted else "")
             self.out_of_sight()
         elif not self.wanted:
             self.unwanted()
         elif self._busy or self._fetching:
             self.group.wheel.add(self, self.until_ms)
         else:
-            # Looked for only now: nearly every lock is let go of before.
+            # Computed only now, because nearly every lock is released before its first renewal.
             together_ms = renewed_together(self.renewed_ms, self.renewal_ms, self.group.writes.client)
             if now_ms < together_ms < self.until_ms:
                 self.group.wheel.add(self, together_ms)
@@ -249,7 +265,7 @@ class Lease:
                 self.renew()
 
     def renew(self, waiter: Waiter | None = None, trace: TraceContext | None = None) -> None:
-        """Send a keepalive, or join the one under way."""
+        """Send a keepalive, or wait for the one that is already in flight."""
         if waiter is not None:
             self._waiters += (waiter,)
         if not self._busy and not self._fetching:
@@ -268,17 +284,17 @@ class Lease:
                 self.schedule()
 
     def doubt(self) -> None:
-        """The machine may have stood still, and the clock with it, since what we know was asked."""
+        """Stop trusting the deadline, because the machine and its clock may have been paused since the last renewal."""
         self._promise_ms = self._redeemable_ms = 0.0
         if self.wanted:
             self.doubted = True
-            self.renewed_ms = 0.0  # so it is due
+            self.renewed_ms = 0.0  # This makes the renewal due immediately.
         else:
             self.until_ms -= self.group.runtime.jump_ms
         self.schedule()
 
     def end(self, reason: Reason, text: str = "") -> None:
-        """It is valid no longer. Happens once."""
+        """End the lease locally. Later calls do nothing."""
         if self.over:
             return
         self.over, self.text = reason, text
@@ -286,12 +302,12 @@ class Lease:
         waiters, self._waiters = self._waiters, ()
         self.close()
         self.ended()
-        # Last: an agent tells at once why it is lost.
+        # Complete the waiters last, because an agent's waiter immediately reports why the lock was lost.
         for waiter in waiters:
             settle(waiter)
 
     def close(self) -> None:
-        """Leave the books of the group."""
+        """Remove the lease from its group and from the timer wheel."""
         self.group.wheel.discard(self)
         self.group.leases.pop(self.number, None)
         if self._waiters:
@@ -302,7 +318,7 @@ class Lease:
         for waiter in waiters:
             settle(waiter)
 
-    # Answers.
+    # Responses.
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
@@ -313,10 +329,10 @@ class Lease:
             self._fetched(status, detail)
             return
         if status == _MOVED:
-            # The router's table is older or newer than ours; the lease lives on where it is.
+            # The router has a different slot table. The lease itself is not affected.
             self.group.runtime.after(ELSEWHERE_MS, self._renew_again)
             return
-        # Who extends it waits for the TTL that he asked for, and not for what was under way.
+        # A caller that changed the TTL must wait for a keepalive with the new TTL, not for the one already in flight.
         is_extended = bool(self._waiters) and self._busy not in (0, self.ttl_ms)
         if status in (_OK, _CHANGED) and (is_extended or sent_ms < self.group.runtime.jumped_ms):
             self._renew_again()
@@ -348,13 +364,13 @@ class Lease:
         if kind == HOLDS:
             self.group.runtime.after(RETRY_MS_MAX, self._fetch_again)
         elif isinstance(error, Rejected):
-            # No copy of this keepalive is under way. The next one does not go at once: it may be refused as this was.
+            # No copy of this keepalive is in flight. Pause before the next one, which may be rejected too.
             self.group.runtime.after(RETRY_MS_MAX, self._renew_again)
 
     # Changes.
 
     def note_change(self, change: int) -> None:
-        """An event was numbered ``change``. One that does not follow on what we know says that we missed others."""
+        """Record an event's change number. A gap in the numbers means that events were missed, so fetch the holds."""
         self._heard = max(self._heard, change)
         if change == self.change + 1:
             self.change = change
@@ -362,7 +378,7 @@ class Lease:
             self.fetch()
 
     def fetch(self) -> None:
-        """Ask for the holds; until they are known the lease is not extended."""
+        """Fetch the lease's holds from the group. The lease is not extended until they arrive."""
         if not self._fetching:
             self._fetching = True
             self._redeemable_ms = self._promise_ms
@@ -375,16 +391,16 @@ class Lease:
             self.fetch()
 
     def before_fetch(self) -> None:
-        """The holds are about to be asked for."""
+        """Prepare for a fetch of the holds. Subclasses may override this hook."""
 
     def _fetched(self, status: int, detail: Any) -> None:
         if status == _MOVED:
-            # Some name that travelled with it met another slot table.
+            # Another name in the same batch was routed with an outdated slot table.
             self.group.runtime.after(ELSEWHERE_MS, self._fetch_again)
             return
         self._fetching = False
         if status != _OK:
-            self.end(Reason.EXPIRED, "the service does not know this client any more")
+            self.end(Reason.EXPIRED, "the service no longer knows this client")
             return
         view = msgspec.convert(detail, HoldsView)
         if view.ended:
@@ -405,6 +421,8 @@ class Lease:
 
 
 class GroupClient:
+    """The client's state in one shard group: its registration, channels, leases and tickets."""
+
     def __init__(self, runtime: Runtime, number: int, wheel: Wheel[Lease]) -> None:
         self.runtime = runtime
         self.number = number
@@ -413,27 +431,27 @@ class GroupClient:
         self.reads = ReadChannel(runtime, number)
         self.leases: dict[int, Lease] = {}
         self.held: dict[int, Lease] = {}
-        """By token, what locks of ours are held through."""
+        """The lease of each held lock, by token."""
         self.opening: dict[Lease, None] = {}
-        """Those of sessions whose opening is not answered."""
+        """The session leases whose OPEN has no response yet."""
         self.tickets: dict[int, AbstractHold] = {}
-        """Acquires that wait, by seq."""
+        """The waiting acquires, by sequence number."""
         self.early: dict[int, list[Event]] = {}
-        """Events that overtook the answer to their acquire, by its seq."""
+        """The events that arrived before the response to their acquire, by the acquire's sequence number."""
         self.level = 0
-        """Of the group's state (``holdfast.protocol.levels``), as far as we were told."""
+        """The group's level (``holdfast.protocol.levels``), as last reported by the router."""
         self.led_ms = -inf
-        """When we last heard who leads: events about what left before may be lost."""
+        """The time of the last leader announcement. Events for operations that were sent before it may be lost."""
         self._asked = NOT_ASKED
-        """The youngest ticket when all were asked for in this turn."""
+        """The newest ticket covered by a query of all tickets since the last flush. It prevents duplicate queries."""
         self._registering = 0
-        """Request that asks for a number; 0 when none does."""
+        """The number of the registration request in flight, or 0."""
         self._register_ms = 0.0
-        """When to ask again; while a request is under way: when it must be taken for lost."""
+        """The time of the next registration attempt. While one is in flight, the time at which it counts as lost."""
 
     @property
     def busy(self) -> bool:
-        """Whether an answer is owed to us."""
+        """Whether a request to this group is in flight."""
         return bool(self._registering) or self.writes.busy or self.reads.busy
 
     def flush(self, now_ms: float) -> None:
@@ -470,7 +488,7 @@ class GroupClient:
         self._register_ms = now_ms + self.runtime.timeout_ms + OVERDUE_MS
 
     def answered(self, request: int, body: bytes) -> None:
-        """The answer to our registration."""
+        """Handle the response to the registration request."""
         answers = decode_answers(body)
         if request != self._registering:
             return
@@ -494,16 +512,16 @@ class GroupClient:
         self.runtime.wake(self._register_ms)
 
     def unregistered(self) -> None:
-        """The group has forgotten this process, so every lease of it is long over: start anew under a new number."""
+        """End all leases and register again. The group has forgotten this client, so its leases expired long ago."""
         self.writes.unregister()
         self.reads.client = 0
         self.early.clear()
         for lease in list(self.leases.values()):
-            lease.end(Reason.EXPIRED, "the service does not know this client any more")
+            lease.end(Reason.EXPIRED, "the service no longer knows this client")
         self.runtime.flush_soon()
 
     def let_go(self) -> None:
-        """End every lease at once: the client is being closed."""
+        """End every lease immediately, because the client is closing."""
         for lease in list(self.opening):
             lease.unwanted()
         for lease in list(self.leases.values()):
@@ -511,10 +529,10 @@ class GroupClient:
             lease.end(Reason.RELEASED, "the client was closed")
             self.end_lease(number)
 
-    # Letting go of what nobody wants.
+    # Background cleanup.
 
     def give_back(self, name: str, token: int) -> None:
-        """Release a grant that nobody can use."""
+        """Release a grant that no caller can use, without waiting for the response."""
         _Errand(self, RELEASE, name, 0, token)
 
     def hand_over(self, name: str, token: int) -> None:
@@ -522,11 +540,11 @@ class GroupClient:
         _Errand(self, SETTLE, name, 0, token)
 
     def end_lease(self, number: int) -> None:
-        """End a lease with all that it holds and awaits."""
+        """End a lease, including all its holds and tickets."""
         _Errand(self, END, "", number, 0)
 
     def cancel(self, seq: int, name: str, lease: int) -> None:
-        """Make the acquire ``seq`` come to nothing, whatever has become or will become of it."""
+        """Undo the acquire ``seq``, whether it is in flight, waiting or already granted."""
         self.early.pop(seq, None)
         if self.writes.is_open(seq):
             self.writes.pin(seq)
@@ -551,7 +569,7 @@ class GroupClient:
                 self._keep_early(event, event.lease)
 
     def replay(self, seq: int) -> None:
-        """The acquire ``seq`` has been answered: now its early events make sense."""
+        """Process the events that arrived before the response to the acquire ``seq``."""
         for event in self.early.pop(seq, ()):
             self.event(event)
 
@@ -592,18 +610,17 @@ class GroupClient:
         if lease is not None and self.leases.get(lease.number) is lease:
             lease.note_change(change)
 
-    # Doubt.
+    # Recovering from lost events.
 
     def role(self, role: GroupRole) -> None:
-        """The router has heard who leads the group. Also when that is who led it before: what it had to tell us
-        meanwhile may be lost."""
+        """Handle a leader announcement from the router. Events may have been lost even if the leader is the same."""
         if role.ready:
             self.level = role.level
             self.led_ms = self.runtime.clock()
             self.ask_tickets()
 
     def ask_tickets(self) -> None:
-        """Events may have been lost: ask what has become of every open ticket, and of locks that are renewed rarely."""
+        """Query the state of every waiting ticket and every rarely renewed lock, because events may have been lost."""
         youngest = next(reversed(self.tickets), 0)
         if youngest == self._asked:
             return
@@ -615,13 +632,14 @@ class GroupClient:
         for hold in asked:
             hold.ask_ticket()
         if self.leases and not asked:
-            # Events come the way that we were heard last: whoever only holds says something, to be told of losses.
+            # The group sends events along the path of the client's last request. A client that only holds locks must
+            # send something, or it would not be notified of losses.
             lease = next(iter(self.leases.values()))
             self.reads.call(NOBODY, TICKETS, lease.name, lease.number, lease.number)
 
 
 class _Errand:
-    """An operation that nobody waits for, carried out however long it takes."""
+    """A background operation that is retried until the group responds."""
 
     __slots__ = ("_client", "_group", "_kind", "_lease", "_name", "_token")
 
@@ -635,7 +653,7 @@ class _Errand:
         self._issue()
 
     def _issue(self) -> None:
-        # Under another number of ours the lease in question is over, and the seq means something else.
+        # Under a new client number the lease has already ended, and the sequence number means something else.
         if self._client and self._group.writes.client == self._client and not self._group.runtime.closed:
             self._group.writes.call(self, self._kind, self._name, self._lease, self._token)
 

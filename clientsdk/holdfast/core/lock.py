@@ -1,4 +1,4 @@
-"""A lock as its client sees it: one state machine from the acquire to the release.
+"""The client's state machine for one lock, from acquire to release.
 
 ::
 
@@ -7,7 +7,7 @@
                          └─→ WAITING ─────┘    └── lost ─→ LOST ── release, acquire
                             (in the queue)
 
-Whatever goes wrong on the way there ends in IDLE, and what was asked is taken back.
+A failed acquire cancels its request and returns to IDLE.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class State(enum.IntEnum):
     LOST = 5
 
 
-# A member costs 70 ns when it is looked up through its class, and each operation asks a dozen times.
+# Looking up an enum member through its class costs 70 ns, and each operation makes a dozen lookups.
 IDLE: Final = State.IDLE
 ASKED: Final = State.ASKED
 WAITING: Final = State.WAITING
@@ -64,45 +64,49 @@ OK: Final = int(Status.OK)
 QUEUED: Final = int(Status.QUEUED)
 MOVED: Final = int(Status.MOVED)
 NO_TREE_MODES: Final = "mode is 0 to 3"
-"""How a group below level 4 refuses a tree lock. The text is part of the state's digest, so it never changes."""
+"""The message with which a group below level 4 rejects a tree lock. It is part of the state digest, so it never
+changes."""
 
 TICKET_GRACE_MS: Final = 500.0
-"""How much longer than the service we wait for a ticket's end, should the word of it be lost."""
+"""The extra time that the client waits after a ticket's timeout, in case the service's notification is lost."""
 
 
 class Listener(Protocol):
     def hold_lost(self, reason: Reason, text: str) -> None:
-        """The lock was held and is so no longer, other than by a release through its own object."""
+        """Handle a held lock that ended for any reason other than a release through its own lock object."""
 
 
 class LockLease(Lease):
-    """A lease that locks are held under: a lock's own, or a session's."""
+    """The base class for leases under which locks are held: a plain lock's own lease, or a session's lease."""
 
     __slots__ = ()
 
     def attach(self, hold: Hold) -> None:
-        """``hold`` is held under this lease from now on."""
+        """Add a granted hold to this lease."""
         raise NotImplementedError
 
     def detach(self, hold: Hold) -> None:
-        """``hold`` has left."""
+        """Remove a hold from this lease."""
         raise NotImplementedError
 
     def loss_of(self, token: int, seq: int) -> tuple[Reason, str] | None:
-        """How ``token`` was lost, when that was heard of before the acquire ``seq`` was answered with it."""
+        """Return why ``token`` was lost, if the loss was reported before the response to the acquire ``seq``."""
         return None
 
 
 class SessionOfLocks(Protocol):
-    """What a lock asks of the session that it is to be held under."""
+    """The interface that a hold needs from its session."""
 
     def ask(self, hold: Hold, wait_ms: int) -> None:
-        """Send the acquire, to the hold's group, as soon as the session has a lease there: by :meth:`Hold.issue`."""
+        """Call :meth:`Hold.issue` as soon as the session has a lease in the hold's group."""
 
 
 class Hold(AbstractHold):
-    """Invariant: ``lease`` is set while WAITING or HELD (of a session: while ASKED too), and the hold is valid for as
-    long as its lease."""
+    """One lock that is acquired through a router. The hold is valid for as long as its lease.
+
+    ``lease`` is set in the states WAITING and HELD. For a lock in a session it is also set while the acquire is in
+    flight.
+    """
 
     __slots__ = (
         "_asking", "_at", "_batch", "_has_taken", "_listener", "_out_of_share", "_until_ms", "_wait_until_ms",
@@ -133,26 +137,26 @@ class Hold(AbstractHold):
         self.reason: Reason = NO_REASON
         self.text = ""
         self.trace: TraceContext | None = None
-        """Travels with every acquire and release that is issued while it is set."""
+        """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
         self._listener: Listener | None = None
-        """Only while something can be lost: a lock that is not in use makes no cycle with its hold, which would be left
-        to the garbage collector."""
+        """The listener, set only while the lock can be lost. An unused lock object therefore forms no reference cycle
+        with its hold, and is freed without the garbage collector."""
         self._has_taken = False
-        """Whether it is a steal that has taken the lock from somebody, had or not."""
+        """Whether this is a steal that has already revoked the holder's lock, even if it has not been granted yet."""
         self._out_of_share = 0
-        """How often it was refused because the group's share was used up."""
+        """The number of attempts that were rejected because the group's quota share was exhausted."""
         self._asking = 0
-        """Counts what was asked: an earlier one's pause must not ask for a later one."""
+        """The number of the current attempt. A timer of an earlier attempt must not affect a later one."""
         self._batch: Batch | None = None
-        """The acquire under way: whose answer we wait for."""
+        """The batch that contains the acquire in flight."""
         self._waiter: Waiter | None = None
         self._until_ms = 0.0
-        """While it is let go of: until when it was valid."""
+        """The end of the lease, kept during a release to limit its retries."""
 
     @staticmethod
     def valid_in(core: ClientCore, name: str, token: int) -> list[Hold]:
-        """Locks of this client that hold the name, under that token unless it is 0."""
+        """Return this client's valid holds of ``name``. A nonzero ``token`` selects only the holds with that token."""
         found: list[Hold] = []
         for group in core.groups.values():
             for held in [token] if token else group.held:
@@ -164,30 +168,30 @@ class Hold(AbstractHold):
             hold.check_clock()
         return [hold for hold in found if hold.state is HELD]
 
-    # Asking: sent, sent again where that may help, taken back when the caller's time is over.
+    # Acquiring: sending the request, retrying it, and cancelling it when the caller's time is up.
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
-        """Ask for the lock. The waiter ends when it is held, or with the reason why it is not."""
+        """Request the lock. The waiter completes when the lock is held, or fails if it cannot be acquired."""
         assert self.state is IDLE or self.state is LOST, "this hold is in use"
         self._waiter = waiter
         self._listener = listener
         self.reason, self.text, self.token = NO_REASON, "", 0
         self._has_taken = False
         self._out_of_share = 0
-        # A try may have to wait too, for cachers, and what would tell it so may be lost: no longer than for any answer.
+        # Even a non-blocking acquire may wait for negative caches, and its event may be lost. Limit it to the timeout.
         limit_ms = self.wait_ms or self.core.timeout_ms
         self._wait_until_ms = self.core.clock() + limit_ms if limit_ms < WAIT_MS_MAX else inf
         self._ask(self.wait_ms)
 
     def limit_silence(self, max_hold_ms: int) -> None:
-        """How long it is renewed without a sign of life from its process: a matter for agents, which outlive those."""
+        """Do nothing. The limit applies only to an agent, which can outlive the process that holds the lock."""
 
     def listen(self, listener: Listener) -> None:
-        """In the place of the one that was given with the acquire."""
+        """Replace the listener that was passed to :meth:`acquire`."""
         self._listener = listener
 
     def _ask(self, wait_ms: int) -> None:
-        """Send it, to whichever group the name is in now."""
+        """Send the acquire to the group that currently owns the name."""
         self.state = ASKED
         self._asking += 1
         if self.core.closing:
@@ -206,9 +210,9 @@ class Hold(AbstractHold):
             self.core.waits.add(self, self._wait_until_ms)
 
     def issue(self, lease: int, wait_ms: int) -> None:
-        """Send the acquire; ``lease`` is the session's number in the group, or 0."""
+        """Add the acquire to a batch. ``lease`` is the number of the session's lease in the group, or 0."""
         options = self.options
-        # What nobody listens to is held by somebody else, who has no object; a cached "not held" is over soon.
+        # No lock object relies on a hold without a listener, and a negative cache entry expires soon anyway.
         apart = self._listener is None or (options is not None and options.mode == CACHE)
         batch = self._batch = self.group.writes.call(
             self, ACQUIRE, self.name, lease, 0 if apart else self._mark, self.ttl_ms, wait_ms, options
@@ -219,11 +223,11 @@ class Hold(AbstractHold):
 
     @property
     def _mark(self) -> int:
-        """What an ACQUIRE says of the object that relies on it, as its token."""
+        """The value for the ACQUIRE's token column, which tells the group that a lock object relies on the grant."""
         return SDK_HELD
 
     def ask_again(self) -> None:
-        """What was asked came to nothing through no fault of the caller's."""
+        """Retry an acquire that failed for a transient reason, if the caller still has time."""
         if self.state is not ASKED:
             return
         left_ms = self.wait_ms
@@ -236,7 +240,7 @@ class Hold(AbstractHold):
         self.limit()
 
     def limit(self) -> None:
-        """The answer comes by a detour: not later than one asked for at the end of the wait would come."""
+        """Set a deadline for a delayed acquire: the end of the caller's wait, plus the timeout for a response."""
         if self._wait_until_ms != inf:
             late_ms = self.core.timeout_ms if self.wait_ms else 0
             self.core.after(self._wait_until_ms + late_ms - self.core.clock(), partial(self._too_late, self._asking))
@@ -247,10 +251,13 @@ class Hold(AbstractHold):
             self._fail(closed or self._out_of_time())
 
     def _out_of_time(self) -> HoldfastError:
-        """The group has not said no. Who only tries would take :class:`LockTimeout` for "somebody else has it"."""
+        """Return the error for an acquire that ran out of time without a response from the group.
+
+        A non-blocking caller gets :class:`Unavailable`, because :class:`LockTimeout` would mean that the lock is held.
+        """
         if self.wait_ms or self._takes:
             return LockTimeout(self.name, self.wait_s)
-        return Unavailable(f"the service did not say in time whether lock {self.name!r} is free: try again")
+        return Unavailable(f"the service did not report in time whether lock {self.name!r} is free: try again")
 
     def _ask_later(self, asking: int) -> None:
         if asking == self._asking:
@@ -262,11 +269,11 @@ class Hold(AbstractHold):
 
     @property
     def lease_number(self) -> int:
-        """As ``ACQUIRE`` wants it: the session's number in the group, 0 for a plain lock."""
+        """The lease number for an ``ACQUIRE``: the session's lease in the group, or 0 for a plain lock."""
         return self.lease.number if self.session is not None and self.lease is not None else 0
 
     def _ask_for_a_share(self, status: int) -> bool:
-        """Ask once more later, if that may help and there is time."""
+        """Schedule a retry if the group may get a larger quota share in time. Return whether a retry was scheduled."""
         pause_ms = share_pause_ms(status, self._out_of_share, self.core.rng)
         if pause_ms is None or self.core.clock() + pause_ms >= self._wait_until_ms:
             return False
@@ -275,7 +282,8 @@ class Hold(AbstractHold):
         return True
 
     def refuse(self, error: HoldfastError) -> None:
-        """Nothing was sent, or nothing came of it. Who may wait for the lock may wait for a quota, too."""
+        """Fail an acquire that had no effect. If it was throttled and the caller can wait long enough, retry it
+        instead."""
         if self.state is not ASKED:
             return
         if isinstance(error, Throttled) and self.wait_ms:
@@ -286,7 +294,7 @@ class Hold(AbstractHold):
         self._fail(error)
 
     def _fail(self, error: HoldfastError) -> None:
-        """Take it back, and tell the waiter why."""
+        """Cancel the acquire, and fail the waiter with ``error``."""
         if self._takes and (self._has_taken or self._may_be_carried_out or self._may_be_of_a_copy):
             error.definite = False
         self._take_back()
@@ -301,7 +309,7 @@ class Hold(AbstractHold):
 
     @property
     def _may_be_carried_out(self) -> bool:
-        """Whether a copy of the acquire has left, and nothing is known of it."""
+        """Whether a copy of the acquire has been sent and has no response yet."""
         return self._batch is not None and self._batch.sent_ms > 0.0
 
     def _leave(self) -> None:
@@ -314,29 +322,29 @@ class Hold(AbstractHold):
             lease.detach(self)
 
     def _take_back(self) -> None:
-        """Hear no more of what was asked; a copy that may have left is cancelled."""
+        """Detach from the pending acquire, and send a CANCEL if a copy of it has been sent."""
         batch, self._batch = self._batch, None
         if batch is None:
             return
-        # It may have moved: a refused batch is sent again without what need not wait.
+        # The position may have changed, because a rejected batch is resent without its priority operations.
         at = self._at if batch.callers[self._at : self._at + 1] == [self] else batch.callers.index(self)
         batch.take_back(at)
         if batch.sent_ms and batch.client == self.group.writes.client:
             self.group.cancel(batch.seqs[at], self.name, batch.leases[at])
 
-    # Answers.
+    # Responses.
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
-        """What the group says of the acquire, of the release, or of what has become of the ticket."""
+        """Handle the group's response to an acquire, a release or a ticket query."""
         if kind == RELEASE:
             self._release_answered(status)
             return
         if kind == TICKETS:
             self._ticket_answered(status, detail)
             return
-        assert self.state is ASKED, "what is given up hears no more of it"
+        assert self.state is ASKED, "a cancelled acquire must not get a response"
         batch, self._batch = self._batch, None
         self.seq = seq
         if status == OK:
@@ -355,8 +363,11 @@ class Hold(AbstractHold):
             self._doubt_answer(seq)
 
     def _doubt_answer(self, seq: int) -> None:
-        """It may be that of an earlier copy, and the events of what came of that have gone the way it was sent. Routers
-        send again, too, when they have heard who leads."""
+        """Query the ticket after a response that may belong to an earlier copy of the acquire.
+
+        Events for that copy went along its path and may be lost. Routers also resend requests after a leader
+        announcement.
+        """
         if self._has_ticket(seq) and (
             self.state is WAITING or (self.lease is not None and self.lease.is_renewed_rarely)
         ):
@@ -364,8 +375,8 @@ class Hold(AbstractHold):
 
     def _refused(self, status: int, detail: Any) -> None:
         if status == Status.INVALID and detail == NO_TREE_MODES:
-            # An unknown mode, unlike an unknown kind, does not spoil its batch, so it is sent whatever the level. The
-            # response decides: the level that we know may be older or newer than the one that refused it.
+            # An unknown mode, unlike an unknown kind, does not fail its batch, so it is sent at any level. Trust the
+            # response, because the level that the client knows may differ from the one that rejected the request.
             self.refuse(too_old())
         if status == Status.LEASE_ENDED and self.lease is not None:
             self.lease.end(*reason_of(detail))
@@ -378,14 +389,14 @@ class Hold(AbstractHold):
         self.token = token
         lost = lease.loss_of(token, self.seq) if self.session is not None else None
         if lease.until_ms <= self.core.now_ms:
-            lost = (Reason.EXPIRED, "its lease had ended before the grant arrived")
+            lost = (Reason.EXPIRED, "the lease expired before the grant arrived")
         if lost is not None:
             self.give_back()
             self._fail(LockLost(self.name, token, *lost))
             return
         if self.options is not None and self.options.now:
-            # Whoever had it is told, which may take longer than this answer; those of this client hear it now. A late
-            # answer takes nothing from who got the lock since.
+            # The previous holder's notification may arrive after this response, so notify holders in this client now.
+            # Compare tokens, so that a late response does not affect a newer holder.
             for other in Hold.valid_in(self.core, self.name, 0):
                 if other.token < token:
                     other.lose(Reason.STOLEN, self.options.reason)
@@ -403,7 +414,7 @@ class Hold(AbstractHold):
         elif kind == TICKETS:
             self.core.after(RETRY_MS_MAX, partial(self._ask_ticket_again, self.seq))
         elif self._has_taken or not isinstance(error, Rejected):
-            self._fail(Unavailable(f"lock {self.name!r} could not be acquired; the request is cancelled: {error}"))
+            self._fail(Unavailable(f"lock {self.name!r} could not be acquired, and the request was cancelled: {error}"))
         else:
             self._batch = None
             self.refuse(error)
@@ -434,15 +445,15 @@ class Hold(AbstractHold):
         if reason == Reason.TIMED_OUT:
             self._fail(LockTimeout(self.name, self.wait_s))
         elif reason == Reason.CANCELLED:
-            # Asking again would end that one in turn.
-            self._fail(Rejected(f"another copy of this request awaits lock {self.name!r} instead"))
+            # A retry would in turn cancel the other copy.
+            self._fail(Rejected(f"a duplicate of this request has replaced it in the queue of lock {self.name!r}"))
         elif reason == Reason.REFUSED:
             self._leave_lease()
             self.state = ASKED
             if not self._ask_for_a_share(Status.QUOTA_HELD):
                 self._fail(refusal(Status.QUOTA_HELD, None, self.name, self.wait_s))
         elif self.session is not None:
-            self._fail(SessionLost(reason, (), "it ended while this lock was awaited"))
+            self._fail(SessionLost(reason, (), "the session ended while waiting for this lock"))
         elif self.wait_ms == 0 and self._takes:
             self._fail(LockTimeout(self.name, self.wait_s))
         else:
@@ -451,11 +462,11 @@ class Hold(AbstractHold):
             self.ask_again()
 
     def ask_ticket(self) -> None:
-        """Whenever the word of it may be lost, also when it has become a hold."""
+        """Query the group for the state of the ticket, or of the hold that it became, because an event may be lost."""
         self.group.reads.call(self, TICKETS, self.name, self.lease_number, self.seq)
 
     def _has_ticket(self, seq: int) -> bool:
-        """Whether this still waits, or is held, by the acquire ``seq``: else it knows better than any answer."""
+        """Return whether the acquire ``seq`` is still waiting or held. Otherwise a response about it is obsolete."""
         return self.seq == seq and (self.state is WAITING or self.state is HELD)
 
     def _ask_ticket_again(self, seq: int) -> None:
@@ -481,19 +492,19 @@ class Hold(AbstractHold):
             self.ticket_ended(Reason(row.reason))
 
     def wait_over(self) -> None:
-        """Nobody has told us what became of the ticket, or could be asked for one, and the time for it is over."""
+        """Fail the acquire because the caller's wait is over and the service has not reported an outcome."""
         if self.core.now_ms < self._wait_until_ms:
-            return  # of an earlier acquire
+            return  # The timer belongs to an earlier acquire.
         if self.state is not WAITING:
             if self.state is ASKED and not self.core.connected:
-                self._fail(Unavailable(f"there was no router for {self.wait_s:g} s: {self.core.trouble}"))
+                self._fail(Unavailable(f"could not reach a router within {self.wait_s:g} s: {self.core.trouble}"))
             return
         self._drop_ticket()
         self.group.cancel(self.seq, self.name, self.lease_number)
         self._fail(self._out_of_time())
 
     def give_up(self) -> None:
-        """The caller does not want it any more: whatever was asked comes to nothing, now or when it can be said."""
+        """Cancel the acquire or release the lock, whichever applies. The request is retried in the background."""
         if self.state is ASKED:
             self._take_back()
         elif self.state is WAITING:
@@ -512,36 +523,36 @@ class Hold(AbstractHold):
 
     @property
     def is_kept(self) -> bool:
-        """Whether its lease is to be renewed."""
+        """Whether the lease should be renewed."""
         return self.renews
 
     def is_listed_as(self, row: HeldRow) -> bool:
-        """Whether the group's list of what the lease has shows this."""
+        """Return whether this row of the group's list of holds describes this hold."""
         return row.token == self.token
 
     @property
     def is_delegated(self) -> bool:
-        """Whether the group may not know who uses it (:class:`holdfast.core.delegated.DelegatedHold`)."""
+        """Whether the group has delegated this hold (see :class:`holdfast.core.delegated.DelegatedHold`)."""
         return False
 
     def recall(self) -> bool:
-        """Somebody else needs to know about the name. False when that is nothing to this kind of hold."""
+        """Handle a recall by the group. Return False if this kind of hold does not support recalls."""
         return False
 
     @property
     def until_ms(self) -> float:
-        """Until when the lock is held for certain, on the client's clock; 0 when it is not."""
+        """The time on the client's clock until which the lock is certainly held, or 0 if it is not held."""
         if self.state is not HELD or self.lease is None or self.core.closed:
             return 0.0
         return self.lease.until_ms
 
     @property
     def in_doubt(self) -> bool:
-        """Whether the machine may have stood still since the lease was last renewed, and the clock with it."""
+        """Whether the machine and its clock may have been paused since the lease was last renewed."""
         return self.core.has_jumped or (self.lease is not None and self.lease.doubted)
 
     def lose(self, reason: Reason, text: str = "") -> None:
-        """It is gone, or going: nothing of it is valid any more."""
+        """Move from HELD to LOST and notify the listener. Do nothing in any other state."""
         if self.state is not HELD:
             return
         self.state = LOST
@@ -555,17 +566,17 @@ class Hold(AbstractHold):
             listener.hold_lost(reason, text)
 
     def check_clock(self) -> None:
-        """Notice an end of its lease that no timer has noticed yet."""
+        """Detect an expired lease whose timer has not fired yet."""
         if self.state is HELD and self.until_ms <= self.core.clock():
-            self.lose(Reason.EXPIRED, "it could not be renewed in time")
+            self.lose(Reason.EXPIRED, "the lease could not be renewed in time")
 
     def lease_ended(self, reason: Reason, text: str) -> None:
-        """The lease that carries this hold or ticket is over."""
+        """Handle the end of the lease under which this lock is held or awaited."""
         if self.state is HELD:
             self.lose(reason, text)
         elif self.state is WAITING:
             if self.session is None:
-                # We may have lost sight of a lease that lives: it must not be granted behind our back.
+                # The lease may still exist in the group, so cancel the ticket to prevent an unnoticed grant.
                 self.group.cancel(self.seq, self.name, 0)
                 self.ticket_ended(reason)
             else:
@@ -575,7 +586,7 @@ class Hold(AbstractHold):
             self.refuse(SessionLost(reason, (), text))
 
     def session_closed(self) -> None:
-        """The session is being ended by its owner: its end lets go of this too."""
+        """Handle the owner closing the session. Ending the session also releases this lock."""
         if self.state is HELD:
             self.state = IDLE
             self.reason = Reason.SESSION_ENDED
@@ -584,8 +595,8 @@ class Hold(AbstractHold):
             self.lease_ended(Reason.SESSION_ENDED, "")
 
     def leave_to_its_caller(self) -> None:
-        """Whoever was given the token renews and releases it from here on: it is neither kept alive nor given back."""
-        assert self.state is HELD, "only what is held can be left to another"
+        """Stop managing the lock without releasing it. The caller that has the token now renews and releases it."""
+        assert self.state is HELD, "cannot hand over a lock that is not held"
         self.state = IDLE
         self._leave()
 
@@ -596,9 +607,10 @@ class Hold(AbstractHold):
         self.leave_to_its_caller()
 
     def end_at_exit(self, *, is_wanted: bool) -> None:
-        """Release the lock, or hand it over if it is not renewed.
+        """Release the lock at program exit, or hand it over if it is not renewed.
 
-        Either counts as the owner's release, not as a loss. A listener that has ``hold_released`` is told."""
+        Both count as a release by the owner, not as a loss. The listener's ``hold_released`` is called if it has one.
+        """
         notify = getattr(self._listener, "hold_released", None) if self.state is HELD else None
         if is_wanted:
             self.give_up()
@@ -607,12 +619,12 @@ class Hold(AbstractHold):
         if notify is not None:
             notify()
 
-    # Going on in another run of the program.
+    # Saving and resuming across an agent reload.
 
     def save(self) -> SavedHold:
         lease = self.lease
-        assert lease is not None or self.state is LOST, "only what is held, lost, or awaited in the queue is saved"
-        assert self.session is None, "a session is not saved"
+        assert lease is not None or self.state is LOST, "only a held, lost or queued lock can be saved"
+        assert self.session is None, "a lock in a session cannot be saved"
         until_ms, renewed_ms, change = (lease.until_ms, lease.renewed_ms, lease.change) if lease else (0.0, 0.0, 0)
         return SavedHold(
             self.name, self.ttl_ms, self.wait_ms, self.options, self.renews, self.group.number, self.seq, self.token,
@@ -620,7 +632,7 @@ class Hold(AbstractHold):
         )  # fmt: skip
 
     def resume(self, saved: SavedHold, waiter: Waiter, listener: Listener) -> None:
-        """``waiter`` is told when it is held, if it was not yet."""
+        """Restore a saved hold. If it was still queued, ``waiter`` completes when the lock is granted."""
         assert self.state is IDLE, "this hold is in use"
         self.group = self.core.group(saved.group)
         self.seq, self.token = saved.seq, saved.token
@@ -643,25 +655,28 @@ class Hold(AbstractHold):
                 self.core.waits.add(self, self._wait_until_ms + TICKET_GRACE_MS)
         lease.schedule()
 
-    # Letting go: said until it has been heard, or until the lease is over.
+    # Releasing. A release is retried until the group responds or the lease expires.
 
     @property
     def _may_be_of_a_copy(self) -> bool:
-        """Whether the grant may be what another copy of this request got, through another client, for the same caller:
-        he may have been told of it there, and rely on it."""
+        """Whether the grant may belong to a duplicate of this request that the same caller sent through another client.
+
+        The caller may have received the grant there and may be relying on it.
+        """
         return self.options is not None and bool(self.options.request)
 
     def give_back(self) -> None:
-        """Let go of a grant that nobody can use, as far as it was this acquire that got it."""
+        """Release a grant that the caller cannot use, unless a duplicate of the request obtained it."""
         if self._may_be_of_a_copy:
             self.group.cancel(self.seq, self.name, self.lease_number)
         else:
             self.group.give_back(self.name, self.token)
 
     def release(self, waiter: Waiter | None) -> None:
-        """Let go. What is lost already is let go too, so that whoever took it need not wait for its last deadline.
+        """Release the lock. A lost lock is released too, so that its next holder need not wait for the old deadline.
 
-        The waiter ends with the answer, or with the first error: the release goes on all the same."""
+        The waiter gets the response or the first error. Retries continue after an error.
+        """
         if self.state is LOST or (self.options is not None and self._may_be_of_a_copy):
             self.state = IDLE
             self._leave()
@@ -683,11 +698,11 @@ class Hold(AbstractHold):
 
     @property
     def releasing(self) -> Waiter | None:
-        """What ends with the release that is under way."""
+        """The waiter of the release in progress, if there is one."""
         return self._waiter if self.state is RELEASING else None
 
     def release_by_token(self, waiter: Waiter) -> None:
-        """As :meth:`release`, asked for behind the back of whoever holds it: it is told."""
+        """Release the lock for a caller that knows its LockID, and notify the listener."""
         listener = self._listener
         self.release(waiter)
         if listener is not None:
@@ -713,7 +728,7 @@ class Hold(AbstractHold):
             self._send_release()
 
     def _released(self) -> None:
-        """It has been let go, or its lease is over."""
+        """Finish the release, because the group has responded or the lease has expired."""
         assert self.state is RELEASING
         self.state = IDLE
         waiter, self._waiter = self._waiter, None
@@ -721,17 +736,17 @@ class Hold(AbstractHold):
 
 
 class PlainLease(LockLease):
-    """A lease that a lock or a ticket has for itself; its number is the acquire's seq."""
+    """The lease of a single lock or ticket. Its number is the sequence number of the acquire."""
 
     __slots__ = ("_hold",)
 
     def __init__(self, hold: Hold, seq: int, sent_ms: float, deadline_ms: int) -> None:
-        """What the acquire ``seq`` got."""
+        """Create the lease from the response to the acquire ``seq``."""
         group = hold.group
         super().__init__(group, seq, hold.ttl_ms, sent_ms, deadline_ms)
         self._hold = hold
         group.leases[seq] = self
-        # Whether it is wanted then is seen then: most locks are let go long before.
+        # The timer checks whether a renewal is wanted. Most locks are released long before it fires.
         group.wheel.add(self, self.renewal_ms)
         if sent_ms < group.runtime.jumped_ms:
             self.doubt()
@@ -746,7 +761,7 @@ class PlainLease(LockLease):
 
     @property
     def is_renewed_rarely(self) -> bool:
-        # A recall may be lost as any event.
+        # A recall can be lost like any other event.
         return self._hold.is_delegated or super().is_renewed_rarely
 
     def holds_of(self, token: int) -> tuple[Hold, ...]:
@@ -763,7 +778,7 @@ class PlainLease(LockLease):
         self._hold.end_at_exit(is_wanted=self.wanted)
 
     def unwanted(self) -> None:
-        """It runs out by itself."""
+        """Let the lease expire without renewing it."""
         self.group.wheel.add(self, self.until_ms)
 
     def recalled(self, token: int) -> None:
@@ -774,7 +789,7 @@ class PlainLease(LockLease):
         if self._hold.state is HELD:
             self._hold.lose(reason, text)
         elif self._hold.state is WAITING:
-            # Granted and lost again before either was heard of.
+            # The lock was granted and lost again before the client learned of the grant.
             self._hold.lease_ended(reason, text)
 
     def reconcile(self, view: HoldsView) -> None:

@@ -1,8 +1,8 @@
 """Keeps a client's writes to one name in order.
 
-A batch that is refused or lost is sent again, possibly behind newer ones. That does no harm to operations that name a
+A rejected or lost batch is sent again, possibly after newer batches. That is harmless for operations that identify a
 grant by its token. Offers, withdrawals, proclaimed values and breaks overwrite each other, so such a write is issued
-only when no earlier one can overtake it any more.
+only when no earlier write can overtake it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from holdfast.protocol.frames import Kind
 
 _REPEATABLE: Final = bytes([Kind.MARK, Kind.WITHDRAW, Kind.UNMARK])
-"""Two writes of one of these kinds have the same effect in either order."""
+"""The kinds for which two writes of the same kind have the same effect in either order."""
 ORDERED: Final = _REPEATABLE + bytes([Kind.PROCLAIM, Kind.FORCE])
 _MIXED: Final = 0
 
@@ -22,7 +22,7 @@ class Write(Protocol):
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether its caller has stopped waiting, because it was cancelled or timed out."""
+        """Whether the caller has stopped waiting, because the call was cancelled or timed out."""
 
     def issue(self) -> None:
         """Add the operation to its channel."""
@@ -35,14 +35,14 @@ class _Line:
 
     def __init__(self) -> None:
         self.issued: dict[Write, None] = {}
-        """Writes that may still take effect."""
+        """The issued writes that may still take effect."""
         self.kind = _MIXED
-        """Their common kind, if their order does not matter."""
+        """The kind that all issued writes share if their order does not matter, or ``_MIXED``."""
         self.batch: object = None
-        """The batch that has all of them, if there is one."""
+        """The batch that contains all issued writes, if there is one."""
         self.last: Write | None = None
         self.waiting: dict[Write, int] = {}
-        """Writes that were not issued yet, oldest first, with their kinds."""
+        """The writes that have not been issued yet, oldest first, with their kinds."""
 
 
 class WriteOrder:
@@ -50,21 +50,21 @@ class WriteOrder:
 
     def __init__(self) -> None:
         self.lines: dict[str, _Line] = {}
-        """By name. A name has a line only while a write to it may still take effect."""
+        """The pending writes, by name. A name has an entry only while a write to it may still take effect."""
 
     def enter(self, name: str, write: Write, kind: int) -> None:
         """Queue a write until :meth:`next_to_issue` returns it."""
         self.lines.setdefault(name, _Line()).waiting[write] = kind
 
     def leave(self, name: str, write: Write) -> None:
-        """Remove a write that was answered or will never take effect. Call :meth:`next_to_issue` afterwards."""
+        """Remove a write that got its response or will never take effect. Call :meth:`next_to_issue` afterwards."""
         line = self.lines.get(name)
         if line is not None:
             line.issued.pop(write, None)
             line.waiting.pop(write, None)
 
     def next_to_issue(self, name: str, open_batch: object) -> Write | None:
-        """Return the next write that may be issued now. ``open_batch``: the batch that it would join, or None."""
+        """Return the next write that may be issued now. ``open_batch`` is the batch that it would join, if any."""
         line = self.lines.get(name)
         if line is None:
             return None
@@ -85,7 +85,7 @@ class WriteOrder:
         return write
 
     def joined(self, name: str, batch: object) -> None:
-        """Note the batch to which a write was added, or None if a write has left its batch to be repeated."""
+        """Record the batch to which a write was added. Pass None if a write has left its batch to be retried."""
         line = self.lines[name]
         line.batch = batch if len(line.issued) == 1 or line.batch is batch else None
 
@@ -93,7 +93,7 @@ class WriteOrder:
         return name in self.lines and write in self.lines[name].waiting
 
     def is_overtaken(self, name: str, write: Write) -> bool:
-        """Return whether a later write was issued that this one would overwrite if it were repeated."""
+        """Return whether retrying this write would overwrite a later write that has already been issued."""
         line = self.lines.get(name)
         return line is not None and line.kind == _MIXED and line.last is not write
 

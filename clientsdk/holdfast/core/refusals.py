@@ -1,4 +1,4 @@
-"""What an acquire that was not granted raises."""
+"""Converts the status of a failed acquire into the exception that the caller gets."""
 
 from __future__ import annotations
 
@@ -35,29 +35,37 @@ _LIMITS = {
     Status.QUOTA_TTL: "ttl_ms",
     Status.QUOTA_METADATA: "metadata_bytes",
 }
-"""Quotas by the names under which they are set (``holdfast.protocol.tenants.Quotas``), and the service's own."""
+"""The name of the limit for each status: a tenant quota (``holdfast.protocol.tenants.Quotas``) or a service limit."""
 
 
 SHARE_PAUSES_MS: Final[tuple[float, ...]] = (30.0, 100.0, 300.0)
-"""A group that has no more of a tenant's total asks the others for what lies unused there, as soon as it refuses: the
-same is asked of it again after these pauses. A share moves within three entries of the log each way."""
+"""The pauses between retries when a group's quota share is exhausted.
+
+The group requests unused quota from the other groups as soon as it rejects a request. Moving a share takes up to three
+log entries in each direction.
+"""
 SHARED_OUT: Final = frozenset({Status.QUOTA_HELD, Status.QUOTA_WAITERS, Status.QUOTA_SESSIONS})
 
 
 def share_pause_ms(status: int, asked: int, rng: Random) -> float | None:
-    """How long to wait before asking again for what was refused ``asked`` times before; None when it stays refused."""
+    """Return the pause before retrying a request that was already retried ``asked`` times, or None to give up."""
     if status not in SHARED_OUT or asked >= len(SHARE_PAUSES_MS):
         return None
     return SHARE_PAUSES_MS[asked] * rng.uniform(1.0, 1.25)
 
 
 def too_old() -> VersionMismatch:
-    return VersionMismatch("this needs a cluster at level 4: update its nodes and routers, then run 'holdfast upgrade'")
+    return VersionMismatch(
+        "this feature requires cluster level 4: update the nodes and routers, then run 'holdfast upgrade'"
+    )
 
 
 def level_refusal(group: GroupClient, deadline_ms: float) -> HoldfastError | None:
-    """Why an operation of level 4 is not sent to a group that is not known to have it: an older router would refuse
-    the whole batch. None while the level may yet be told."""
+    """Return the error for a level 4 operation on a group that is not known to be at that level.
+
+    The operation cannot be sent, because an older router would reject the whole batch. Return None if the group's level
+    may still be announced before the deadline.
+    """
     if group.led_ms != -inf:
         return too_old()
     if group.runtime.clock() < deadline_ms:
@@ -66,7 +74,7 @@ def level_refusal(group: GroupClient, deadline_ms: float) -> HoldfastError | Non
 
 
 def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> HoldfastError:
-    """The error for an answer that is neither a grant nor a ticket."""
+    """Return the exception for a response that is neither a grant nor a ticket."""
     if status in _LIMITS:
         return QuotaExceeded(_LIMITS[Status(status)], detail if isinstance(detail, int) else 0, status in SHARED_OUT)
     match status:
@@ -75,7 +83,7 @@ def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> Holdfa
         case Status.NOT_HELD:
             return NotHeld(f"this request was already granted lock {name!r}, and that hold has ended")
         case Status.ALREADY_HELD:
-            return AlreadyHeld(f"the session holds or awaits {name!r} already; pass reentrant=True to hold it again")
+            return AlreadyHeld(f"the session already holds or awaits {name!r}; pass reentrant=True to hold it again")
         case Status.CAPACITY_MISMATCH:
             capacity, asked = detail
             return CapacityMismatch(name, capacity, asked)
@@ -85,6 +93,6 @@ def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> Holdfa
         case Status.INVALID:
             return InvalidArgument(str(detail))
         case Status.STALE:
-            return OutcomeUnknown("the operation was answered before, and the answer is not kept any more")
+            return OutcomeUnknown("the operation was already processed, and its result is no longer stored")
         case _:
-            return Rejected(f"refused with status {status}")
+            return Rejected(f"the service rejected the request with status {status}")

@@ -1,4 +1,4 @@
-"""What all parts of a client share: clock, timers, random numbers, and the way to its router."""
+"""The services that all parts of a client share: clock, timers, random numbers and the connection to the router."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from holdfast.errors import ClientClosed
 from holdfast.protocol.messages import Refusal
 
 RETRY_MS_MAX: Final = 500.0
-"""Longest pause before something is sent again; at least this before what was refused for good is tried anew."""
+"""The longest backoff before a retry. It is also the pause before a rejected background operation is issued again."""
 
 REQUEST_MAX: Final = 0xFFFFFFFF
 
 
 class Waiter(Protocol):
-    """What is settled when something has come to its end; an ``asyncio.Future`` is one."""
+    """The receiver of an operation's result. ``asyncio.Future`` implements this protocol."""
 
     def done(self) -> bool: ...
     def set_result(self, result: Any, /) -> None: ...
@@ -28,7 +28,7 @@ class Waiter(Protocol):
 
 
 def settle(waiter: Waiter | None, result: object = None) -> None:
-    """Nothing happens when the waiter is gone already, as a cancelled future is."""
+    """Set the waiter's result. Do nothing if there is no waiter or it is already done, for example cancelled."""
     if waiter is not None and not waiter.done():
         waiter.set_result(result)
 
@@ -39,30 +39,33 @@ def fail(waiter: Waiter | None, error: BaseException) -> None:
 
 
 class Receiver(Protocol):
-    """Who gets the answer to a request."""
+    """The receiver of the response to a request."""
 
     def answered(self, request: int, body: bytes) -> None: ...
     def refused(self, request: int, refusal: Refusal) -> None: ...
 
 
 class Driver(Protocol):
-    """What the core asks of whoever does its I/O."""
+    """The interface that the core needs from the transport that does its I/O."""
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
-        """Hand a message to the connection. Called only while connected."""
+        """Write a message to the connection. The core calls this only while connected."""
 
     def flush_soon(self) -> None:
-        """Call :meth:`ClientCore.flush` once, at the end of this turn."""
+        """Call :meth:`ClientCore.flush` once, at the end of the current event loop iteration."""
 
     def wake(self, due_ms: float) -> None:
-        """Call :meth:`ClientCore.advance` at ``due_ms`` of the clock. Only the latest call counts."""
+        """Schedule a call of :meth:`ClientCore.advance` for ``due_ms``, replacing any earlier schedule."""
 
     def drop(self, why: str) -> None:
-        """The connection is of no use any more: break it, and find another."""
+        """Close the connection, which is no longer usable, and connect again."""
 
 
 class Runtime:
-    """``clock`` gives milliseconds and runs through suspend; ``timeout_ms`` is how long an answer may take."""
+    """The shared state of a client.
+
+    ``clock`` returns milliseconds and keeps running during suspend. ``timeout_ms`` is the time allowed for a response.
+    """
 
     def __init__(self, driver: Driver, clock: Callable[[], float], timeout_ms: float, rng: Random) -> None:
         self.driver = driver
@@ -70,22 +73,23 @@ class Runtime:
         self.timeout_ms = timeout_ms
         self.rng = rng
         self.now_ms = clock()
-        """When the message or the wake-up that is being dealt with came."""
+        """The time at which the current message or timer call arrived."""
         self.jumped_ms = self.jump_ms = 0.0
-        """When the wall clock was last found to have jumped ahead, and how far."""
+        """The time at which a forward jump of the wall clock was last detected, and the size of that jump."""
         self.connected = False
         self.closing = False
-        """Nothing new is taken on."""
+        """Whether the client rejects new requests."""
         self.closed = False
-        self.trouble = "there is no connection"
-        """The last thing that went wrong on the way, for error messages."""
+        self.trouble = "not connected to a router"
+        """The most recent connection problem or rejection, for use in error messages."""
         self.retries = RetryPace(self.now_ms)
         self.on_retry: Callable[[str, int], None] | None = None
-        """Hears why operations are sent again, and how many."""
+        """A callback that receives the reason for a retry and the number of retried operations."""
         self.vouched = False
-        """Whether sessions said by their ids are our callers' own: of a router's other fronts."""
+        """Whether session ids are known to belong to the callers. A router sets this for its HTTP and gRPC
+        interfaces."""
         self.unread_bytes = 0
-        """An upper bound of the memory for changes that callers of a router's watches have not read yet."""
+        """An upper bound for the memory used by changes that a router's watchers have not read yet."""
         self._requests: dict[int, Receiver] = {}
         self._numbers = count()
         self._flushing = False
@@ -93,15 +97,15 @@ class Runtime:
         self._later: list[tuple[float, int, Callable[[], None]]] = []
         self._tiebreak = 0
         self.repeats = 0
-        """Operations that pause before they are sent again. No channel knows of them meanwhile."""
+        """The number of operations that are waiting for a retry timer. They are in no channel during that time."""
 
     def check_open(self) -> None:
-        """Raise :class:`ClientClosed` when this client does nothing any more."""
+        """Raise :class:`ClientClosed` if the client is closing or closed."""
         if self.closing:
-            raise ClientClosed("the client is closed, or belongs to the process that this one was forked from")
+            raise ClientClosed("the client is closed, or belongs to the parent of this forked process")
 
     def transmit(self, receiver: Receiver, kind: int, group: int, body: bytes) -> int:
-        """Send a request. Returns its number, with which the receiver gets the answer, or hears that it was refused."""
+        """Send a request and return its number. The receiver gets the response or rejection with that number."""
         request = next(self._numbers) % REQUEST_MAX + 1
         self._requests[request] = receiver
         self.driver.send(kind, group, request, body)
@@ -118,14 +122,15 @@ class Runtime:
             self.driver.wake(due_ms)
 
     def after(self, delay_ms: float, callback: Callable[[], None]) -> None:
-        """For what is rare; leases and waits have wheels."""
+        """Run the callback after a delay. Use this for rare timers; leases and waits use a :class:`Wheel`."""
         self._tiebreak += 1
         due_ms = self.clock() + delay_ms
         heappush(self._later, (due_ms, self._tiebreak, callback))
         self.wake(due_ms)
 
     def repeat_after(self, delay_ms: float, send: Callable[[], None]) -> None:
-        """As :meth:`after`, for an operation of which nothing is saved: another run of the program would forget it."""
+        """Retry an operation after a delay, and count it in :attr:`repeats` because a saved client would not include
+        it."""
         self.repeats += 1
         self.after(delay_ms, partial(self._repeat, send))
 
@@ -134,26 +139,25 @@ class Runtime:
         send()
 
 
-# Timers that cost next to nothing when they never fire. Nearly every lock is released long before its lease wants
-# renewing. So items stand in coarse buckets that they can leave at once, and only the buckets, not the items, are kept
-# in order.
+# A timer wheel, for timers that rarely fire. Nearly every lock is released long before its lease needs renewing. Items
+# are stored in coarse buckets from which they can be removed in constant time, and only the buckets are kept in order.
 
 GRAIN_BITS: Final = 4
 GRAIN_MS: Final = 1 << GRAIN_BITS
-"""An item fires at most this much late, never early."""
+"""The width of a bucket. An item fires at most this late, and never early."""
 UNTIMED: Final = -1
 
 
 class Timed(Protocol):
     bucket: int
-    """Belongs to the wheel; ``UNTIMED`` when the item is in none."""
+    """The item's bucket number, managed by the wheel. It is ``UNTIMED`` if the item is not scheduled."""
 
 
 Item = TypeVar("Item", bound=Timed)
 
 
 class Wheel(Generic[Item]):
-    """``on_earlier(due_ms)`` is called when something is due before all that was timed."""
+    """A timer wheel. It calls ``on_earlier(due_ms)`` when a new item is due before all other items."""
 
     __slots__ = ("_buckets", "_on_earlier", "_order")
 
@@ -163,7 +167,7 @@ class Wheel(Generic[Item]):
         self._on_earlier = on_earlier
 
     def add(self, item: Item, due_ms: float) -> None:
-        """Fire ``item`` at ``due_ms``; it moves when it stands elsewhere."""
+        """Schedule ``item`` for ``due_ms``, replacing any earlier schedule."""
         number = int(due_ms) >> GRAIN_BITS
         if item.bucket != UNTIMED:
             del self._buckets[item.bucket][item]
@@ -178,20 +182,20 @@ class Wheel(Generic[Item]):
             bucket[item] = None
 
     def discard(self, item: Item) -> None:
-        """``item`` will not fire. Nothing happens when it stands nowhere."""
+        """Cancel the timer of ``item``, if it has one."""
         if item.bucket != UNTIMED:
             del self._buckets[item.bucket][item]
             item.bucket = UNTIMED
 
     def next_due_ms(self) -> float:
-        """When to call :meth:`take` next; infinite when nothing is timed."""
+        """Return when to call :meth:`take` next, or infinity if nothing is scheduled."""
         order = self._order
         while order and not self._buckets[order[0]]:
             del self._buckets[heappop(order)]
         return float((order[0] + 1) << GRAIN_BITS) if order else inf
 
     def take(self, now_ms: float) -> list[Item]:
-        """Items that are due; they are no longer timed."""
+        """Remove and return the items that are due."""
         order = self._order
         due: list[Item] = []
         while order and (order[0] + 1) << GRAIN_BITS <= now_ms:
@@ -203,18 +207,19 @@ class Wheel(Generic[Item]):
 
 
 RETRIES_PER_SEND: Final = 0.1
-"""In the long run one retry for ten batches."""
+"""The retry budget earned per batch sent: one retry for every ten batches."""
 RETRIES_PER_S: Final = 10.0
-"""And these in any case, for a client that sends little."""
+"""The retry budget earned per second, so that a client with little traffic can still retry."""
 RETRIES_SAVED_MAX: Final = 20.0
 
 
 class RetryPace:
-    """How soon a client sends again what was refused: a service in trouble is not asked more than one that is well.
+    """Paces the retries of rejected batches, so that a struggling service gets no more traffic than a healthy one.
 
-    A pace and no limit, other than a router's budget (``holdfast_router.dispatch.group``): nothing is given up for it.
-    It is not asked for what a used-up quota refused, for that comes when it was told to, nor for what was lost with a
-    connection: whoever carried that has not been heard to be in trouble."""
+    Unlike a router's retry budget (``holdfast_router.dispatch.group``), it only delays retries and never drops them. It
+    does not apply to throttled batches, which use the retry-after delay, or to batches lost with a connection, which
+    are no sign of overload.
+    """
 
     __slots__ = ("_at_ms", "_left", "sent")
 
@@ -222,10 +227,10 @@ class RetryPace:
         self._at_ms = now_ms
         self._left = RETRIES_SAVED_MAX
         self.sent = 0
-        """Batches that left for the first time, since the last retry."""
+        """The number of batches sent for the first time since the last retry."""
 
     def spend(self, now_ms: float) -> float:
-        """One batch is to be sent again: in so many milliseconds at the soonest."""
+        """Spend the budget for one retry, and return the minimum delay before it in milliseconds."""
         earned = max(now_ms - self._at_ms, 0.0) / 1000 * RETRIES_PER_S + self.sent * RETRIES_PER_SEND
         self._at_ms, self.sent = now_ms, 0
         self._left = min(self._left + earned, RETRIES_SAVED_MAX) - 1.0

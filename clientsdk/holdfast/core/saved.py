@@ -1,4 +1,4 @@
-"""What a client has in the service, written down for another run of its program that goes on with it."""
+"""The serialized state of a client, from which the next run of the same program resumes after a reload."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ class SavedClient(Struct, array_like=True):
     tenant: int
     signing_key: bytes
     table: SlotTable | None
-    """None when none had come."""
+    """The slot table, or None if the client had not received one."""
     groups: list[SavedGroup]
     ahead_ms: float
-    """How far the wall clock was ahead of that of leases."""
+    """The offset of the wall clock from the lease clock."""
 
 
 class SavedHold(Struct, array_like=True):
-    """A lock that is held, or awaited in the queue, under a lease of its own; or that was lost and not let go of."""
+    """A lock with its own lease that is held, queued, or lost but not yet released."""
 
     name: str
     ttl_ms: int
@@ -37,14 +37,14 @@ class SavedHold(Struct, array_like=True):
     group: int
     seq: int
     token: int
-    """0: it is awaited."""
+    """The fencing token, or 0 if the lock is still queued."""
     wait_until_ms: float
     until_ms: float
     renewed_ms: float
     change: int
     reason: int = 0
-    """Why it was lost."""
+    """The reason why the lock was lost, or 0."""
     text: str = ""
     last_token: int = 0
-    """Of a delegated hold: the last of its range."""
+    """The last token of the range, if the hold is delegated."""
     is_recalled: bool = False

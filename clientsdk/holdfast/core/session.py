@@ -1,6 +1,6 @@
-"""A session: one lease in each group in which something is held or awaited through it, under one id.
+"""Sessions. A session has one id, and one lease (a *part*) in each group in which it holds or awaits a lock.
 
-It outlives the connection to a router: ``ClientCore.stop`` has what was under way sent again over the next.
+A session survives the loss of the router connection: requests in flight are sent again over the next connection.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ OPEN: Final = int(Kind.OPEN)
 _OK = int(Status.OK)
 _UNREGISTERED = int(Status.UNREGISTERED)
 LOST_REMEMBERED_MAX: Final = 1000
-"""A group's list of what a lease lost may be cut off at this length."""
+"""The length at which a group may truncate its list of the locks that a lease has lost."""
 
 
 class SessionListener(Protocol):
     def session_lost(self, reason: Reason, names: tuple[str, ...], text: str) -> None:
-        """A part is over, and with it the holds of ``names``."""
+        """Handle the end of one part of the session. ``names`` are the locks that were lost with it."""
 
 
 class SessionCore:
@@ -41,13 +41,13 @@ class SessionCore:
         self.metadata = metadata
         self.closed = False
         self.over = Reason.NONE
-        """Why a part was lost; a session with a lost part takes no new locks."""
+        """The reason why a part was lost, or ``NONE``. A session with a lost part cannot acquire new locks."""
         self.text = ""
         self._parts: dict[int, SessionPart] = {}
         self._ending: list[Waiter] = []
 
     def ask(self, hold: Hold, wait_ms: int) -> None:
-        """Send the hold's acquire, as soon as there is a lease in its group."""
+        """Send the hold's acquire as soon as the session has a lease in the hold's group."""
         part = self._part(hold.group)
         hold.lease = part
         part.ask(hold, wait_ms)
@@ -60,8 +60,10 @@ class SessionCore:
         return found
 
     def reopen(self, part: SessionPart, deferred: list[tuple[Hold, int]]) -> None:
-        """What was asked for while ``part`` was being ended goes through a new one: nothing known of a lease, and no
-        answer under way, is about another."""
+        """Send the acquires that arrived while ``part`` was ending through a new part.
+
+        The old part cannot be reused, because its state and pending responses refer to the old lease.
+        """
         if self.closed or self.over or self.core.closing:
             for hold, _ in deferred:
                 hold.refuse(self.refusal())
@@ -74,7 +76,7 @@ class SessionCore:
             self.ask(hold, wait_ms)
 
     def refusal(self) -> HoldfastError:
-        """Why nothing is acquired through this session any more."""
+        """Return the error that explains why this session cannot acquire locks any more."""
         if self.core.closing:
             return ClientClosed("the client was closed")
         return SessionLost(self.over or Reason.RELEASED, (), self.text or "the session was ended")
@@ -93,8 +95,8 @@ class SessionCore:
             self.listener.session_lost(part.over, names, part.text)
 
     def revoke(self, text: str) -> list[tuple[GroupClient, int]]:
-        """It is about to be ended by its id through this client: it is valid no longer. Returns its
-        leases, which the caller has to end."""
+        """Invalidate the session because this client is about to end it by id. Return the leases that the caller must
+        end."""
         leases: list[tuple[GroupClient, int]] = []
         for part in list(self._parts.values()) if not self.closed else ():
             if part.number:
@@ -105,7 +107,7 @@ class SessionCore:
         return leases
 
     def end(self, waiter: Waiter | None) -> None:
-        """Let go of everything at once; the waiter ends when every group has said so."""
+        """End the session and release all its locks. The waiter completes when every group has confirmed this."""
         self.closed = True
         if self.core.closed:
             settle(waiter)
@@ -129,11 +131,16 @@ class SessionCore:
             return
         left_ms = due_ms - self.core.clock()
         if left_ms > 0 and not self.core.closed:
-            # Called early, because the client is closing: it still has a moment to be answered.
+            # The timer ran early because the client is closing. The responses may still arrive in time.
             self.core.after(left_ms, partial(self._end_overdue, waiter, due_ms))
             return
         self._ending.remove(waiter)
-        fail(waiter, OutcomeUnknown(f"not every group answered within {self.core.timeout_ms / 1000:g} s"))
+        fail(
+            waiter,
+            OutcomeUnknown(
+                f"not all shard groups confirmed the end of the session within {self.core.timeout_ms / 1000:g} s"
+            ),
+        )
 
     def end_failed(self, error: HoldfastError) -> None:
         waiters, self._ending = self._ending, []
@@ -142,7 +149,8 @@ class SessionCore:
 
 
 class SessionPart(LockLease):
-    """Number 0 until the group has opened it. Invariant: nothing is asked on it before that."""
+    """A session's lease in one group. Its number is 0 until the group has opened it, and no acquire is sent before
+    that."""
 
     __slots__ = (
         "_deferred", "_ending", "_fetched_tokens", "_holds", "_losses", "_opening", "_out_of_share", "_users",
@@ -153,18 +161,18 @@ class SessionPart(LockLease):
         super().__init__(group, 0, session.ttl_ms, 0.0, 0)
         self.session = session
         self._holds: dict[int, tuple[Hold, ...]] = {}
-        """By token; several of one token when it is held reentrantly."""
+        """The holds by token. A token has several holds if the lock is held reentrantly."""
         self._users: dict[Hold, None] = {}
-        """Whoever asks, awaits or holds through this part."""
+        """The holds that are requesting, awaiting or holding a lock through this part."""
         self._deferred: list[tuple[Hold, int]] = []
-        """Acquires that wait for the part to be opened, each with its wait."""
+        """The acquires that wait for the part to open, each with its ``wait_ms``."""
         self._fetched_tokens: set[int] = set()
         self._losses: dict[int, tuple[int, Reason, str]] = {}
-        """What was lost lately, by token, each with the first seq that was free then: the answer to an acquire from
-        before may still come, and grant what is lost already."""
+        """The recent losses by token, each with the next sequence number at the time of the loss. The response to an
+        earlier acquire may still arrive and grant a token that is already lost."""
         self._opening = False
         self._out_of_share = 0
-        """How often its opening was refused because the group's share of sessions was used up."""
+        """The number of OPENs that were rejected because the group's share of the session quota was exhausted."""
         self._ending = False
 
     @property
@@ -178,7 +186,7 @@ class SessionPart(LockLease):
     # Opening.
 
     def ask(self, hold: Hold, wait_ms: int) -> None:
-        """Send an acquire through this part, once it is open."""
+        """Send an acquire through this part as soon as the part is open."""
         session = self.session
         if session.closed or session.over or session.core.closing:
             if not (self._users or self.number or self._opening):
@@ -254,7 +262,7 @@ class SessionPart(LockLease):
             if hold in self._users:
                 hold.refuse(error)
 
-    # Users.
+    # Holds.
 
     def holds_of(self, token: int) -> tuple[Hold, ...]:
         return self._holds.get(token, ())
@@ -273,7 +281,7 @@ class SessionPart(LockLease):
             self.group.held.pop(hold.token, None)
 
     def unwanted(self) -> None:
-        """Nothing was held or awaited for a third of the TTL: the group need not keep it."""
+        """End the part, because it has had no holds or tickets for a third of the TTL."""
         self.finish()
 
     # Lease.
@@ -327,7 +335,7 @@ class SessionPart(LockLease):
     def _note_loss(self, token: int, reason: Reason, text: str) -> None:
         losses, writes = self._losses, self.group.writes
         losses.setdefault(token, (writes.next_seq, reason, text))
-        # Answers that are being handed out count as heard already: they are of so many numbers below the watermark.
+        # The watermark has already passed the responses that are being delivered now, so leave a margin for them.
         heard = writes.watermark - ANSWERS_PER_CLIENT_MAX
         while losses and next(iter(losses.values()))[0] <= heard:
             del losses[next(iter(losses))]
@@ -348,15 +356,15 @@ class SessionPart(LockLease):
                 if row.leaving:
                     self.lost(row.token, Reason(row.leaving), view.text)
                 continue
-            # What nobody here knows or wants is taken back by the cancel that followed its acquire, never by its token:
-            # a reentrant acquire under way may be about to get that same token.
+            # Do not release an unknown hold by its token: a reentrant acquire in flight may be about to get the same
+            # token. The CANCEL that followed the hold's acquire removes it.
             hold = group.tickets.get(row.seq)
             if hold is not None and hold in self._users and not row.leaving:
                 hold.granted(row.token, row.name)
         reasons = {token: Reason(reason) for _, token, reason in view.lost}
         gone = set(reasons)
         if len(view.lost) >= LOST_REMEMBERED_MAX:
-            # More may have been lost than is listed: of what is not shown nothing is certain, however new it is.
+            # The list of losses may be truncated, so treat every unlisted hold as lost, even a new one.
             gone |= self._holds.keys() - seen
         elif len(view.held) < HOLDS_PAGE_MAX:
             gone |= self._fetched_tokens - seen
@@ -366,7 +374,7 @@ class SessionPart(LockLease):
             self._reconcile_tickets(set(view.waiting))
 
     def _reconcile_tickets(self, waiting: set[int]) -> None:
-        """Tickets that are neither waiting nor granted any more: ask what became of each."""
+        """Query the state of each ticket that the group no longer lists as waiting."""
         for seq, hold in list(self.group.tickets.items()):
             if hold in self._users and seq not in waiting:
                 hold.ask_ticket()
@@ -379,13 +387,13 @@ class SessionPart(LockLease):
             hold.lease_ended(self.over, self.text)
 
     def out_of_sight(self) -> None:
-        # Nothing is to be granted on it behind our back.
+        # End the lease in the group too, so that it cannot receive grants that the client would not notice.
         self.group.end_lease(self.number)
 
     # Ending.
 
     def finish(self) -> None:
-        """End the part, with whatever is held through it."""
+        """End the part and release all locks that are held through it."""
         if self._ending:
             return
         self._ending = True
@@ -410,12 +418,12 @@ class SessionPart(LockLease):
             self.session.drop(self)
 
     def forget(self, hold: Hold) -> None:
-        """The hold goes through another part."""
+        """Remove a hold that is moving to another part."""
         self._users.pop(hold, None)
 
     def _end_again(self) -> None:
-        # However late: a group without a leader lets no time pass, so the lease may live although it is not valid here,
-        # and a part that is opened beside it would be refused.
+        # Retry without a time limit. The clock of a group without a leader stops, so the lease may still exist there
+        # after it has expired here, and the group would refuse to open a new part.
         if self.group.runtime.closed:
             self._end_answered()
         else:

@@ -1,4 +1,4 @@
-"""The trace context that the core carries for a sampled operation, without reading it."""
+"""The trace context of a sampled operation. The core passes it on without interpreting it."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ class TraceContext:
     tracestate: str = ""
     hops: tuple[Hop, ...] = ()
     at_ms: float = 0.0
-    """When the hops had their ages, by the client's clock."""
+    """The time on the client's clock at which the ages of the hops were measured."""
 
     def sent(self, position: int, now_ms: float) -> Traced:
-        """As it goes on the wire now."""
+        """Return the wire form of the context, with the ages of the hops updated to ``now_ms``."""
         passed_us = max(int((now_ms - self.at_ms) * 1000), 0)
         hops = tuple(Hop(hop.service, hop.name, hop.span_id, hop.age_us + passed_us) for hop in self.hops)
         return Traced(position, self.traceparent, self.tracestate, hops)

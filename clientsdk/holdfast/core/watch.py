@@ -1,7 +1,8 @@
-"""Watching names: what is told is how a name looks now, each change at most once, what is in between left out.
+"""Watches on lock names. A watch reports the current state of a name once per change, and may skip intermediate states.
 
-The service says which names look different; and *fresh* whenever something may have been missed: at the beginning,
-after a change of leader, router or place. Then everything watched is read again, as linearizable as any read.
+The service pushes the names that have changed. It sends *fresh* whenever the client may have missed a change: at the
+start, and after a change of leader, router or slot table. The client then reads all watched names again, with
+linearizable reads.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from .refusals import refusal
 from .runtime import RETRY_MS_MAX, Waiter, fail, settle
 
 _AGAIN: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP, Code.OVERLOADED, Code.UNAVAILABLE, Code.THROTTLED})
-"""Refusals that may be over soon."""
+"""The error codes that are transient, so that the watch is retried."""
 
 CROWDED_RETRY_MS: Final = 1000
 UNREAD_BYTES_MAX: Final = 64 << 20
-"""Memory in a router for the changes that one tenant's watchers have not read yet."""
+"""The limit on a router's memory for changes that one tenant's watchers have not read yet."""
 _ROW_BYTES: Final = 320
 
 
@@ -36,7 +37,8 @@ def _size_of(view: LockView) -> int:
 
 
 def _end_slowest(core: ClientCore) -> None:
-    """Count the unread changes. End the watches that have most of them, until a quarter of the memory is free."""
+    """Recount the unread changes, and end the watches with the largest backlog until a quarter of the memory is
+    free."""
     watches = [watch for watch in core.watches if isinstance(watch, Watch)]
     sizes = {watch: sum(_size_of(view) for view in watch.changed.values()) for watch in watches}
     core.unread_bytes = sum(sizes.values())
@@ -50,8 +52,10 @@ def _end_slowest(core: ClientCore) -> None:
 
 
 def _looks(view: LockView) -> bytes:
-    """A digest of what of a view is a change when it differs: all but ages and remaining times, which run by
-    themselves. A watch keeps one for each name that it has told of."""
+    """Return a digest of the view, for detecting changes. It ignores ages and remaining times, which change constantly.
+
+    A watch stores one digest for each name that it has reported.
+    """
     holders = [
         (row.token, row.mode, row.permits, row.session, row.metadata, row.why, row.leaving, row.count, row.delegated)
         for row in view.holders
@@ -66,18 +70,22 @@ _FREE: Final = _looks(LockView("", 0, 0, []))
 
 
 class Watch:
-    """One name, or with ``prefix`` all that begin with it. Take from :attr:`changed` what has to be told, and call
-    :meth:`wait` when it is empty."""
+    """A watch on one name or, with ``prefix``, on all names that start with ``target``.
+
+    Take the changes from :attr:`changed`, and call :meth:`wait` when it is empty.
+    """
 
     def __init__(self, core: ClientCore, target: str, *, prefix: bool, patient: bool = True) -> None:
-        """``patient``: whether to wait if the service has no room for it. A router's watches do not wait, and their
-        memory is limited."""
+        """Start the watch. If ``patient`` is set, retry when the service is overloaded.
+
+        A router's watches are not patient, and the memory for their unread changes is limited.
+        """
         self.core = core
         self.target = target
         self.prefix = prefix
         self.patient = patient
         self.changed: dict[str, LockView] = {}
-        """The latest of each name that looks different from what was told before."""
+        """The latest view of each name that has changed since it was last reported."""
         self._error: HoldfastError | None = None
         self._waiter: Waiter | None = None
         self._parts: list[_Part] = []
@@ -89,14 +97,14 @@ class Watch:
         return self in self.core.watches
 
     def wait(self, waiter: Waiter) -> None:
-        """The waiter is settled when :attr:`changed` is not empty or the watch was ended, or fails with why it was."""
+        """Complete the waiter when :attr:`changed` is not empty or the watch has ended. Fail it if the watch failed."""
         self._waiter = waiter
         self._wake()
 
     def place(self) -> None:
-        """Ask each group that has part in it: at the beginning, and when slots have moved."""
+        """Subscribe to each group that owns watched names. This runs at the start and whenever slots have moved."""
         if not self.core.ready:
-            return  # it is called again when it is known which groups there are
+            return  # This method is called again when the slot table arrives.
         groups = self.core.all_groups() if self.prefix else [self.core.group_of(self.target)]
         numbers = [group.number for group in groups]
         for part in [part for part in self._parts if part.group not in numbers]:
@@ -106,12 +114,12 @@ class Watch:
         self._parts += [_Part(self, number) for number in numbers if number not in known]
 
     def connected(self) -> None:
-        """There is a connection, and nobody at its other end knows of this watch."""
+        """Subscribe again over a new connection, whose router does not know this watch."""
         for part in self._parts:
             part.ask()
 
     def end(self, error: HoldfastError | None = None) -> None:
-        """Watch no longer. ``error`` is told to who waits, now or later."""
+        """Stop watching. If ``error`` is given, current and future waiters fail with it."""
         self._error = self._error or error
         self.core.watches.pop(self, None)
         parts, self._parts = self._parts, []
@@ -137,7 +145,7 @@ class Watch:
 
 
 class _Part:
-    """A watch in one group."""
+    """The part of a watch that covers one group."""
 
     def __init__(self, watch: Watch, group: int) -> None:
         self._watch = watch
@@ -145,14 +153,14 @@ class _Part:
         self.group = group
         self._request = 0
         self._told: dict[str, bytes] = {}
-        """How each name looked that was told last; names that are free again are not kept under a prefix."""
+        """The digest of the last reported view of each name. A prefix watch drops names that are free again."""
         self._pushed: set[str] = set()
-        """Names that were told of since the reading began: what it finds of them may be older."""
+        """The names that were pushed since the current read started. The read may return older views of them."""
         self._reading: _Reading | None = None
         self.ask()
 
     def ask(self) -> None:
-        # The other end may be the same as before: it must not go on telling what nobody hears.
+        # The router may be the same as before, so cancel the old subscription first.
         self.end()
         if self._core.connected:
             body = encode(WatchRequest(self._watch.target, self._watch.prefix))
@@ -165,7 +173,7 @@ class _Part:
         self._forget()
 
     def leave(self) -> None:
-        """It is no part of the watch any more."""
+        """Unsubscribe, and forget the names that this part has reported."""
         self.end()
         self._core.watched_names -= len(self._told)
         self._told.clear()
@@ -175,10 +183,10 @@ class _Part:
         self._request = 0
         self._reading = None
 
-    # From the router.
+    # Messages from the router.
 
     def answered(self, request: int, body: bytes) -> None:
-        """A WATCHED. Raises one of ``UNREADABLE``."""
+        """Handle a WATCHED message. Raise one of ``UNREADABLE`` if it is invalid."""
         said = decode_watched(body)
         if said.refusal is not None:
             self.refused(request, said.refusal)
@@ -206,16 +214,16 @@ class _Part:
             self._watch.place()
             self.ask()
 
-    # Reading all of it.
+    # Reading all watched names.
 
     def _read(self) -> None:
-        """Begin to read; what an earlier reading still finds is not looked at."""
+        """Start a new read of all watched names. Results of earlier reads are ignored from now on."""
         self._pushed.clear()
         self._reading = _Reading(self, "" if self._watch.prefix else None)
         self._issue(self._reading)
 
     def _issue(self, reading: _Reading) -> None:
-        """The next piece of it."""
+        """Request the watched name, or the next page of the watched prefix."""
         if reading is not self._reading:
             return
         target = self._watch.target
@@ -239,7 +247,7 @@ class _Part:
         if page.cursor:
             self._issue(reading)
         else:
-            # What was told and is not found has become free.
+            # A name that was reported earlier but is no longer listed has become free.
             for name in [name for name in self._told if name not in reading.seen and name not in self._pushed]:
                 self._see(LockView(name, 0, 0, []))
             self._reading = None
@@ -276,26 +284,26 @@ class _Part:
         self._watch.note(view)
 
     def _remember(self) -> bool:
-        """Whether there is room for one more name; else the watch ends."""
+        """Count one more tracked name and return True. If the limit is reached, end the watch and return False."""
         if self._core.watched_names < WATCHED_NAMES_MAX:
             self._core.watched_names += 1
             return True
-        text = f"watches have {WATCHED_NAMES_MAX} names to track already: watch longer prefixes, or single names"
+        text = f"too many watched names (limit: {WATCHED_NAMES_MAX}): watch longer prefixes or single names"
         self._watch.end(Overloaded(text, CROWDED_RETRY_MS))
         return False
 
 
 class _Reading:
-    """One reading of what a part watches; settled with each answer, as any waiter is."""
+    """One read of all names that a part watches. It is the waiter for each of its requests."""
 
     def __init__(self, part: _Part, cursor: str | None) -> None:
         self._part = part
         self.cursor = cursor
-        """Of the next page; None for a single name."""
+        """The cursor of the next page, or None when watching a single name."""
         self.seen: set[str] = set()
         self.held_back: dict[str, LockView] = {}
-        """The latest of what came before the first answer. Until then this router may be behind the one that we had,
-        and the watcher would go back in time."""
+        """The latest pushed views that arrived before the first response of the read. Until that response, this router
+        may lag behind the previous one, so reporting them could take the watcher back in time."""
 
     def done(self) -> bool:
         return False
