@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from holdfast.agent.core import Agent
-from holdfast.agent.locks import Upstream
+from holdfast.agent.key_client import Upstream
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import LOOK_LIMIT_MS, AgentHold
 from holdfast.core.agent_refusals import error_of

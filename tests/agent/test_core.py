@@ -9,7 +9,8 @@ import pytest
 
 from holdfast.agent.core import Agent, Process
 from holdfast.agent.idle import RECALLED_MS
-from holdfast.agent.locks import DEFAULTS, DETACHED_MS, Settings, Upstream
+from holdfast.agent.key_client import DEFAULTS, Settings, Upstream
+from holdfast.agent.locks import DETACHED_MS
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.core.agent_refusals import error_of
 from holdfast.core.call import Call

@@ -13,7 +13,7 @@ import pytest
 from msgspec.msgpack import decode
 
 from holdfast.agent.core import SWEEP_MS, Agent
-from holdfast.agent.locks import Upstream
+from holdfast.agent.key_client import Upstream
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.protocol.agent import (
     Acquire,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.agent.core import Agent
-from holdfast.agent.locks import Upstream
+from holdfast.agent.key_client import Upstream
 from holdfast.protocol.agent import Acquire, AgentMsg
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg

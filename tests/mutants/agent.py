@@ -7,7 +7,8 @@ from typing import Any
 from holdfast.agent import idle
 from holdfast.agent.core import Agent, Process
 from holdfast.agent.idle import IdleLocks
-from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
+from holdfast.agent.key_client import Outlet, Reply, Upstream
+from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, OwnLock
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.server import ProcessConnection
 from holdfast.core.agent_hold import AgentHold
@@ -65,7 +66,8 @@ def _releases_what_processes_hold(self: OwnLock) -> None:
 def _brings_released_locks_back(self: Process, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
     key = (claimed.name, claimed.token)
     if key not in self.held:
-        self.held[key] = self.upstream.adopted[key] = AdoptedLock(self, self.upstream, claimed)
+        self.held[key] = AdoptedLock(self, self.upstream, claimed)
+        self.upstream.adopted.add(key)
     return self.held[key]
 
 

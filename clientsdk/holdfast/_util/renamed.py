@@ -27,7 +27,6 @@ RENAMED: Final = {
     "holdfast.clock": "holdfast._util.clock",
     "holdfast.connector": "holdfast._transport.base",
     "holdfast.core.asking": "holdfast.core.lock",
-    "holdfast.core.batch": "holdfast.core.channel",
     "holdfast.core.belief": "holdfast.core.lease",
     "holdfast.core.group": "holdfast.core.lease",
     "holdfast.core.hold": "holdfast.core.lock",

@@ -57,7 +57,8 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.names import check_name
 
-from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, Outlet, OwnLock, Reply, Upstream
+from .key_client import Outlet, Reply, Upstream
+from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, OwnLock
 from .reads import get
 from .saved import SavedProcess
 from .tracing import Tracer, context_in, with_hop
@@ -291,7 +292,8 @@ class Process(Holder):
         for adopted in saved.adopted:
             upstream = self.upstream if adopted.key is None else upstreams[adopted.key]
             claimed = AdoptedLock.resume(self, upstream, adopted)
-            self.held[claimed.name, claimed.token] = upstream.adopted[claimed.name, claimed.token] = claimed
+            self.held[claimed.name, claimed.token] = claimed
+            upstream.adopted.add((claimed.name, claimed.token))
 
     def upstream_ready(self) -> None:
         """Restart the renewal of adopted locks when the service is reachable again after :meth:`resume`."""
@@ -444,7 +446,8 @@ class Process(Holder):
         known = self.held.get(key)
         if known is not None or claim.passive or claim.instance == self._agent.instance or key in self.upstream.adopted:
             return known
-        lock = self.held[key] = self.upstream.adopted[key] = AdoptedLock(self, self.upstream, claimed)
+        lock = self.held[key] = AdoptedLock(self, self.upstream, claimed)
+        self.upstream.adopted.add(key)
         return lock
 
 

@@ -5,197 +5,31 @@ Each lock is a hold of the agent's own client, so the requests and renewals of m
 
 from __future__ import annotations
 
-from collections import Counter
-from copy import copy
-from dataclasses import dataclass
-from functools import partial
 from math import inf
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from holdfast._client.negative_cache import NegativeCache
-from holdfast.core.agent_refusals import lock_refusal_of
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, Nobody
-from holdfast.core.client import ClientCore
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.lock import HELD, LOST
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
-from holdfast.errors import HoldfastError, LockLost, Unavailable
-from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, Acquire, AgentMsg, ClaimedHold, Held, Lost
+from holdfast.errors import LockLost
+from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Lost
 from holdfast.protocol.frames import LEFT, SDK_HELD, Kind, Options, Reason, Status, encode
 from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
-from holdfast.protocol.messages import Msg, Welcome
 
-from .idle import UNRENEWED_SHARE, IdleLocks
-from .saved import SavedAdoptedLock, SavedKey, SavedOwnLock, SavedRelease, SavedReply
-from .tracing import OpenSpan
+from .idle import UNRENEWED_SHARE
+from .key_client import DEFAULTS, Outlet, Reply, Settings, Upstream
+from .saved import SavedAdoptedLock, SavedOwnLock, SavedRelease, SavedReply
+
+__all__ = ["DEFAULTS", "DETACHED_MS", "AdoptedLock", "HeldLock", "Holder", "OwnLock", "Settings"]
 
 DETACHED_MS: Final = 600_000.0
 """The time for which locks are renewed after a live process has closed all its connections, as a daemon does when it
 closes its inherited descriptors."""
-
-_HELD = int(AgentMsg.HELD)
-_DONE = int(AgentMsg.DONE)
-_REFUSED = int(Msg.REFUSED)
-
-
-class Outlet(Protocol):
-    """A connection to a process."""
-
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    idle_locks: int = IDLE_LOCKS
-    """The maximum number of idle locks kept per API key. 0 disables delegation."""
-    max_hold_ms: int = MAX_HOLD_MS_DEFAULT
-    """The longest time for which a lock is renewed without a sign of life from its process."""
-
-
-DEFAULTS: Final = Settings()
-
-
-class Upstream:
-    """The agent's client for one API key, and the state that all processes with that key share."""
-
-    def __init__(self, core: ClientCore, settings: Settings = DEFAULTS) -> None:
-        self.core = core
-        self.settings = settings
-        self.idle = IdleLocks(core, settings.idle_locks)
-        self.cache = NegativeCache(core)
-        self.refusal: HoldfastError | None = None
-        """The error with which the service rejects the API key, if it does."""
-        self.reads: set[Reply] = set()
-        """The reads that are waiting for the service."""
-        self.adopted: dict[tuple[str, int], AdoptedLock] = {}
-        """The locks that processes have reclaimed from a previous agent, by name and token."""
-        self._releases: dict[SavedRelease, None] = {}
-        self.granted = 0
-        self.granted_here = 0
-        """The number of locks granted locally, without a request to the service."""
-        self.operations = 0
-        self.merged = 0
-        """The number of operations whose response arrived in the same message as another one."""
-        self.events: Counter[str] = Counter()
-        """Event counts for metrics. A key is the metric name, optionally followed by a dot and a label value."""
-        self._answered_ms = 0.0
-        self._alone = False
-
-    def counts(self) -> dict[str, int]:
-        """Return the operation counts since the agent started."""
-        return {
-            "operations": self.operations,
-            "merged": self.merged,
-            "granted": self.granted,
-            "granted_here": self.granted_here,
-            "recalls": self.idle.recalls,
-        }
-
-    def check_acquire(self, name: str, options: Options | None) -> None:
-        """Raise an error if the service would reject this acquire because of its API key."""
-        if self.refusal is not None:
-            raise copy(self.refusal)
-        self.core.check_acquire(name, options)
-
-    def knows_free(self, name: str) -> bool:
-        """Return whether the negative cache shows the name as free. Return False if the API key has been rejected."""
-        return self.idle.is_open and self.cache.knows(name)
-
-    def release_when_due(self, release: SavedRelease) -> None:
-        self._releases[release] = None
-        self.core.after(release.due_ms - self.core.clock(), partial(self._release, release))
-
-    def _release(self, release: SavedRelease) -> None:
-        self._releases.pop(release, None)
-        Call(self.core, Nobody(), int(Kind.RELEASE), release.name, release.token)
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the client can be saved. Retries under a rejected API key never finish, so they are ignored."""
-        return self.core.is_settled and not self.reads and not (self.core.repeats and self.idle.is_open)
-
-    def save(self, key: str, welcome: Welcome | None) -> SavedKey:
-        counts = {**self.counts(), **self.events}
-        return SavedKey(key, welcome, self.core.save(), self.idle.save(), counts, tuple(self._releases))
-
-    def resume(self, saved: SavedKey) -> None:
-        """Restore the state of the previous run. Call this before resuming the processes."""
-        self.core.resume(saved.client)
-        if saved.welcome is not None:
-            # Requests may arrive before a router is connected, and one forbidden name would fail their whole batch.
-            self.core.restrict(saved.welcome.role, saved.welcome.prefix)
-        self.idle.resume(saved.idle)
-        for release in saved.releases:
-            self.release_when_due(release)
-        counts = saved.counts
-        self.operations, self.merged = counts["operations"], counts["merged"]
-        self.granted, self.granted_here = counts["granted"], counts["granted_here"]
-        self.idle.recalls = counts.get("recalls", 0)
-        self.events.update({name: counts[name] for name in counts.keys() - self.counts().keys()})
-
-    def count(self) -> None:
-        """Count a completed operation. Operations that complete at the same ``now_ms`` arrived in the same message."""
-        self.operations += 1
-        if self.core.now_ms != self._answered_ms:
-            self._answered_ms, self._alone = self.core.now_ms, True
-        else:
-            self.merged += 2 if self._alone else 1
-            self._alone = False
-
-
-class Reply:
-    """A pending response to a process. When used as a waiter, it sends DONE on success and REFUSED on failure."""
-
-    __slots__ = ("arrived_ms", "number", "outlet", "span", "trace", "upstream")
-
-    def __init__(self, outlet: Outlet, number: int, upstream: Upstream) -> None:
-        self.outlet = outlet
-        self.number = number
-        self.upstream = upstream
-        self.arrived_ms = upstream.core.clock()
-        self.trace: TraceContext | None = None
-        """The trace context to send to the service, if the request is sampled."""
-        self.span: OpenSpan | None = None
-
-    def done(self) -> bool:
-        return False
-
-    def set_result(self, result: object, /) -> None:
-        self.upstream.count()
-        self.outlet.send(_DONE, 0, self.number, b"")
-        if self.span is not None:
-            self.span.end()
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        assert isinstance(exception, HoldfastError)
-        if isinstance(exception, Unavailable) and self.upstream.refusal is not None:
-            # No router was available because the API key has been rejected, so report that instead.
-            definite, exception = exception.definite, copy(self.upstream.refusal)
-            exception.definite = definite
-        self.outlet.send(_REFUSED, 0, self.number, encode(lock_refusal_of(exception)))
-        if self.span is not None:
-            self.span.end(exception)
-
-    def done_here(self) -> None:
-        """Send DONE for a request that the agent handled without contacting the service."""
-        self.outlet.send(_DONE, 0, self.number, b"")
-        if self.span is not None:
-            self.span.end(local=True)
-
-    def held(self, token: int, until_ms: float) -> float:
-        """Send HELD, and return the latest time until which the process may rely on the lock.
-
-        The process counts the remaining time from before it sent the request, so its own deadline is earlier.
-        """
-        remaining_ms = max(int(until_ms - self.arrived_ms), 0)
-        self.outlet.send(_HELD, 0, self.number, encode(Held(token, remaining_ms)))
-        if self.span is not None:
-            self.span.end(token=token)
-        return self.arrived_ms + remaining_ms
 
 
 class _Nowhere:
@@ -653,7 +487,7 @@ class AdoptedLock(HeldLock):
 
     def _end(self) -> None:
         self._is_over = True
-        self.upstream.adopted.pop((self.name, self.token), None)
+        self.upstream.adopted.discard((self.name, self.token))
 
     # Renewing.
 

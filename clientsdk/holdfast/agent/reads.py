@@ -14,7 +14,7 @@ from holdfast.errors import Overloaded
 from holdfast.protocol.agent import AgentMsg
 from holdfast.protocol.frames import Kind, LockView, Status, encode
 
-from .locks import Reply
+from .key_client import Reply
 
 READS_MAX: Final = 10_000
 """The maximum number of reads per API key that may wait for the service at a time."""

@@ -48,7 +48,7 @@ from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit
 
 from .callers import Caller, CallerEnded, caller_of, is_memory_gone, memory_of, pidfd_of
 from .core import SWEEP_MS, Agent, Process
-from .locks import DEFAULTS, Settings
+from .key_client import DEFAULTS, Settings
 from .saved import SavedAgent, SavedCaller, SavedConnection
 from .tunnel import End, Routers
 from .upstream import KeyLink

@@ -12,7 +12,7 @@ from holdfast._transport.url import Address
 from holdfast.errors import HoldfastError
 from holdfast.protocol.messages import Welcome
 
-from .locks import DEFAULTS, Settings, Upstream
+from .key_client import DEFAULTS, Settings, Upstream
 
 TIMEOUT_S: Final = 5.0
 """The timeout for responses from the service. It equals the SDK's default."""

@@ -38,8 +38,8 @@ from .exits import Exit, Stop, exit_of
 from .output import Json, print_json, print_rows
 
 if TYPE_CHECKING:
+    from holdfast.agent.key_client import Settings
     from holdfast.agent.listening import Listening
-    from holdfast.agent.locks import Settings
     from holdfast.agent.saved import SavedAgent
     from holdfast.agent.server import AgentServer
     from holdfast.agent.telemetry import AgentTelemetry
@@ -112,8 +112,8 @@ def run(
 
 
 def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -> None:
+    from holdfast.agent.key_client import Settings  # noqa: PLC0415 - as above
     from holdfast.agent.listening import Listening  # noqa: PLC0415 - not available on every platform
-    from holdfast.agent.locks import Settings  # noqa: PLC0415 - as above
     from holdfast.agent.reload import passed_on  # noqa: PLC0415 - as above
     from holdfast.servers.process import prepare  # noqa: PLC0415 - as above
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
-from typing import Any, Final, Protocol
+from typing import Final
 
 import msgspec
 
@@ -18,25 +18,15 @@ from holdfast.protocol.errors import Code, HoldfastError, InvalidArgument, Outco
 from holdfast.protocol.frames import Kind, OperationBatch, Options, Status, decode_answers, encode, is_priority
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
-    BATCH_BYTES_MAX,
-    CLAIM_BYTES_MAX,
     DEADLINE_MS_MAX,
-    OPERATIONS_PER_BATCH_MAX,
 )
 from holdfast.protocol.messages import Msg, Refusal, Request
 from holdfast.protocol.tracing import encode_traced_request
 
+from .batch import NOBODY, RELEASE, Batch, Caller
 from .order import WriteOrder
 from .runtime import RETRY_MS_MAX, Runtime
-from .trace import TraceContext
 
-_OPERATION_BYTES: Final = 64
-"""An upper bound for the encoded numeric fields of one operation. Names and options are counted separately."""
-_OPTIONS_BYTES: Final = 96
-_FULL_BYTES: Final = BATCH_BYTES_MAX - CLAIM_BYTES_MAX - 16_384
-"""The size at which a batch is full. It leaves room for the largest possible last operation."""
-
-RELEASE: Final = int(Kind.RELEASE)
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
 _PARKED: Final = bytes([Kind.ACQUIRE, Kind.FINISH, Kind.WITHDRAW])
 """The kinds of operations that wait for an abandoned write to the same name, because that write could undo them."""
@@ -83,166 +73,8 @@ _FOR_OTHERS: Final = frozenset({Code.OVERLOADED, Code.UNAVAILABLE})
 _ELSEWHERE: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP})
 
 
-class Caller(Protocol):
-    """The object that issued an operation and receives its outcome."""
-
-    def answered(
-        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
-    ) -> None:
-        """Handle the group's response. ``sent_ms`` is a time just before the first copy of the operation was sent."""
-
-    def failed(self, kind: int, error: HoldfastError) -> None:
-        """Handle an operation that got no response.
-
-        A rejection means that the operation had no effect and never will. ``OutcomeUnknown`` means that the deadline
-        has passed but the operation is still in flight, so a response or a rejection will follow.
-        """
-
-
-class _Nobody:
-    def answered(
-        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
-    ) -> None:
-        """Ignore the response."""
-
-    def failed(self, kind: int, error: HoldfastError) -> None:
-        """Ignore the error."""
-
-
-NOBODY: Final[Caller] = _Nobody()
-
-
 def earlier_write_unanswered(name: str) -> Unavailable:
     return Unavailable(f"an earlier write to {name!r} is still pending, so this write was not sent: try again")
-
-
-class Batch:
-    """Operations that are sent to a group together, stored as columns of equal length.
-
-    A batch is sealed (numbered and encoded) when it is first sent. It does not change while any copy may still be
-    applied, so all copies in flight have the same bytes.
-    """
-
-    __slots__ = (
-        "attempts", "begun_ms", "callers", "client", "deadline_ms", "encoded", "expired", "full", "kinds", "leases",
-        "maybe", "names", "options", "resend_ms", "sent_ms", "seqs", "size", "throttled", "tokens", "traces", "ttls",
-        "waits",
-    )  # fmt: skip
-
-    def __init__(self, begun_ms: float, deadline_ms: float) -> None:
-        self.kinds: list[int] = []
-        self.names: list[str] = []
-        self.leases: list[int] = []
-        self.tokens: list[int] = []
-        self.ttls: list[int] = []
-        self.waits: list[int] = []
-        self.options: dict[int, Options] = {}
-        self.traces: dict[int, TraceContext] = {}
-        """The trace contexts of the sampled operations, by position."""
-        self.callers: list[Caller] = []
-        self.size = 0
-        self.full = False
-        """Whether the batch has reached its size limit."""
-        self.begun_ms = begun_ms
-        self.deadline_ms = deadline_ms
-        """The deadline that all operations in the batch share."""
-        self.expired = False
-        self.encoded = b""
-        self.client = 0
-        self.seqs: Sequence[int] = ()
-        """The sequence numbers of the operations, in ascending order. They are 0 for reads."""
-        self.sent_ms = 0.0
-        """A time just before the first copy was sent, or 0 if the batch has not been sent."""
-        self.maybe = False
-        """Whether a copy may have been applied without the client receiving the response."""
-        self.attempts = 0
-        self.resend_ms = 0.0
-        """The time at which to send the next copy. While a copy is in flight, the time at which it counts as lost."""
-        self.throttled: Refusal | None = None
-        """The rejection of the last copy, if a tenant quota caused it."""
-
-    def add(
-        self,
-        caller: Caller,
-        kind: int,
-        name: str,
-        lease: int,
-        token: int,
-        ttl_ms: int,
-        wait_ms: int,
-        options: Options | None,
-    ) -> None:
-        if options is not None:
-            self.options[len(self.callers)] = options
-            self.size += _OPTIONS_BYTES + len(options.metadata) + 4 * len(options.reason) + 4 * len(options.cursor)
-        self.size += _OPERATION_BYTES + 4 * len(name)
-        self.kinds.append(kind)
-        self.names.append(name)
-        self.leases.append(lease)
-        self.tokens.append(token)
-        self.ttls.append(ttl_ms)
-        self.waits.append(wait_ms)
-        self.callers.append(caller)
-        self.full = len(self.callers) >= OPERATIONS_PER_BATCH_MAX or self.size >= _FULL_BYTES
-
-    def trace_last(self, trace: TraceContext) -> None:
-        self.traces[len(self.callers) - 1] = trace
-
-    def add_from(self, batch: Batch, at: int) -> None:
-        """Append the operation at position ``at`` of ``batch``."""
-        self.add(
-            batch.callers[at], batch.kinds[at], batch.names[at], batch.leases[at], batch.tokens[at], batch.ttls[at],
-            batch.waits[at], batch.options.get(at),
-        )  # fmt: skip
-        if at in batch.traces:
-            self.trace_last(batch.traces[at])
-
-    def priority(self, vouched: bool) -> list[int]:
-        """Return the positions of the priority operations that a caller still waits for."""
-        callers, options, tokens = self.callers, self.options, self.tokens
-        return [
-            at
-            for at, kind in enumerate(self.kinds)
-            if is_priority(kind, options.get(at), token=tokens[at], vouched=vouched) and callers[at] is not NOBODY
-        ]
-
-    def shrink(self) -> list[int]:
-        """Drop the operations that no caller waits for, and return the sequence numbers of the rest.
-
-        Call this only if no copy of the batch can have been applied.
-        """
-        return self.keep([at for at, caller in enumerate(self.callers) if caller is not NOBODY])
-
-    def keep(self, kept: list[int]) -> list[int]:
-        """Keep only the operations at these positions. Return their sequence numbers if the batch has been sealed."""
-        self.kinds = [self.kinds[at] for at in kept]
-        self.names = [self.names[at] for at in kept]
-        self.leases = [self.leases[at] for at in kept]
-        self.tokens = [self.tokens[at] for at in kept]
-        self.ttls = [self.ttls[at] for at in kept]
-        self.waits = [self.waits[at] for at in kept]
-        self.options = {now: self.options[at] for now, at in enumerate(kept) if at in self.options}
-        self.traces = {now: self.traces[at] for now, at in enumerate(kept) if at in self.traces}
-        self.callers = [self.callers[at] for at in kept]
-        return [self.seqs[at] for at in kept] if self.seqs else []
-
-    @property
-    def idle(self) -> bool:
-        """Whether no caller waits for any operation in the batch."""
-        return all(caller is NOBODY for caller in self.callers)
-
-    def take_back(self, at: int) -> None:
-        """Detach the caller from the operation at position ``at``. If the batch is unsent, make the operation a
-        no-op."""
-        self.callers[at] = NOBODY
-        self.traces.pop(at, None)
-        if not self.sent_ms:
-            if self.kinds[at] == Kind.CLAIM:
-                # Used as a lock name, the claim's prefix may belong to another group, which would fail the whole batch.
-                self.names[at] = ""
-            self.kinds[at] = RELEASE
-            self.leases[at] = self.tokens[at] = 0
-            self.options.pop(at, None)
 
 
 class ReadChannel:

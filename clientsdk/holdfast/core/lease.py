@@ -22,7 +22,8 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
-from .channel import NOBODY, OVERDUE_MS, ReadChannel, WriteChannel
+from .batch import NOBODY
+from .channel import OVERDUE_MS, ReadChannel, WriteChannel
 from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Waiter, Wheel, fail, settle
 from .trace import TraceContext
 

@@ -33,7 +33,7 @@ from holdfast.protocol.frames import SDK_HELD, HeldRow, HoldsView, Kind, Mode, O
 from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import WAIT_MS_MAX
 
-from .channel import Batch
+from .batch import Batch
 from .client import ClientCore
 from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, AbstractHold, Lease, reason_of
 from .refusals import refusal, share_pause_ms, too_old

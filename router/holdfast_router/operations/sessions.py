@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from holdfast._util.arguments import metadata_of
-from holdfast.core.channel import NOBODY
+from holdfast.core.batch import NOBODY
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient, reason_of
 from holdfast.core.refusals import refusal
