@@ -761,7 +761,7 @@ def test_an_agent_that_ends_leaves_the_locks_to_their_processes(machine: Machine
     machine.settle()
     for process in (wire.process, other.process):
         process.leave()
-    machine.peer.core.let_go()
+    machine.peer.core.release_all()
     machine.settle()
     counts = machine.world.counts()
     assert (counts["held"], counts["waiters"]) == (1, 0)
@@ -779,7 +779,7 @@ def test_what_an_agent_leaves_at_its_end_is_free_when_the_next_releases_it(machi
     assert wire.answer().token == token + 1
     wire.process.leave()
     machine.upstream.idle.close()
-    machine.peer.core.let_go()
+    machine.peer.core.release_all()
     machine.settle()
     second = after_a_crash(machine)
     again, other = second.process(), second.process("q")
@@ -947,7 +947,7 @@ def test_a_lock_delay_outlasts_the_agent(machine: Machine) -> None:
     machine.process().process.ended()
     machine.pass_time(1_000)
     machine.upstream.idle.close()
-    machine.peer.core.let_go()
+    machine.peer.core.release_all()
     machine.settle()
     other = Machine(machine.world, "other").process("o")
     other.acquire(wait_ms=60_000)

@@ -69,7 +69,7 @@ class Machine:
         self.wake()
         for process in [*self.agent.processes.values()]:
             process.leave()
-        self.peer.core.let_go()
+        self.peer.core.release_all()
         self.world.settle()
         self.kill()
 

@@ -48,7 +48,7 @@ def _takes_a_closed_connection_for_an_end(self: Process, outlet: Outlet) -> None
 
 def _releases_what_is_lost_at_once(self: OwnLock, reason: Reason, text: str) -> None:
     self.note_loss()
-    self.let_go()
+    self.release_if_lost()
 
 
 def _lets_the_dead_wait(self: Process) -> None:
@@ -175,7 +175,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that grants what is claimed a second time", Promise.ONE_HOLDER,
-        patch(Process, "_claimed", _brings_released_locks_back), (_RULES,),
+        patch(Process, "_reclaimed_lock", _brings_released_locks_back), (_RULES,),
     ),
     Mutant(
         "an agent that renews for a silent process for ever", Promise.NOTHING_LEFT,
@@ -190,7 +190,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that says of a settled lock that it is free, before it is", Promise.FREE,
-        patch(OwnLock, "_let_go_here", _lets_go_of_settled_locks_here), (_RULES,),
+        patch(OwnLock, "_release_locally", _lets_go_of_settled_locks_here), (_RULES,),
     ),
     Mutant(
         "an agent that tells a deadline of its own", Promise.ONE_HOLDER,
@@ -223,7 +223,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that never gives idle locks back", Promise.NOTHING_LEFT,
-        patch(IdleLocks, "_look_at_time", _keeps_for_ever), (_RULES,),
+        patch(IdleLocks, "_sweep", _keeps_for_ever), (_RULES,),
     ),
     Mutant(
         "a reload that forgets a release which is to be repeated", Promise.NOTHING_LEFT,

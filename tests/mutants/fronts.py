@@ -135,7 +135,7 @@ MUTANTS = (
     ),
     Mutant(
         "an acquire that was handed over to a session is given up without its name", Promise.NOTHING_LEFT,
-        patch(Hold, "give_back", _says_no_name), (_GIVEN_UP,),
+        patch(Hold, "release_grant", _says_no_name), (_GIVEN_UP,),
     ),
     Mutant(
         "the first copy of a request takes back what the second was told of", Promise.KEPT,

@@ -25,7 +25,7 @@ _SEND = Finish._send
 
 
 def _releases_first(self: Finish) -> None:
-    self._core.group_of(self._name).give_back(self._name, self._token)
+    self._core.group_of(self._name).release_grant(self._name, self._token)
     _SEND(self)
 
 

@@ -22,7 +22,7 @@ from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Stat
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
 
-_MARK, _LEAVE, _WAIT_IN_ALL, _TAKE_BACK = Once._mark, Once.leave, Claim._wait_in_all, Batch.take_back
+_MARK, _LEAVE, _WAIT_IN_ALL, _TAKE_BACK = Once._mark, Once.leave, Claim._wait_in_all, Batch.detach
 _CANDIDATES, _NEXT, _SEND = Election.candidates, Observing.__anext__, Finish._send
 
 
@@ -135,7 +135,7 @@ MUTANTS = (
     Mutant(
         "claim: unsent, it spoils its batch",
         Promise.NOTHING_LEFT,
-        patch(Batch, "take_back", _keeps_the_prefix),
+        patch(Batch, "detach", _keeps_the_prefix),
         (Selection(("tests/sdk/recipes/test_cluster.py",)),),
     ),
     _mutant("lock_all: names are not sorted", Promise.ALL, patch(factories, "sorted_names", names_of), 41),

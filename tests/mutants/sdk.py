@@ -275,7 +275,7 @@ MUTANTS = (
     ),
     Mutant(
         "belief through a halt of the virtual machine", Promise.ONE_HOLDER,
-        patches(patch(ClientCore, "has_jumped", False), patch(ClientCore, "_look_at_clocks", _sees_no_jump)),
+        patches(patch(ClientCore, "has_jumped", False), patch(ClientCore, "_check_clocks", _sees_no_jump)),
         (Selection(("tests/sdk/test_clock.py",)), _SIMULATION),
     ),
     Mutant("no margin for drift", Promise.ONE_HOLDER, patch(leases, "DRIFT", 0.0), (_VALIDITY, _SIMULATION)),
@@ -323,7 +323,7 @@ MUTANTS = (
     ),
     Mutant(
         "tickets not asked for after a reconnect", Promise.ANSWERED,
-        patch(GroupClient, "ask_tickets", lambda self: None),
+        patch(GroupClient, "query_tickets", lambda self: None),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant("keepalive stopped", Promise.FULL_TIME, patch(Lease, "renew", _renews_once), (_VALIDITY, _SIMULATION)),
@@ -351,7 +351,7 @@ MUTANTS = (
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
-        "an acquire given up is not cancelled", Promise.NOTHING_LEFT, patch(Hold, "_take_back", _takes_back_in_silence),
+        "an acquire given up is not cancelled", Promise.NOTHING_LEFT, patch(Hold, "_cancel_request", _takes_back_in_silence),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
@@ -360,7 +360,7 @@ MUTANTS = (
     ),
     Mutant(
         "a grant too old is kept by the group", Promise.NOTHING_LEFT,
-        patch(GroupClient, "give_back", _keeps_a_grant_that_came_too_late), (_VALIDITY, _SIMULATION),
+        patch(GroupClient, "release_grant", _keeps_a_grant_that_came_too_late), (_VALIDITY, _SIMULATION),
     ),
     Mutant(
         "a release refused is not tried again", Promise.NOTHING_LEFT,
@@ -419,7 +419,7 @@ MUTANTS = (
     ),
     Mutant(
         "a steal that took the lock calls itself definite", Promise.REJECTED,
-        patch(Hold, "_takes", False), (_LOCKS,),
+        patch(Hold, "_is_steal", False), (_LOCKS,),
     ),
     Mutant(
         "a lock had and lost since the holds were asked for is believed", Promise.TOLD,

@@ -53,7 +53,7 @@ def _takes_any_end_for_a_hang_up(self: ConnectionHolding, *, hung_up: bool) -> N
 
 
 def _releases_at_its_end(self: ResumableHolding, *, hung_up: bool) -> None:
-    self.core.group_of(self.name).give_back(self.name, self.token)
+    self.core.group_of(self.name).release_grant(self.name, self.token)
     _END_RESUMABLE(self, hung_up=hung_up)
 
 

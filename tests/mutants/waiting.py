@@ -21,12 +21,12 @@ _EXCHANGE = Selection(("tests/sdk/core/test_exchange.py",))
 def _asks_another_leader_only(self: GroupClient, role: GroupRole) -> None:
     before, _LEADERS[id(self)] = _LEADERS.get(id(self)), (role.term, role.node)
     if before not in (None, (role.term, role.node)):
-        self.ask_tickets()
+        self.query_tickets()
 
 
 def _asks_for_tickets_alone(self: GroupClient) -> None:
     for hold in self.tickets.values():
-        hold.ask_ticket()
+        hold.query_ticket()
 
 
 def _tells_the_same_again(self: Groups, groups: list[int]) -> list[GroupRole]:
@@ -53,7 +53,7 @@ MUTANTS = (
     ),
     Mutant(
         "holders are not looked after when events were lost", Promise.ANSWERED,
-        patch(GroupClient, "ask_tickets", _asks_for_tickets_alone), (_WAITERS,),
+        patch(GroupClient, "query_tickets", _asks_for_tickets_alone), (_WAITERS,),
     ),
     Mutant(
         "an answer that was sent again is taken for today's", Promise.ANSWERED,

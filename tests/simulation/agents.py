@@ -19,7 +19,7 @@ from holdfast.agent.locks import OwnLock
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.upstream import TIMEOUT_S, KeyLink
 from holdfast.core.agent_hold import LOOK_LIMIT_MS
-from holdfast.core.lease import _Errand
+from holdfast.core.lease import _BackgroundOperation
 from holdfast.errors import (
     AlreadyHeld,
     CapacityMismatch,
@@ -151,7 +151,7 @@ class Machine:
         core = self.link.core
         sent = [caller for group in core.groups.values() for caller in group.writes.callers()]
         paused = [call.args[0].__self__ for _, _, call in core._later if getattr(call, "func", None) == core._repeat]
-        names = {errand._name for errand in (*sent, *paused) if isinstance(errand, _Errand)}
+        names = {errand._name for errand in (*sent, *paused) if isinstance(errand, _BackgroundOperation)}
         for (name, who), ask in self.watch.asked.items():
             if name in names and ask.process is self.process:
                 ask.runs_out |= self.watch.left.pop((name, who), None) is not None or ask.open

@@ -115,7 +115,7 @@ def test_such_a_link_and_clients_of_the_first_release(scene: Scene, monkeypatch:
     def role(self: GroupClient, role: GroupRole) -> None:
         before, known[self] = known.get(self, (0, 0)), (role.term, role.node)
         if before not in ((0, 0), known[self]):
-            self.ask_tickets()
+            self.query_tickets()
 
     monkeypatch.setattr(GroupClient, "role", role)
     router = scene.run.routers[1].host

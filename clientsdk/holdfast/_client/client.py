@@ -250,7 +250,7 @@ class Client:
         except BaseException:
             # They are lost to their holders, so they are let go whatever became of this.
             for hold in mine:
-                hold.group.give_back(hold.name, hold.token)
+                hold.group.release_grant(hold.name, hold.token)
             raise
 
     async def _held_call(self, kind: Kind, name: str, token: int, options: Options | None) -> object:
@@ -496,7 +496,7 @@ class Client:
         await self._ready()
         self._core.check_open()
         waiter = self._link.waiter()
-        self._core.ask_status(waiter)
+        self._core.request_status(waiter)
         late = Unavailable(f"the router did not answer within {self._core.timeout_ms / 1000:g} s")
         self._core.after(self._core.timeout_ms, partial(fail, waiter, late))
         body: bytes = await waiter

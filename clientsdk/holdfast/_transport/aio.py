@@ -64,7 +64,7 @@ class Link(Connector):
         self._greeted: asyncio.Future[None] | None = None
         """The future for the router's response to HELLO. It is None once the router has sent WELCOME."""
         self._forked = False
-        self._told: set[asyncio.Task[object]] = set()
+        self._callback_tasks: set[asyncio.Task[object]] = set()
         """The running tasks of coroutine callbacks, referenced here so that they are not garbage collected."""
         _links.add(self)
 
@@ -99,7 +99,7 @@ class Link(Connector):
                 await self._move_to_running_loop(connect=self.core.connected and self.core.keeps_alive)
             async with asyncio.timeout(min(FAREWELL_S, self._timeout_s)):
                 if self.core.connected:
-                    self.core.let_go()
+                    self.core.release_all()
                     await self._until_quiet()
                 self._end_core()
                 if self._connection is not None:
@@ -179,8 +179,8 @@ class Link(Connector):
         called = callback(what)
         if isinstance(called, Coroutine):
             task = self.loop.create_task(called)
-            self._told.add(task)
-            task.add_done_callback(self._told.discard)
+            self._callback_tasks.add(task)
+            task.add_done_callback(self._callback_tasks.discard)
 
     # Cleaning up after a client that was garbage collected.
 

@@ -96,7 +96,7 @@ class Waiter:
             raise self._error
         return self._result
 
-    def bring_on(self, call: BlockingCall[Any]) -> None:
+    def resume_when_done(self, call: BlockingCall[Any]) -> None:
         self._calls.append(call)
 
 
@@ -129,7 +129,7 @@ class BlockingCall(Generic[T]):
             self._error = failure
         else:
             self.awaits = waiter
-            waiter.bring_on(self)
+            waiter.resume_when_done(self)
             return
         self.is_over = True
         self.ring()
@@ -249,7 +249,7 @@ class BlockingLink(Connector):
         nested = self._listener == me
         """Whether this call comes from a signal handler that has interrupted the listener."""
         try:
-            self._see_through(call, me)
+            self._run_to_end(call, me)
         except BaseException:
             if self.is_broken:
                 work.close()
@@ -264,14 +264,14 @@ class BlockingLink(Connector):
             self.reporter.flush()  # Flush outside the turn, so that a blocking exporter cannot delay renewals.
         return call.result()
 
-    def _see_through(self, call: BlockingCall[Any], me: int) -> None:
+    def _run_to_end(self, call: BlockingCall[Any], me: int) -> None:
         has_begun = False
         while not call.is_over:
             if has_begun and self._listener != me:
-                self._take_seat(call, me)
+                self._listen_or_sleep(call, me)
             # Check on every iteration, because a callback may have started a thread meanwhile.
             elif me == self._main and not signals_can_be_blocked(self._clock_ms()) and self._start_keeper():
-                self._have_served(call)
+                self._run_in_keeper(call)
             elif not has_begun:
                 has_begun = True
                 self._calls += 1
@@ -279,7 +279,7 @@ class BlockingLink(Connector):
             else:
                 self._listen()
 
-    def _take_seat(self, call: BlockingCall[Any], me: int) -> None:
+    def _listen_or_sleep(self, call: BlockingCall[Any], me: int) -> None:
         """Become the listener, or sleep until the call has finished or the current listener has left."""
         if self._listener:
             self._start_keeper()  # The listener could be interrupted before it wakes a successor.
@@ -296,9 +296,9 @@ class BlockingLink(Connector):
         if nested:
             self._sound_alarm()  # The interrupted call's response may have been read already.
             return
-        self._leave_seat(me)
+        self._stop_listening(me)
 
-    def _leave_seat(self, me: int) -> None:
+    def _stop_listening(self, me: int) -> None:
         """Stop being the listener, and wake a waiting thread or the keeper to take over."""
         if self._listener == me:
             self._listener = 0
@@ -309,7 +309,7 @@ class BlockingLink(Connector):
             elif self._dozes or self._served:
                 ring(self._bell)
 
-    def _have_served(self, call: BlockingCall[Any]) -> None:
+    def _run_in_keeper(self, call: BlockingCall[Any]) -> None:
         """Let the keeper run the call's turns, and sleep until the call has finished or the client is closed."""
         call.expect_ring()
         self._served[call] = None
@@ -425,7 +425,7 @@ class BlockingLink(Connector):
             return
         try:
             if self.core.connected:
-                self.core.let_go()
+                self.core.release_all()
                 await self._until_quiet()
         finally:
             self.end()
@@ -500,7 +500,7 @@ class BlockingLink(Connector):
                 while rest and welcome is None:
                     kind, _, _, body = rest.pop(0)
                     welcome = self._welcome_in(kind, body or b"")
-            connection.wait_no_longer()
+            connection.set_nonblocking()
             self._turn(partial(self._install, connection, welcome, rest))
         except (*UNREADABLE, ValueError) as error:
             connection.abandon()
@@ -648,7 +648,7 @@ class BlockingLink(Connector):
                     self._listener = me
             else:
                 # Calling threads listen for themselves, which avoids waking another thread.
-                self._leave_seat(me)
+                self._stop_listening(me)
             if self._listener == me:
                 with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
                     self._listen()

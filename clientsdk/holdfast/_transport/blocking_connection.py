@@ -62,7 +62,7 @@ class BlockingConnection:
                 raise ConnectionResetError("the router closed the connection")
             self._incoming.write(data)
 
-    def wait_no_longer(self) -> None:
+    def set_nonblocking(self) -> None:
         """Switch the socket to non-blocking mode."""
         self._socket.setblocking(False)
 

@@ -40,7 +40,7 @@ VARIABLES: Final = frozenset(
 _OF_OTHERS: Final = re.compile(rf"HOLDFAST_(TEST_.+|(NODE|ROUTER|AGENT)_.+|{SET_BY_KUBERNETES})")
 """The variables that cause no warning: those of tests, of Kubernetes, and the settings that servers check
 themselves."""
-_told: Final[set[str]] = set()
+_warned: Final[set[str]] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def parse_url(url: str | None) -> Address:
     """Parse ``url``, or ``HOLDFAST_URL`` if it is None. Raise :class:`InvalidArgument` if the URL is invalid."""
     if not isinstance(url, str | None):
         raise InvalidArgument(f"url must be a string, got {type(url).__name__}")
-    text = _typed(url if url is not None else os.environ.get("HOLDFAST_URL", ""))
+    text = _unquoted(url if url is not None else os.environ.get("HOLDFAST_URL", ""))
     if not text:
         raise InvalidArgument(
             "pass a url such as holdfast://127.0.0.1:8420, or set HOLDFAST_URL; a cluster that 'holdfast up' runs on "
@@ -136,9 +136,9 @@ def _agent(rest: str, url: str) -> Address:
 def warn_of_unknown_variables() -> None:
     """Warn once per process about each unknown ``HOLDFAST_…`` variable, which is most likely a typo."""
     for name in os.environ:
-        if not name.startswith("HOLDFAST_") or name in VARIABLES or name in _told or _OF_OTHERS.fullmatch(name):
+        if not name.startswith("HOLDFAST_") or name in VARIABLES or name in _warned or _OF_OTHERS.fullmatch(name):
             continue
-        _told.add(name)
+        _warned.add(name)
         from difflib import get_close_matches  # noqa: PLC0415 - rarely needed
 
         # Compare without the common prefix, which would make all names look similar.
@@ -147,7 +147,7 @@ def warn_of_unknown_variables() -> None:
         warn(f"Holdfast has no variable {name}" + (f": did you mean HOLDFAST_{meant[0]}?" if meant else ""))
 
 
-def _typed(value: str) -> str:
+def _unquoted(value: str) -> str:
     """Strip the spaces and quotes that shells and env files leave around a value."""
     return value.strip().strip("\"'").strip()
 
@@ -202,7 +202,7 @@ def key_of(api_key: str | None) -> str:
 
 def key_of_environment() -> str:
     """Return ``HOLDFAST_API_KEY``, or else the key in ``HOLDFAST_API_KEY_FILE``, or else an empty string."""
-    key, file = typed_key(os.environ.get(KEY, ""), KEY), _typed(os.environ.get(KEY_FILE, ""))
+    key, file = typed_key(os.environ.get(KEY, ""), KEY), _unquoted(os.environ.get(KEY_FILE, ""))
     if key or not file:
         return key
     if split_key(file) is not None:

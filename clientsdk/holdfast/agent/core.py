@@ -100,7 +100,7 @@ class _Gathering(Nobody):
         self._reply.set_result(None)
 
 
-class _Claiming(_Gathering):
+class _Reclaiming(_Gathering):
     """A waiter that responds to a CLAIM when the service has reported the state of every lock.
 
     A partial CLAIM gets its response after ``CLAIM_WAIT_MS`` at the latest, so that a shard group that is down does not
@@ -170,7 +170,7 @@ class Process(Holder):
             AgentMsg.CANCEL: self._cancel,
             AgentMsg.LOOK: self._look,
             AgentMsg.LISTEN: self._listen,
-            AgentMsg.CLAIM: self._claim,
+            AgentMsg.CLAIM: self._reclaim,
             AgentMsg.GET: self._get,
             AgentMsg.HAND_OVER: self._hand_over,
         }
@@ -419,7 +419,7 @@ class Process(Holder):
                 lost = Lost(lock.name, lock.token, int(loss.reason), loss.text)
                 reply.outlet.send(AgentMsg.LOST, 0, reply.number, encode(lost))
 
-    def _claim(self, reply: Reply, body: bytes) -> None:
+    def _reclaim(self, reply: Reply, body: bytes) -> None:
         claim = decode_claim(body)
         if len(claim.holds) > CLAIMS_MAX:
             raise TooLarge(f"CLAIM must name at most {CLAIMS_MAX} locks, got {len(claim.holds)}")
@@ -429,19 +429,19 @@ class Process(Holder):
             _check_range("ttl_ms", claimed.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
             _check_range("max_hold_ms", claimed.max_hold_ms, 0, MAX_HOLD_MS_MAX)
             _check_range("lock_delay_ms", claimed.lock_delay_ms, 0, LOCK_DELAY_MS_MAX)
-        locks = [self._claimed(claim, claimed) for claimed in claim.holds]
-        claiming = _Claiming(reply, locks, is_partial=claim.partial)
+        locks = [self._reclaimed_lock(claim, claimed) for claimed in claim.holds]
+        reclaiming = _Reclaiming(reply, locks, is_partial=claim.partial)
         for lock in locks:
             if lock is not None:
                 if not claim.passive:
                     lock.alive_ms = reply.arrived_ms
                 if lock.until_ms and lock.in_doubt and not lock.is_released:
-                    claiming.left += 1
-                    lock.renew(claiming, 0)
-        claiming.set_result(None)
-        claiming.limit_wait()
+                    reclaiming.left += 1
+                    lock.renew(reclaiming, 0)
+        reclaiming.set_result(None)
+        reclaiming.limit_wait()
 
-    def _claimed(self, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
+    def _reclaimed_lock(self, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
         key = (claimed.name, claimed.token)
         known = self.held.get(key)
         if known is not None or claim.passive or claim.instance == self._agent.instance or key in self.upstream.adopted:

@@ -22,7 +22,7 @@ VALID_SHARE: Final = 0.5
 """The fraction of the TTL that must remain for a local grant. The process depends on it if the service goes down."""
 UNRENEWED_SHARE: Final = 0.95
 """The fraction of the TTL that must remain for a local grant with ``renew=False``, which relies on the whole TTL."""
-GIVEN_BACK: Final = 0.1
+RELEASED_SHARE: Final = 0.1
 """The fraction of the idle locks that is released at once when there are too many."""
 TOKENS_AGAIN: Final = 16
 """The number of tokens requested when a name is used for the second time."""
@@ -126,8 +126,8 @@ class IdleLocks:
         idle = self._holds[name] = IdleHold(self, hold)
         hold.listen(idle)
         if len(self._holds) > self.limit:
-            self._give_back_oldest(int(self.limit * GIVEN_BACK) + 1)
-        self._look_later()
+            self._release_oldest(int(self.limit * RELEASED_SHARE) + 1)
+        self._schedule_sweep()
 
     def take(self, asked: Acquire) -> DelegatedHold | None:
         """Return the idle lock for this acquire, or None. An idle lock that does not suit the acquire is released."""
@@ -156,37 +156,37 @@ class IdleLocks:
         if self._holds.get(idle.hold.name) is idle:
             del self._holds[idle.hold.name]
 
-    def give_back(self, name: str) -> None:
+    def release(self, name: str) -> None:
         """Release the lock with this name if it is idle."""
         if name in self._holds:
             self._holds.pop(name).hold.release(None)
 
-    def _give_back_oldest(self, number: int) -> None:
+    def _release_oldest(self, number: int) -> None:
         """Release the locks that have been idle longest. The releases share a batch."""
         for name in [*self._holds][:number]:
-            self.give_back(name)
+            self.release(name)
 
     def close(self) -> None:
         """Release all idle locks, because the service has rejected the API key or the agent is shutting down."""
         self.is_open = False
-        self._give_back_oldest(len(self._holds))
+        self._release_oldest(len(self._holds))
         delayed, self._delayed = self._delayed, set()
         for hold in delayed:
             if hold.state is HELD:
                 hold.leave_to_its_caller()  # The service lets the lease expire and then applies the lock delay.
 
-    def _look_later(self) -> None:
+    def _schedule_sweep(self) -> None:
         if self._holds and not self._is_timed:
             self._is_timed = True
-            self._core.after(LOOK_MS, self._look_at_time)
+            self._core.after(LOOK_MS, self._sweep)
 
-    def _look_at_time(self) -> None:
+    def _sweep(self) -> None:
         self._is_timed = False
         for idle in [*self._holds.values()]:
             if idle.left_ms <= 0:
                 self.forget(idle)
                 idle.hold.release(None)
-        self._look_later()
+        self._schedule_sweep()
 
     # Saving and resuming across a reload.
 
@@ -205,7 +205,7 @@ class IdleLocks:
                 self.release_later(hold, delay_ms)  # Restart the delay, because the elapsed part was not saved.
             else:
                 self._holds[each.name] = idle
-        self._look_later()
+        self._schedule_sweep()
 
 
 def _remember(names: dict[str, T], name: str, what: T) -> None:

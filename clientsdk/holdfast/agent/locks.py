@@ -123,7 +123,7 @@ class HeldLock:
         """Leave the lock to callers that know its LockID. The waiter completes when their release would free it at
         once."""
         if not self.until_ms:
-            self.let_go()
+            self.release_if_lost()
             waiter.set_result(None)
             return
         core, options = self.upstream.core, Options(metadata=self.drop())
@@ -135,7 +135,7 @@ class HeldLock:
     def renewal_changed(self) -> None:
         """Handle a change of ``is_silent``."""
 
-    def let_go(self) -> None:
+    def release_if_lost(self) -> None:
         """Release the lock in the service if it is lost. The process no longer relies on it."""
 
     @property
@@ -156,9 +156,9 @@ class HeldLock:
             if renew or ttl_ms or self.in_doubt:
                 self.renew(_Renewed(self, reply), ttl_ms, reply.trace)
                 return
-        self.tell(reply)
+        self.report_deadline(reply)
 
-    def tell(self, reply: Reply) -> None:
+    def report_deadline(self, reply: Reply) -> None:
         """Respond with the time until which the process may rely on the lock, or with the reason why it was lost."""
         until_ms = self.until_ms
         if until_ms:
@@ -179,7 +179,7 @@ class HeldLock:
             self.heed_silence(now_ms)
             return False
         if now_ms >= self.told_ms:
-            self.let_go()
+            self.release_if_lost()
         return now_ms > self.lost_ms + ENDED_REASON_MS
 
     def note_loss(self) -> None:
@@ -210,7 +210,7 @@ class _Renewed:
             self._is_repeated = True
             self._lock.renew(self, 0)
         else:
-            self._lock.tell(self._reply)
+            self._lock.report_deadline(self._reply)
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._reply.set_exception(exception)
@@ -348,13 +348,13 @@ class OwnLock(HeldLock):
 
     def release(self, reply: Reply) -> None:
         if not self.until_ms:
-            self.let_go()
+            self.release_if_lost()
             reply.set_exception(self.loss())
-        elif not self._let_go_here(reply):
+        elif not self._release_locally(reply):
             self.hold.trace = reply.trace
             self.hold.release(reply)
 
-    def _let_go_here(self, reply: Reply | None = None) -> bool:
+    def _release_locally(self, reply: Reply | None = None) -> bool:
         """Release a delegated lock locally, and return whether that was possible.
 
         The service does not need to know, because it recalls the lock when another client requests it.
@@ -368,7 +368,7 @@ class OwnLock(HeldLock):
         self.upstream.idle.add(hold)
         return True
 
-    def let_go(self) -> None:
+    def release_if_lost(self) -> None:
         if self.hold.state is LOST:
             self.hold.release(None)
 
@@ -378,7 +378,7 @@ class OwnLock(HeldLock):
             self.reply.span.abandon("cancelled")
         if not self.token:
             self.upstream.idle.answered(self.name)
-        if not self._let_go_here():
+        if not self._release_locally():
             self.hold.give_up()
 
     def abandon(self) -> None:
@@ -390,7 +390,7 @@ class OwnLock(HeldLock):
                 self.hand_over(Nobody())
         elif options is not None and options.lock_delay_ms and self.hold.state is HELD:
             self.upstream.idle.release_later(self.hold, options.lock_delay_ms)
-        elif not self._let_go_here():
+        elif not self._release_locally():
             self.hold.give_up()
 
     def drop(self) -> bytes:
@@ -494,9 +494,9 @@ class AdoptedLock(HeldLock):
     def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
         self._ttl_ms = ttl_ms or self._ttl_ms
         self._waiters.append(waiter)
-        self._ask(trace)
+        self._send_renewal(trace)
 
-    def _ask(self, trace: TraceContext | None = None) -> None:
+    def _send_renewal(self, trace: TraceContext | None = None) -> None:
         core = self.upstream.core
         if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING:
             # Settle the lock first. If it was delegated, the service does not know yet which token is in use. If the
@@ -506,7 +506,7 @@ class AdoptedLock(HeldLock):
         extending = _Extending(self, core.clock())
         LeaseCall(core, extending, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms, trace=trace)
 
-    def _ask_after(self, delay_ms: float) -> None:
+    def _renew_after(self, delay_ms: float) -> None:
         if not self._is_timed:
             self._is_timed = True
             self.upstream.core.after(delay_ms, self._due)
@@ -514,17 +514,17 @@ class AdoptedLock(HeldLock):
     def _due(self) -> None:
         self._is_timed = False
         if self.renews and not self.is_silent and not self._is_over:
-            self._ask()
+            self._send_renewal()
 
     def renewal_changed(self) -> None:
-        self._ask_after(0.0)
+        self._renew_after(0.0)
 
     def extended(self, answer: LeaseAnswer, asked_ms: float) -> None:
         if not self._is_over:
             if answer.status == Status.OK:
                 self._until_ms = max(self._until_ms if self.is_confirmed else 0.0, answer.until_ms)
                 self._asked_ms = asked_ms
-                self._ask_after(self._ttl_ms / RENEWALS_PER_TTL)
+                self._renew_after(self._ttl_ms / RENEWALS_PER_TTL)
             elif answer.status == Status.CHANGED:
                 reason, text = answer.detail
                 self._lose(Reason(reason), text)
@@ -538,7 +538,7 @@ class AdoptedLock(HeldLock):
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             waiter.set_exception(error)
-        self._ask_after(RETRY_MS_MAX)
+        self._renew_after(RETRY_MS_MAX)
 
     # Saving and resuming across a reload.
 
@@ -571,7 +571,7 @@ class AdoptedLock(HeldLock):
         if self.until_ms:
             self._end()
             core = self.upstream.core
-            Call(core, _Returning(self, reply), int(Kind.RELEASE), self.name, self.token, trace=reply.trace)
+            Call(core, _Releasing(self, reply), int(Kind.RELEASE), self.name, self.token, trace=reply.trace)
         else:
             reply.set_exception(self.loss())
 
@@ -598,7 +598,7 @@ class _Extending(Nobody):
         self._lock.not_extended(exception)
 
 
-class _Returning(Nobody):
+class _Releasing(Nobody):
     """The waiter for the release of an adopted lock."""
 
     def __init__(self, lock: AdoptedLock, reply: Reply) -> None:

@@ -35,7 +35,7 @@ def get(name: str, reply: Reply) -> None:
     upstream.reads.add(reply)
     # An idle lock does not prove that the name is free, because it can be broken while this agent is disconnected. It
     # would also prevent the service from granting a cache entry.
-    upstream.idle.give_back(name)
+    upstream.idle.release(name)
     upstream.cache.learn(name, _Learning(name, reply))
 
 

@@ -122,15 +122,15 @@ class AgentServer:
 
     def serve(self, listening: list[socket.socket]) -> None:
         self.accept_from(listening)
-        self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._look_at_time)
+        self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._run_sweep)
 
     def accept_from(self, listening: list[socket.socket]) -> None:
         """Accept connections from these sockets instead of the previous ones."""
         self._acceptor.pause()
         self._acceptor.serve(listening)
 
-    def _look_at_time(self) -> None:
-        self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._look_at_time)
+    def _run_sweep(self) -> None:
+        self._sweep = self._loop.call_later(SWEEP_MS / 1000, self._run_sweep)
         for process in [*self._known]:  # Forked children may keep the connections open after an exec.
             if process.held or process.asked:
                 self.notice_exec(process)
@@ -145,7 +145,7 @@ class AgentServer:
         self.is_paused = True
         self._acceptor.pause()
         for connection in self._connections:
-            connection.heed_pause()
+            connection.update_flow_control()
         began = self._loop.time()
         while True:
             await asyncio.sleep(SETTLE_LOOK_S)
@@ -171,7 +171,7 @@ class AgentServer:
         self.is_paused = False
         self._acceptor.resume()
         for connection in self._connections:
-            connection.heed_pause()
+            connection.update_flow_control()
 
     def save(self) -> SavedAgent:
         """Return the state for the next run. Call :meth:`settle` first. The saved descriptors stay in use here."""
@@ -239,7 +239,7 @@ class AgentServer:
                 process.upstream_ready()
         for connection in [*self._connections]:
             if connection.link is link:
-                connection.hear_held_back()
+                connection.replay_buffered()
 
     async def close(self) -> None:
         """Shut down and cancel waiting acquires. Processes keep their locks and reclaim them from the next agent."""
@@ -361,7 +361,7 @@ class AgentServer:
         process.upstream = link.upstream
         for connection in cast(list[ProcessConnection], [*process.outlets]):
             connection.link = link
-            connection.hear_held_back()
+            connection.replay_buffered()
         self._expect_use(known.key)
 
     # Processes.
@@ -393,7 +393,7 @@ class AgentServer:
         door.hand_over(connection.stream)
         connection.stream.send(Msg.WELCOME, 0, request, encode(self._welcome_of(link.welcome)))
         process.connected(connection)
-        connection.heed_pause()
+        connection.update_flow_control()
         connection.stream.data_received(door.after_first)
 
     def _welcome_of(self, router: Welcome) -> Welcome:
@@ -502,7 +502,7 @@ class AgentServer:
     async def _tunnel(self, door: Door, hello: Hello, body: bytes) -> None:
         door.transport.pause_reading()
         near = End(partial(self.leave, door.caller))
-        far = End(partial(self._tunnels.discard, near), partial(self._heed_refusal, door.caller))
+        far = End(partial(self._tunnels.discard, near), partial(self._count_failed_login, door.caller))
         near.other, far.other = far, near
         try:
             await self._routers.connect(far)
@@ -519,7 +519,7 @@ class AgentServer:
         far.transport.write(pack(Msg.HELLO, 0, door.first_request, encode(fields)) + door.after_first)
         near.transport.resume_reading()
 
-    def _heed_refusal(self, caller: Caller, first: bytes) -> None:
+    def _count_failed_login(self, caller: Caller, first: bytes) -> None:
         """Count a failed login for the caller if the router's first message in a tunnel rejects the API key."""
         with contextlib.suppress(HoldfastError, *UNREADABLE):
             for kind, _, _, body in Splitter().feed(first):
@@ -658,14 +658,14 @@ class ProcessConnection:
         self.caller = caller
         self.stream = Connection(
             self._message, self._closed, body_bytes_max=REQUEST_BYTES_MAX, unsent_bytes_max=UNSENT_BYTES_MAX,
-            on_flow=lambda stream: self.heed_pause(), patient=False,
+            on_flow=lambda stream: self.update_flow_control(), patient=False,
         )  # fmt: skip
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
         self.link.gathering.answered(self)
         self.stream.send(kind, group, request, body)
 
-    def heed_pause(self) -> None:
+    def update_flow_control(self) -> None:
         """Stop reading while the process is not reading its responses or the agent is paused, and resume otherwise."""
         transport = self.stream.transport
         if transport is not None and not self.stream.closed:
@@ -679,7 +679,7 @@ class ProcessConnection:
             self.link.gathering.asked(self)
             self.process.message(self, kind, request, body)
 
-    def hear_held_back(self) -> None:
+    def replay_buffered(self) -> None:
         held_back, self._held_back = self._held_back or (), None
         for kind, request, body in held_back:
             self._message(self.stream, kind, 0, request, body)

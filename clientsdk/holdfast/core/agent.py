@@ -190,7 +190,7 @@ class AgentCore:
             self.check_clocks()
         return self.pool.request(kind, body, now_ms, limit_ms)
 
-    async def take_back(
+    async def send_reliably(
         self, kind: int, body: bytes, limit_ms: float, hold: Releasing | None = None
     ) -> HoldfastError | None:
         """Send a RELEASE or a CANCEL, and retry it in the background if the agent may not have received it.
@@ -213,11 +213,11 @@ class AgentCore:
 
     async def cancel(self, number: int) -> None:
         """Undo the ACQUIRE with this id, whether it is still waiting or was granted."""
-        await self.take_back(AgentMsg.CANCEL, encode(number), LOOK_LIMIT_MS)
+        await self.send_reliably(AgentMsg.CANCEL, encode(number), LOOK_LIMIT_MS)
 
     async def release(self, name: str, token: int) -> None:
         """Release a lost lock."""
-        await self.take_back(AgentMsg.RELEASE, encode(Release(name, token)), self.timeout_ms)
+        await self.send_reliably(AgentMsg.RELEASE, encode(Release(name, token)), self.timeout_ms)
 
     def release_later(self, name: str, token: int) -> None:
         """Release a lock in the background."""
@@ -357,7 +357,7 @@ class AgentCore:
             now_ms = self.clock()
             holds = [hold for hold in [*self.held.values()] if hold.wants_refresh(now_ms)]
             for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
-                claim = _Claim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
+                claim = _Reclaim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
                 answer = await self.pool.request(
                     AgentMsg.CLAIM, lambda: claim.encode(self.pool.instance, passive=True),  # noqa: B023 - used at once
                     self.clock(), self.timeout_ms,
@@ -379,7 +379,7 @@ class AgentCore:
         """Reclaim every lock from a restarted agent. Include locks whose deadlines have passed: the service decides."""
         holds = [*self.held.values()]
         for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
-            claim = _Claim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
+            claim = _Reclaim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
             answer = await connection.exchange(AgentMsg.CLAIM, claim.encode(instance, passive=False), until_ms)
             if isinstance(answer, HoldfastError):
                 raise answer
@@ -423,7 +423,7 @@ class AgentCore:
         for hold in [*self.asked]:
             await self.cancel(hold.request_id)
         for key, hold in self._unreleased():
-            await self.take_back(AgentMsg.RELEASE, encode(Release(*key)), self.timeout_ms, hold)
+            await self.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), self.timeout_ms, hold)
             self.held.pop(key, None)
             self.lost.pop(key, None)
         self.end()
@@ -456,7 +456,7 @@ class AgentCore:
         self.pool.close_idle()
 
 
-class _Claim:
+class _Reclaim:
     """One CLAIM and its response."""
 
     def __init__(self, holds: list[AgentHold], clock: Callable[[], float]) -> None:
@@ -476,13 +476,13 @@ class _Claim:
     def answered(self, body: bytes) -> bool:
         """Apply the response, and return whether it covers every hold. An unconfirmed hold keeps its old deadline."""
         is_complete = True
-        for hold, token, told in zip(self._holds, self._tokens, decode_claimed(body), strict=True):
-            if told.remaining_ms:
-                hold.confirmed(token, self._asked_ms, told.remaining_ms)
-            elif not told.reason:
+        for hold, token, claimed in zip(self._holds, self._tokens, decode_claimed(body), strict=True):
+            if claimed.remaining_ms:
+                hold.confirmed(token, self._asked_ms, claimed.remaining_ms)
+            elif not claimed.reason:
                 is_complete = False
             elif hold.token == token:
-                hold.lose(Reason(told.reason), told.text)
+                hold.lose(Reason(claimed.reason), claimed.text)
         return is_complete
 
 

@@ -169,7 +169,7 @@ class Batch:
         """Whether no caller waits for any operation in the batch."""
         return all(caller is NOBODY for caller in self.callers)
 
-    def take_back(self, at: int) -> None:
+    def detach(self, at: int) -> None:
         """Detach the caller from the operation at position ``at``. If the batch is unsent, make the operation a
         no-op."""
         self.callers[at] = NOBODY

@@ -142,17 +142,17 @@ class ReadChannel:
         elif self.free_ms and is_priority(kind, options, token=token, vouched=self._runtime.vouched):
             batch = self._open_urgent
             if batch is None or batch.full:
-                batch = self._begin_urgent()
+                batch = self._start_urgent_batch()
         else:
             batch = self._open
             if batch is None or batch.full:
-                batch = self._begin()
+                batch = self._start_batch()
         batch.add(caller, kind, name, lease, token, ttl_ms, wait_ms, options)
         if batch.full:
             self._runtime.flush_soon()
         return batch
 
-    def _begin(self) -> Batch:
+    def _start_batch(self) -> Batch:
         now = self._runtime.clock()
         batch = self._open = Batch(now, now + self._runtime.timeout_ms)
         self.queue.append(batch)
@@ -160,7 +160,7 @@ class ReadChannel:
         self._runtime.flush_soon()
         return batch
 
-    def _begin_urgent(self) -> Batch:
+    def _start_urgent_batch(self) -> Batch:
         now = self._runtime.clock()
         batch = self._open_urgent = Batch(now, now + self._runtime.timeout_ms)
         self.urgent.append(batch)
@@ -458,10 +458,10 @@ class ReadChannel:
         for batch in list(self.queue):
             for at in batch.priority(self._runtime.vouched):
                 if self._open_urgent is None or self._open_urgent.full:
-                    self._begin_urgent()
+                    self._start_urgent_batch()
                 assert self._open_urgent is not None
                 self._open_urgent.add_from(batch, at)
-                batch.take_back(at)
+                batch.detach(at)
             if batch.idle:
                 self.queue.remove(batch)
                 if batch is self._open:

@@ -37,7 +37,7 @@ class ClaimHold(Hold):
         if group.level < COORDINATING:
             error = level_refusal(group, self._deadline_ms)
             if error is None:
-                self.core.after(ELSEWHERE_MS, partial(self._ask_later, self._asking))
+                self.core.after(ELSEWHERE_MS, partial(self._retry_attempt, self._attempt))
             else:
                 self._fail(error)
             return

@@ -63,7 +63,7 @@ class ClientCore(Runtime):
     ) -> None:
         super().__init__(driver, clock, timeout_ms, rng)
         self._clocks = Clocks(clock, wall or clock)
-        self._looked_ms = self.now_ms
+        self._checked_ms = self.now_ms
         self.tenant = 0
         self.signing_key = b""
         """The tenant's key for LockIDs."""
@@ -90,7 +90,7 @@ class ClientCore(Runtime):
         self.watched_names = 0
         """The number of names that all watches track."""
         self._watching: dict[int, Receiver] = {}
-        self._heard_ms = self.now_ms
+        self._received_ms = self.now_ms
         self._listens = False
         """Whether a message from the router was expected at the last liveness check."""
 
@@ -116,9 +116,9 @@ class ClientCore(Runtime):
         self.connected = True
         self.tenant, self.signing_key = tenant, signing_key
         self.restrict(role, prefix)
-        self._heard_ms = self.now_ms = self.clock()
+        self._received_ms = self.now_ms = self.clock()
         for group in self.groups.values():
-            group.ask_tickets()
+            group.query_tickets()
         for watch in self.watches:
             watch.connected()
         self.flush_soon()
@@ -139,14 +139,14 @@ class ClientCore(Runtime):
                 if isinstance(caller, AbstractHold):
                     caller.limit_outage()
 
-    def let_go(self) -> None:
+    def release_all(self) -> None:
         """Release all locks, cancel all pending acquires, and reject new ones."""
         self.closing = True
         for group in self.groups.values():
             for caller in group.writes.callers():
                 if isinstance(caller, AbstractHold):
                     caller.refuse(ClientClosed("the client was closed"))
-            group.let_go()
+            group.end_all_leases()
         self._hurry()
 
     @property
@@ -244,10 +244,10 @@ class ClientCore(Runtime):
         self.driver.send(Msg.WATCH, group, request, body)
         return request
 
-    def watching_no_more(self, request: int) -> None:
+    def stop_watching(self, request: int) -> None:
         self._watching.pop(request, None)
 
-    def ask_status(self, waiter: Waiter) -> None:
+    def request_status(self, waiter: Waiter) -> None:
         """Request the router's status. The waiter receives the body of the response."""
         if not self.connected:
             fail(waiter, Unavailable(self.trouble))
@@ -260,7 +260,7 @@ class ClientCore(Runtime):
 
     def message(self, kind: int, group: int, request: int, body: bytes) -> None:
         """Handle a message from the router. If this raises one of ``UNREADABLE``, the connection must be closed."""
-        self.now_ms = self._heard_ms = self.clock()
+        self.now_ms = self._received_ms = self.clock()
         if kind == Msg.ANSWERS:
             receiver = self._requests.pop(request, None)
             if receiver is not None:
@@ -316,8 +316,8 @@ class ClientCore(Runtime):
         if not self.connected:
             return
         now_ms = self.now_ms = self.clock()
-        if now_ms - self._looked_ms > 2 * LOOK_MS:
-            self._look_at_clocks()  # The wall clock may have been slewed while the client was idle.
+        if now_ms - self._checked_ms > 2 * LOOK_MS:
+            self._check_clocks()  # The wall clock may have been slewed while the client was idle.
         for group in list(self.groups.values()):
             group.flush(now_ms)
 
@@ -328,9 +328,9 @@ class ClientCore(Runtime):
         """Whether the machine may have been paused since the clocks were last compared."""
         return self._clocks.has_jumped
 
-    def _look_at_clocks(self) -> None:
+    def _check_clocks(self) -> None:
         jump_ms = self._clocks.look()
-        self._looked_ms = self.now_ms
+        self._checked_ms = self.now_ms
         if jump_ms:
             self.jumped_ms, self.jump_ms = self.now_ms, jump_ms
             for group in self.groups.values():
@@ -343,7 +343,7 @@ class ClientCore(Runtime):
         self._wake_ms = inf
         if self.closed:
             return
-        self._look_at_clocks()
+        self._check_clocks()
         for lease in self.leases.take(now_ms):
             lease.due(now_ms)
         for hold in self.waits.take(now_ms):
@@ -363,11 +363,11 @@ class ClientCore(Runtime):
         before, self._listens = self._listens, self.connected and (busy or any(group.tickets for group in groups))
         silence_ms = SILENCE_MS if busy else WAITING_SILENCE_MS
         if not (before and self._listens):
-            self._heard_ms = now_ms  # Time without pending requests does not count as silence.
-        elif now_ms - self._heard_ms > silence_ms + DEAD_MS:
-            self._heard_ms = now_ms
+            self._received_ms = now_ms  # Time without pending requests does not count as silence.
+        elif now_ms - self._received_ms > silence_ms + DEAD_MS:
+            self._received_ms = now_ms
             self.driver.drop("the router is not responding")
-        elif now_ms - self._heard_ms > silence_ms:
+        elif now_ms - self._received_ms > silence_ms:
             self.driver.send(Msg.PING, 0, 0, b"")
 
     def _next_due_ms(self, now_ms: float) -> float:

@@ -30,7 +30,7 @@ from .trace import TraceContext
 ELSEWHERE_MS: Final = 20.0
 """The pause before retrying an operation that was routed with an outdated slot table, so that the new table can
 arrive."""
-NOT_ASKED: Final = -1
+NOT_QUERIED: Final = -1
 NO_REASON: Final = Reason.NONE
 
 # Looking up an enum member through its class costs 70 ns, so the hot path uses these constants.
@@ -119,7 +119,7 @@ class AbstractHold:
         """Handle a ticket that ended without a grant."""
         raise NotImplementedError
 
-    def ask_ticket(self) -> None:
+    def query_ticket(self) -> None:
         """Query the group for the state of the ticket, or of the hold that it became."""
         raise NotImplementedError
 
@@ -146,7 +146,7 @@ class Lease:
     """
 
     __slots__ = (
-        "_busy", "_fetching", "_heard", "_promise_ms", "_redeemable_ms", "_waiters", "bucket", "change", "doubted",
+        "_busy", "_fetching", "_latest_change", "_promise_ms", "_redeemable_ms", "_waiters", "bucket", "change", "doubted",
         "group", "number", "over", "renewed_ms", "text", "ttl_ms", "until_ms",
     )  # fmt: skip
 
@@ -168,7 +168,7 @@ class Lease:
         self._busy = 0
         """The TTL requested by the keepalive in flight, or 0 if there is none. At most one keepalive is in flight."""
         self._fetching = False
-        self._heard = 0
+        self._latest_change = 0
         """The highest change number seen in an event."""
         self._promise_ms = 0.0
         """The deadline that a keepalive returned with ``CHANGED``. It takes effect once the holds have been fetched."""
@@ -195,7 +195,7 @@ class Lease:
     def give_up(self) -> None:
         """Release a lock that is renewed, and hand over one that is not. A session releases its own locks."""
 
-    def out_of_sight(self) -> None:
+    def expired_locally(self) -> None:
         """Handle the local expiry of the lease. The group may keep the lease slightly longer."""
 
     def reconcile(self, view: HoldsView) -> None:
@@ -252,7 +252,7 @@ class Lease:
         """Handle the lease's timer: expire, renew or reschedule the lease."""
         if now_ms >= self.until_ms:
             self.end(Reason.EXPIRED, "the lease could not be renewed in time" if self.wanted else "")
-            self.out_of_sight()
+            self.expired_locally()
         elif not self.wanted:
             self.unwanted()
         elif self._busy or self._fetching:
@@ -372,7 +372,7 @@ class Lease:
 
     def note_change(self, change: int) -> None:
         """Record an event's change number. A gap in the numbers means that events were missed, so fetch the holds."""
-        self._heard = max(self._heard, change)
+        self._latest_change = max(self._latest_change, change)
         if change == self.change + 1:
             self.change = change
         elif change > self.change:
@@ -411,7 +411,7 @@ class Lease:
         self.reconcile(view)
         if self.over or self.group.leases.get(self.number) is not self:
             return
-        if self._heard > self.change:
+        if self._latest_change > self.change:
             self.fetch()
             return
         self._extend(self._redeemable_ms)
@@ -443,7 +443,7 @@ class GroupClient:
         """The group's level (``holdfast.protocol.levels``), as last reported by the router."""
         self.led_ms = -inf
         """The time of the last leader announcement. Events for operations that were sent before it may be lost."""
-        self._asked = NOT_ASKED
+        self._queried = NOT_QUERIED
         """The newest ticket covered by a query of all tickets since the last flush. It prevents duplicate queries."""
         self._registering = 0
         """The number of the registration request in flight, or 0."""
@@ -456,7 +456,7 @@ class GroupClient:
         return bool(self._registering) or self.writes.busy or self.reads.busy
 
     def flush(self, now_ms: float) -> None:
-        self._asked = NOT_ASKED
+        self._queried = NOT_QUERIED
         if self.writes.client == 0 and not self._registering and self.writes.waiting:
             self._register(now_ms)
         for channel in (self.writes, self.reads):
@@ -521,7 +521,7 @@ class GroupClient:
             lease.end(Reason.EXPIRED, "the service no longer knows this client")
         self.runtime.flush_soon()
 
-    def let_go(self) -> None:
+    def end_all_leases(self) -> None:
         """End every lease immediately, because the client is closing."""
         for lease in list(self.opening):
             lease.unwanted()
@@ -532,24 +532,24 @@ class GroupClient:
 
     # Background cleanup.
 
-    def give_back(self, name: str, token: int) -> None:
+    def release_grant(self, name: str, token: int) -> None:
         """Release a grant that no caller can use, without waiting for the response."""
-        _Errand(self, RELEASE, name, 0, token)
+        _BackgroundOperation(self, RELEASE, name, 0, token)
 
     def hand_over(self, name: str, token: int) -> None:
         """Tell the group that no lock object relies on this grant any more."""
-        _Errand(self, SETTLE, name, 0, token)
+        _BackgroundOperation(self, SETTLE, name, 0, token)
 
     def end_lease(self, number: int) -> None:
         """End a lease, including all its holds and tickets."""
-        _Errand(self, END, "", number, 0)
+        _BackgroundOperation(self, END, "", number, 0)
 
     def cancel(self, seq: int, name: str, lease: int) -> None:
         """Undo the acquire ``seq``, whether it is in flight, waiting or already granted."""
         self.early.pop(seq, None)
         if self.writes.is_open(seq):
             self.writes.pin(seq)
-        _Errand(self, CANCEL, name, lease, seq)
+        _BackgroundOperation(self, CANCEL, name, lease, seq)
 
     # Events.
 
@@ -618,20 +618,20 @@ class GroupClient:
         if role.ready:
             self.level = role.level
             self.led_ms = self.runtime.clock()
-            self.ask_tickets()
+            self.query_tickets()
 
-    def ask_tickets(self) -> None:
+    def query_tickets(self) -> None:
         """Query the state of every waiting ticket and every rarely renewed lock, because events may have been lost."""
         youngest = next(reversed(self.tickets), 0)
-        if youngest == self._asked:
+        if youngest == self._queried:
             return
-        self._asked = youngest
+        self._queried = youngest
         asked = list(self.tickets.values())
         for token, lease in self.held.items():
             if lease.is_renewed_rarely:
                 asked += lease.holds_of(token)
         for hold in asked:
-            hold.ask_ticket()
+            hold.query_ticket()
         if self.leases and not asked:
             # The group sends events along the path of the client's last request. A client that only holds locks must
             # send something, or it would not be notified of losses.
@@ -639,7 +639,7 @@ class GroupClient:
             self.reads.call(NOBODY, TICKETS, lease.name, lease.number, lease.number)
 
 
-class _Errand:
+class _BackgroundOperation:
     """A background operation that is retried until the group responds."""
 
     __slots__ = ("_client", "_group", "_kind", "_lease", "_name", "_token")

@@ -109,7 +109,7 @@ class Hold(AbstractHold):
     """
 
     __slots__ = (
-        "_asking", "_at", "_batch", "_has_taken", "_listener", "_out_of_share", "_until_ms", "_wait_until_ms",
+        "_attempt", "_at", "_batch", "_has_taken", "_listener", "_out_of_share", "_until_ms", "_wait_until_ms",
         "_waiter", "core", "group", "lease", "name", "options", "reason", "renews", "seq", "session", "state", "text",
         "token", "trace", "ttl_ms", "wait_ms",
     )  # fmt: skip
@@ -146,7 +146,7 @@ class Hold(AbstractHold):
         """Whether this is a steal that has already revoked the holder's lock, even if it has not been granted yet."""
         self._out_of_share = 0
         """The number of attempts that were rejected because the group's quota share was exhausted."""
-        self._asking = 0
+        self._attempt = 0
         """The number of the current attempt. A timer of an earlier attempt must not affect a later one."""
         self._batch: Batch | None = None
         """The batch that contains the acquire in flight."""
@@ -181,7 +181,7 @@ class Hold(AbstractHold):
         # Even a non-blocking acquire may wait for negative caches, and its event may be lost. Limit it to the timeout.
         limit_ms = self.wait_ms or self.core.timeout_ms
         self._wait_until_ms = self.core.clock() + limit_ms if limit_ms < WAIT_MS_MAX else inf
-        self._ask(self.wait_ms)
+        self._send_acquire(self.wait_ms)
 
     def limit_silence(self, max_hold_ms: int) -> None:
         """Do nothing. The limit applies only to an agent, which can outlive the process that holds the lock."""
@@ -190,10 +190,10 @@ class Hold(AbstractHold):
         """Replace the listener that was passed to :meth:`acquire`."""
         self._listener = listener
 
-    def _ask(self, wait_ms: int) -> None:
+    def _send_acquire(self, wait_ms: int) -> None:
         """Send the acquire to the group that currently owns the name."""
         self.state = ASKED
-        self._asking += 1
+        self._attempt += 1
         if self.core.closing:
             self._fail(ClientClosed("the client is closed"))
             return
@@ -226,7 +226,7 @@ class Hold(AbstractHold):
         """The value for the ACQUIRE's token column, which tells the group that a lock object relies on the grant."""
         return SDK_HELD
 
-    def ask_again(self) -> None:
+    def retry(self) -> None:
         """Retry an acquire that failed for a transient reason, if the caller still has time."""
         if self.state is not ASKED:
             return
@@ -236,17 +236,17 @@ class Hold(AbstractHold):
             if left_ms <= 0:
                 self._fail(self._out_of_time())
                 return
-        self._ask(left_ms if self.wait_ms else 0)
+        self._send_acquire(left_ms if self.wait_ms else 0)
         self.limit()
 
     def limit(self) -> None:
         """Set a deadline for a delayed acquire: the end of the caller's wait, plus the timeout for a response."""
         if self._wait_until_ms != inf:
             late_ms = self.core.timeout_ms if self.wait_ms else 0
-            self.core.after(self._wait_until_ms + late_ms - self.core.clock(), partial(self._too_late, self._asking))
+            self.core.after(self._wait_until_ms + late_ms - self.core.clock(), partial(self._too_late, self._attempt))
 
-    def _too_late(self, asking: int) -> None:
-        if asking == self._asking and self.state is ASKED:
+    def _too_late(self, attempt: int) -> None:
+        if attempt == self._attempt and self.state is ASKED:
             closed = ClientClosed("the client is closed") if self.core.closing else None
             self._fail(closed or self._out_of_time())
 
@@ -255,13 +255,13 @@ class Hold(AbstractHold):
 
         A non-blocking caller gets :class:`Unavailable`, because :class:`LockTimeout` would mean that the lock is held.
         """
-        if self.wait_ms or self._takes:
+        if self.wait_ms or self._is_steal:
             return LockTimeout(self.name, self.wait_s)
         return Unavailable(f"the service did not report in time whether lock {self.name!r} is free: try again")
 
-    def _ask_later(self, asking: int) -> None:
-        if asking == self._asking:
-            self.ask_again()
+    def _retry_attempt(self, attempt: int) -> None:
+        if attempt == self._attempt:
+            self.retry()
 
     @property
     def wait_s(self) -> float | None:
@@ -272,13 +272,13 @@ class Hold(AbstractHold):
         """The lease number for an ``ACQUIRE``: the session's lease in the group, or 0 for a plain lock."""
         return self.lease.number if self.session is not None and self.lease is not None else 0
 
-    def _ask_for_a_share(self, status: int) -> bool:
+    def _retry_for_quota(self, status: int) -> bool:
         """Schedule a retry if the group may get a larger quota share in time. Return whether a retry was scheduled."""
         pause_ms = share_pause_ms(status, self._out_of_share, self.core.rng)
         if pause_ms is None or self.core.clock() + pause_ms >= self._wait_until_ms:
             return False
         self._out_of_share += 1
-        self.core.after(pause_ms, partial(self._ask_later, self._asking))
+        self.core.after(pause_ms, partial(self._retry_attempt, self._attempt))
         return True
 
     def refuse(self, error: HoldfastError) -> None:
@@ -289,26 +289,26 @@ class Hold(AbstractHold):
         if isinstance(error, Throttled) and self.wait_ms:
             free_ms = self.core.clock() + error.retry_after_ms
             if free_ms < self._wait_until_ms:
-                self.core.after(error.retry_after_ms, partial(self._ask_later, self._asking))
+                self.core.after(error.retry_after_ms, partial(self._retry_attempt, self._attempt))
                 return
         self._fail(error)
 
     def _fail(self, error: HoldfastError) -> None:
         """Cancel the acquire, and fail the waiter with ``error``."""
-        if self._takes and (self._has_taken or self._may_be_carried_out or self._may_be_of_a_copy):
+        if self._is_steal and (self._has_taken or self._may_be_applied or self._may_be_duplicate):
             error.definite = False
-        self._take_back()
+        self._cancel_request()
         self.state = IDLE
         self._leave()
         waiter, self._waiter = self._waiter, None
         fail(waiter, error)
 
     @property
-    def _takes(self) -> bool:
+    def _is_steal(self) -> bool:
         return self.options is not None and self.options.steal
 
     @property
-    def _may_be_carried_out(self) -> bool:
+    def _may_be_applied(self) -> bool:
         """Whether a copy of the acquire has been sent and has no response yet."""
         return self._batch is not None and self._batch.sent_ms > 0.0
 
@@ -321,14 +321,14 @@ class Hold(AbstractHold):
         if lease is not None:
             lease.detach(self)
 
-    def _take_back(self) -> None:
+    def _cancel_request(self) -> None:
         """Detach from the pending acquire, and send a CANCEL if a copy of it has been sent."""
         batch, self._batch = self._batch, None
         if batch is None:
             return
         # The position may have changed, because a rejected batch is resent without its priority operations.
         at = self._at if batch.callers[self._at : self._at + 1] == [self] else batch.callers.index(self)
-        batch.take_back(at)
+        batch.detach(at)
         if batch.sent_ms and batch.client == self.group.writes.client:
             self.group.cancel(batch.seqs[at], self.name, batch.leases[at])
 
@@ -354,7 +354,7 @@ class Hold(AbstractHold):
         elif status == QUEUED:
             self._queued(seq, sent_ms, deadline_ms)
         elif status in (MOVED, Status.UNREGISTERED):
-            self.core.after(ELSEWHERE_MS if status == MOVED else 0.0, partial(self._ask_later, self._asking))
+            self.core.after(ELSEWHERE_MS if status == MOVED else 0.0, partial(self._retry_attempt, self._attempt))
         else:
             self._refused(status, detail)
         if self.group.early:
@@ -371,7 +371,7 @@ class Hold(AbstractHold):
         if self._has_ticket(seq) and (
             self.state is WAITING or (self.lease is not None and self.lease.is_renewed_rarely)
         ):
-            self.ask_ticket()
+            self.query_ticket()
 
     def _refused(self, status: int, detail: Any) -> None:
         if status == Status.INVALID and detail == NO_TREE_MODES:
@@ -380,7 +380,7 @@ class Hold(AbstractHold):
             self.refuse(too_old())
         if status == Status.LEASE_ENDED and self.lease is not None:
             self.lease.end(*reason_of(detail))
-        if self.state is ASKED and not self._ask_for_a_share(status):
+        if self.state is ASKED and not self._retry_for_quota(status):
             self.refuse(refusal(status, detail, self.name, self.wait_s))
 
     def _held(self, token: int) -> None:
@@ -391,7 +391,7 @@ class Hold(AbstractHold):
         if lease.until_ms <= self.core.now_ms:
             lost = (Reason.EXPIRED, "the lease expired before the grant arrived")
         if lost is not None:
-            self.give_back()
+            self.release_grant()
             self._fail(LockLost(self.name, token, *lost))
             return
         if self.options is not None and self.options.now:
@@ -412,7 +412,7 @@ class Hold(AbstractHold):
         if kind == RELEASE:
             self._release_failed(error)
         elif kind == TICKETS:
-            self.core.after(RETRY_MS_MAX, partial(self._ask_ticket_again, self.seq))
+            self.core.after(RETRY_MS_MAX, partial(self._query_ticket_again, self.seq))
         elif self._has_taken or not isinstance(error, Rejected):
             self._fail(Unavailable(f"lock {self.name!r} could not be acquired, and the request was cancelled: {error}"))
         else:
@@ -423,7 +423,7 @@ class Hold(AbstractHold):
 
     def _queued(self, seq: int, sent_ms: float, deadline_ms: int) -> None:
         self.state = WAITING
-        self._has_taken = self._takes
+        self._has_taken = self._is_steal
         if self.session is None:
             self.lease = PlainLease(self, seq, sent_ms, deadline_ms)
         self.group.tickets[seq] = self
@@ -450,18 +450,18 @@ class Hold(AbstractHold):
         elif reason == Reason.REFUSED:
             self._leave_lease()
             self.state = ASKED
-            if not self._ask_for_a_share(Status.QUOTA_HELD):
+            if not self._retry_for_quota(Status.QUOTA_HELD):
                 self._fail(refusal(Status.QUOTA_HELD, None, self.name, self.wait_s))
         elif self.session is not None:
             self._fail(SessionLost(reason, (), "the session ended while waiting for this lock"))
-        elif self.wait_ms == 0 and self._takes:
+        elif self.wait_ms == 0 and self._is_steal:
             self._fail(LockTimeout(self.name, self.wait_s))
         else:
             self._leave_lease()
             self.state = ASKED
-            self.ask_again()
+            self.retry()
 
-    def ask_ticket(self) -> None:
+    def query_ticket(self) -> None:
         """Query the group for the state of the ticket, or of the hold that it became, because an event may be lost."""
         self.group.reads.call(self, TICKETS, self.name, self.lease_number, self.seq)
 
@@ -469,13 +469,13 @@ class Hold(AbstractHold):
         """Return whether the acquire ``seq`` is still waiting or held. Otherwise a response about it is obsolete."""
         return self.seq == seq and (self.state is WAITING or self.state is HELD)
 
-    def _ask_ticket_again(self, seq: int) -> None:
+    def _query_ticket_again(self, seq: int) -> None:
         if self._has_ticket(seq) and not self.core.closed:
-            self.ask_ticket()
+            self.query_ticket()
 
     def _ticket_answered(self, status: int, detail: Any) -> None:
         if status == MOVED:
-            self.core.after(ELSEWHERE_MS, partial(self._ask_ticket_again, self.seq))
+            self.core.after(ELSEWHERE_MS, partial(self._query_ticket_again, self.seq))
         if status != OK:
             return
         row = msgspec.convert(detail, TicketRow)
@@ -506,7 +506,7 @@ class Hold(AbstractHold):
     def give_up(self) -> None:
         """Cancel the acquire or release the lock, whichever applies. The request is retried in the background."""
         if self.state is ASKED:
-            self._take_back()
+            self._cancel_request()
         elif self.state is WAITING:
             self._drop_ticket()
             self.group.cancel(self.seq, self.name, self.lease_number)
@@ -557,9 +557,9 @@ class Hold(AbstractHold):
             return
         self.state = LOST
         self.reason, self.text = reason, text
-        self._tell(reason, text)
+        self._notify_loss(reason, text)
 
-    def _tell(self, reason: Reason, text: str) -> None:
+    def _notify_loss(self, reason: Reason, text: str) -> None:
         listener = self._listener
         self._leave()
         if listener is not None:
@@ -590,7 +590,7 @@ class Hold(AbstractHold):
         if self.state is HELD:
             self.state = IDLE
             self.reason = Reason.SESSION_ENDED
-            self._tell(Reason.SESSION_ENDED, "")
+            self._notify_loss(Reason.SESSION_ENDED, "")
         else:
             self.lease_ended(Reason.SESSION_ENDED, "")
 
@@ -648,7 +648,7 @@ class Hold(AbstractHold):
             lease.attach(self)
         else:
             self.state = WAITING
-            self._has_taken = self._takes
+            self._has_taken = self._is_steal
             self._waiter = waiter
             self.group.tickets[self.seq] = self
             if self._wait_until_ms != inf:
@@ -658,29 +658,29 @@ class Hold(AbstractHold):
     # Releasing. A release is retried until the group responds or the lease expires.
 
     @property
-    def _may_be_of_a_copy(self) -> bool:
+    def _may_be_duplicate(self) -> bool:
         """Whether the grant may belong to a duplicate of this request that the same caller sent through another client.
 
         The caller may have received the grant there and may be relying on it.
         """
         return self.options is not None and bool(self.options.request)
 
-    def give_back(self) -> None:
+    def release_grant(self) -> None:
         """Release a grant that the caller cannot use, unless a duplicate of the request obtained it."""
-        if self._may_be_of_a_copy:
+        if self._may_be_duplicate:
             self.group.cancel(self.seq, self.name, self.lease_number)
         else:
-            self.group.give_back(self.name, self.token)
+            self.group.release_grant(self.name, self.token)
 
     def release(self, waiter: Waiter | None) -> None:
         """Release the lock. A lost lock is released too, so that its next holder need not wait for the old deadline.
 
         The waiter gets the response or the first error. Retries continue after an error.
         """
-        if self.state is LOST or (self.options is not None and self._may_be_of_a_copy):
+        if self.state is LOST or (self.options is not None and self._may_be_duplicate):
             self.state = IDLE
             self._leave()
-            self.give_back()
+            self.release_grant()
             settle(waiter)
             return
         assert self.state is HELD

@@ -377,7 +377,7 @@ class SessionPart(LockLease):
         """Query the state of each ticket that the group no longer lists as waiting."""
         for seq, hold in list(self.group.tickets.items()):
             if hold in self._users and seq not in waiting:
-                hold.ask_ticket()
+                hold.query_ticket()
 
     def ended(self) -> None:
         names = tuple(hold.name for holds in self._holds.values() for hold in holds[:1])
@@ -386,7 +386,7 @@ class SessionPart(LockLease):
         for hold in users:
             hold.lease_ended(self.over, self.text)
 
-    def out_of_sight(self) -> None:
+    def expired_locally(self) -> None:
         # End the lease in the group too, so that it cannot receive grants that the client would not notice.
         self.group.end_lease(self.number)
 

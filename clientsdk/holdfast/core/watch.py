@@ -51,7 +51,7 @@ def _end_slowest(core: ClientCore) -> None:
         watch.end(Overloaded(text, CROWDED_RETRY_MS))
 
 
-def _looks(view: LockView) -> bytes:
+def _digest(view: LockView) -> bytes:
     """Return a digest of the view, for detecting changes. It ignores ages and remaining times, which change constantly.
 
     A watch stores one digest for each name that it has reported.
@@ -66,7 +66,7 @@ def _looks(view: LockView) -> bytes:
     ).digest()
 
 
-_FREE: Final = _looks(LockView("", 0, 0, []))
+_FREE: Final = _digest(LockView("", 0, 0, []))
 
 
 class Watch:
@@ -152,7 +152,7 @@ class _Part:
         self._core = watch.core
         self.group = group
         self._request = 0
-        self._told: dict[str, bytes] = {}
+        self._reported: dict[str, bytes] = {}
         """The digest of the last reported view of each name. A prefix watch drops names that are free again."""
         self._pushed: set[str] = set()
         """The names that were pushed since the current read started. The read may return older views of them."""
@@ -175,11 +175,11 @@ class _Part:
     def leave(self) -> None:
         """Unsubscribe, and forget the names that this part has reported."""
         self.end()
-        self._core.watched_names -= len(self._told)
-        self._told.clear()
+        self._core.watched_names -= len(self._reported)
+        self._reported.clear()
 
     def _forget(self) -> None:
-        self._core.watching_no_more(self._request)
+        self._core.stop_watching(self._request)
         self._request = 0
         self._reading = None
 
@@ -187,13 +187,13 @@ class _Part:
 
     def answered(self, request: int, body: bytes) -> None:
         """Handle a WATCHED message. Raise one of ``UNREADABLE`` if it is invalid."""
-        said = decode_watched(body)
-        if said.refusal is not None:
-            self.refused(request, said.refusal)
+        pushed = decode_watched(body)
+        if pushed.refusal is not None:
+            self.refused(request, pushed.refusal)
             return
-        if said.fresh:
+        if pushed.fresh:
             self._read()
-        for view in said.views:
+        for view in pushed.views:
             if self._reading is not None:
                 self._pushed.add(view.name)
                 if not self._reading.cursor:
@@ -248,7 +248,7 @@ class _Part:
             self._issue(reading)
         else:
             # A name that was reported earlier but is no longer listed has become free.
-            for name in [name for name in self._told if name not in reading.seen and name not in self._pushed]:
+            for name in [name for name in self._reported if name not in reading.seen and name not in self._pushed]:
                 self._see(LockView(name, 0, 0, []))
             self._reading = None
 
@@ -270,15 +270,15 @@ class _Part:
             self._watch.end(error)
 
     def _see(self, view: LockView) -> None:
-        looks = _looks(view)
-        before = self._told.get(view.name, _FREE if self._watch.prefix else None)
-        if looks == before or not self._watch.lives:
+        digest = _digest(view)
+        before = self._reported.get(view.name, _FREE if self._watch.prefix else None)
+        if digest == before or not self._watch.lives:
             return
-        if looks == _FREE and self._watch.prefix:
-            del self._told[view.name]
+        if digest == _FREE and self._watch.prefix:
+            del self._reported[view.name]
             self._core.watched_names -= 1
-        elif view.name in self._told or self._remember():
-            self._told[view.name] = looks
+        elif view.name in self._reported or self._remember():
+            self._reported[view.name] = digest
         else:
             return
         self._watch.note(view)

@@ -227,7 +227,7 @@ class SimulatedLink(Connector):
         """Does not wait for answers, which would need time to pass."""
         with self.world:
             if self.core.connected:
-                self.core.let_go()
+                self.core.release_all()
                 self.core.flush()
                 while self.has_work:
                     self.work()

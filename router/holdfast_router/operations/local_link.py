@@ -81,7 +81,7 @@ class LocalLink:
 
     async def close(self) -> None:
         """Take back requests that still wait. Callers keep the grants that they know of."""
-        self.core.let_go()
+        self.core.release_all()
         self.core.flush()
         try:
             async with asyncio.timeout(FAREWELL_S):

@@ -99,11 +99,11 @@ class LockOperations:
                     until_ms = await _extend(core, hold, session, min(ttl_ms + more_ms, TTL_MS_MAX))
         except BaseException:
             # Of an answer that is still to come only the session's owner could know.
-            hold.give_back()
+            hold.release_grant()
             raise
         # A group of level 1 does not know of whom it told a grant: another copy's caller may believe in it.
         if not caller.request or is_lifted(token):
-            caller.untold.append(hold.give_back)
+            caller.untold.append(hold.release_grant)
         lock_id = self._lock_id(caller, hold)
         expires_in_ms = caller.expires_in_ms(until_ms)
         return Grant(name=asked.name, token=token, lock_id=lock_id, expires_in_ms=expires_in_ms, session=asked.session)
@@ -128,7 +128,7 @@ class LockOperations:
         token, until_ms = await _had(hold, _ReliedOn())
         holding = ResumableHolding(self._held_names, core, caller, asked.name, token, asked.ttl_ms)
         secret = self._secrets.make(caller.tenant, asked.name, token)
-        holding.granted(self._lock_id(caller, hold), secret, until_ms, hold.give_back)
+        holding.granted(self._lock_id(caller, hold), secret, until_ms, hold.release_grant)
         return holding
 
     async def resume(self, caller: Caller, asked: Resume) -> Holding:

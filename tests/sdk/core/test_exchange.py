@@ -817,7 +817,7 @@ def test_closing_gives_everything_back(world: World, peer: Peer, other: Peer) ->
     waiting = peer.lock(C, wait_ms=60_000)
     promise = waiting.acquire()
     world.settle()
-    peer.core.let_go()
+    peer.core.release_all()
     world.settle()
     peer.core.close()
     assert world.counts()["held"] == 1

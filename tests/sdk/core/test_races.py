@@ -183,7 +183,7 @@ def test_closing_does_not_forget_who_pauses(world: World, peer: Peer) -> None:
     get = Promise()
     Call(peer.core, get, Kind.GET, B)
     world.settle()
-    peer.core.let_go()
+    peer.core.release_all()
     peer.core.close()
     assert isinstance(acquire.error, ClientClosed)
     assert isinstance(get.error, ClientClosed)
@@ -242,14 +242,14 @@ def ending(world: World, peer: Peer) -> tuple[Session, Promise]:
 
 def test_closing_while_a_part_is_being_ended_settles_who_waits_for_it(world: World, peer: Peer) -> None:
     _, asked = ending(world, peer)
-    peer.core.let_go()
+    peer.core.release_all()
     peer.core.close()
     assert isinstance(asked.error, ClientClosed)
 
 
 def test_a_part_that_ends_while_its_client_closes_is_not_opened_anew(world: World, peer: Peer) -> None:
     _, asked = ending(world, peer)
-    peer.core.let_go()
+    peer.core.release_all()
     world.settle()
     assert isinstance(asked.error, ClientClosed)
     peer.core.close()

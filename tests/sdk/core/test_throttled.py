@@ -249,7 +249,7 @@ def test_who_gives_up_meanwhile_or_closes_is_done(world: World, peer: Peer) -> N
     world.settle()
     given_up.give_up()
     assert given_up.state() == State.IDLE
-    peer.core.let_go()
+    peer.core.release_all()
     world.settle()
     assert promise.done()
     throttle(world, 0, times=0)
@@ -288,7 +288,7 @@ def test_reads_wait_and_raise_likewise_while_tickets_are_asked_for(world: World,
     refused = throttle(world, 500)
     promise = Promise()
     Call(other.core, promise, Kind.GET, A)
-    other.core.groups[1].ask_tickets()
+    other.core.groups[1].query_tickets()
     world.settle()
     assert refused == [[Kind.GET, Kind.TICKETS]]
     assert (waiting.state(), promise.done()) == (State.HELD, False)

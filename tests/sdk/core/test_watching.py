@@ -54,7 +54,7 @@ class Core:
         self.receiver: Any = receiver
         return 7
 
-    def watching_no_more(self, request: int) -> None:
+    def stop_watching(self, request: int) -> None:
         """It hears nothing but what the test says."""
 
     def tell(self, *views: LockView, fresh: bool = False) -> None:
