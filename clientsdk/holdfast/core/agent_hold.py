@@ -156,8 +156,7 @@ class AgentHold:
                     # The request waited in the socket for longer than the TTL, for example during a reload.
                     await self._verify(self.token)
                     self._expire_if_due()
-                if not waiter.done():
-                    waiter.set_result(None)
+                settle(waiter)
                 return
             if isinstance(answer, OutcomeUnknown) and not core.closing:
                 may_have_effect |= self._outlasts_cancel(answer)
@@ -422,8 +421,8 @@ class AgentHold:
             self.state = IDLE
         if error is not None:
             fail(waiter, self._as_loss(error, token))
-        elif waiter is not None and not waiter.done():
-            waiter.set_result(None)
+        else:
+            settle(waiter)
 
     def _release_lost(self) -> None:
         """Release a lost lock, so that the next holder does not have to wait for this process's last deadline."""

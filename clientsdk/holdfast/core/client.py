@@ -397,7 +397,6 @@ class ClientCore(Runtime):
 
     def check_acquire(self, name: str, options: Options | None) -> None:
         """Raise :class:`ClientClosed` if the client is closing, or :class:`Forbidden` if the acquire is not allowed."""
-        if self.closing:
-            self.check_open()
+        self.check_open()
         if options is not None or not self._may_acquire:
             self.check_permission(Kind.ACQUIRE, name, options)
