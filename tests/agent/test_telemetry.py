@@ -212,7 +212,7 @@ WITHOUT_THE_EXTRA = "import sys; sys.modules['opentelemetry'] = None; from holdf
     ("options", "told"),
     [
         ("--metrics 0.0.0.0:0", "--plaintext"),
-        ("--metrics 127.0.0.1:0 --tls-cert agent.pem", "go together"),
+        ("--metrics 127.0.0.1:0 --tls-cert agent.pem", "must be given together"),
         ("--metrics 127.0.0.1:{port} --plaintext", "cannot listen"),
         ("--metrics 127.0.0.1:0", "pip install"),
         ("--otlp-endpoint http://127.0.0.1:{port}", "pip install"),

@@ -585,7 +585,7 @@ def test_a_client_is_closed_at_once_when_its_agent_is_gone(agent: RunningAgent) 
 
 def test_who_cannot_connect_is_told_why(shared: RunningAgent, tmp_path: Path) -> None:
     began = time.monotonic()
-    with pytest.raises(Unavailable, match=r"no agent answers at .+nowhere"):
+    with pytest.raises(Unavailable, match=r"cannot connect to the agent at .+nowhere"):
         holdfast.sync.connect(f"holdfast+unix://{tmp_path}/nowhere.sock", shared.key, timeout=0.2)
     assert time.monotonic() - began < LOST_S
     with pytest.raises(Unauthenticated):

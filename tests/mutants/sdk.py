@@ -351,7 +351,8 @@ MUTANTS = (
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
-        "an acquire given up is not cancelled", Promise.NOTHING_LEFT, patch(Hold, "_cancel_request", _takes_back_in_silence),
+        "an acquire given up is not cancelled", Promise.NOTHING_LEFT,
+        patch(Hold, "_cancel_request", _takes_back_in_silence),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(

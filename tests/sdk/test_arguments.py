@@ -44,7 +44,7 @@ async def test_durations_may_be_timedeltas(client: holdfast.Client, other: holdf
 async def test_what_is_no_duration_is_told_what_is_right(client: holdfast.Client, argument: str, value: Any) -> None:
     if argument == "wait" and value is None:
         return
-    with pytest.raises(InvalidArgument, match=rf"^{argument} is .*seconds") as caught:
+    with pytest.raises(InvalidArgument, match=rf"^{argument} must be .*seconds") as caught:
         client.lock("a", **{argument: value})
     assert len(str(caught.value)) < 600
 
@@ -78,10 +78,10 @@ async def test_names_and_tokens_of_another_type_are_told_so(client: holdfast.Cli
     for ask in asked:
         with pytest.raises(InvalidName, match="a str, got bytes: decode it first"):
             await ask()
-    with pytest.raises(InvalidArgument, match="a prefix is text, not bytes"):
+    with pytest.raises(InvalidArgument, match="prefix must be a string, got bytes"):
         client.watch(prefix=name)
     token: Any = "5"
-    with pytest.raises(InvalidArgument, match="whole number"):
+    with pytest.raises(InvalidArgument, match="must be an integer"):
         await client.check("a", token)
 
 
@@ -100,11 +100,11 @@ async def test_what_stands_for_a_whole_number_or_a_flag_is_taken_as_that(client:
 async def test_what_is_no_whole_number_is_told_so(client: holdfast.Client) -> None:
     wrong: Any
     for wrong in ("3", 2.0, None):
-        with pytest.raises(InvalidArgument, match="capacity is a whole number"):
+        with pytest.raises(InvalidArgument, match="capacity must be an integer"):
             client.semaphore("s", wrong)
-        with pytest.raises(InvalidArgument, match="permits is a whole number"):
+        with pytest.raises(InvalidArgument, match="permits must be an integer"):
             client.semaphore("s", 3, wrong)
-        with pytest.raises(InvalidArgument, match="page is a whole number"):
+        with pytest.raises(InvalidArgument, match="page must be an integer"):
             await anext(client.list(page=wrong))
 
 
@@ -117,7 +117,7 @@ async def test_a_lock_in_place_of_its_id_is_told_so(client: holdfast.Client) -> 
 
 @pytest.mark.parametrize("timeout", [None, "5", 0, 0.0001, 10**6, float("nan")])
 def test_a_timeout_that_is_none_is_told_what_is_right(timeout: Any) -> None:
-    with pytest.raises(InvalidArgument, match=r"^timeout is .*seconds"):
+    with pytest.raises(InvalidArgument, match=r"^timeout must be .*seconds"):
         holdfast.connect("holdfast://127.0.0.1:1", KEY, timeout=timeout)
 
 

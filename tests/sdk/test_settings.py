@@ -120,7 +120,7 @@ def test_a_key_in_the_place_of_another_setting_is_not_shown(monkeypatch: pytest.
 def test_an_empty_key_file_and_bytes_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidArgument, match="api_key must be a string, got bytes"):
         key_of(FULL_KEY.encode())  # type: ignore[arg-type]
-    with pytest.raises(InvalidArgument, match="a url is text, not bytes"):
+    with pytest.raises(InvalidArgument, match="url must be a string, got bytes"):
         parse_url(b"holdfast://a")  # type: ignore[arg-type]
     file = tmp_path / "key"
     file.write_text("\n")
@@ -170,7 +170,7 @@ def test_hosts_of_a_url(typed: str, hosts: list[tuple[str, int]]) -> None:
         ("holdfast://a:" + "1" * 5000, "not host:port"),
         ("holdfast://a:1,", "not host:port"),
         ("127.0.0.1:8420", "write holdfast://"),
-        ("http://127.0.0.1:8421", "a port of its own"),
+        ("http://127.0.0.1:8421", "a separate router port"),
     ],
     ids=lambda text: text[:30],
 )

@@ -146,8 +146,8 @@ class Lease:
     """
 
     __slots__ = (
-        "_busy", "_fetching", "_latest_change", "_promise_ms", "_redeemable_ms", "_waiters", "bucket", "change", "doubted",
-        "group", "number", "over", "renewed_ms", "text", "ttl_ms", "until_ms",
+        "_busy", "_fetching", "_latest_change", "_promise_ms", "_redeemable_ms", "_waiters", "bucket", "change",
+        "doubted", "group", "number", "over", "renewed_ms", "text", "ttl_ms", "until_ms",
     )  # fmt: skip
 
     def __init__(self, group: GroupClient, number: int, ttl_ms: int, sent_ms: float, deadline_ms: int) -> None:

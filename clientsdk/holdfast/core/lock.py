@@ -109,9 +109,30 @@ class Hold(AbstractHold):
     """
 
     __slots__ = (
-        "_attempt", "_at", "_batch", "_has_taken", "_listener", "_out_of_share", "_until_ms", "_wait_until_ms",
-        "_waiter", "core", "group", "lease", "name", "options", "reason", "renews", "seq", "session", "state", "text",
-        "token", "trace", "ttl_ms", "wait_ms",
+        "_at",
+        "_attempt",
+        "_batch",
+        "_has_taken",
+        "_listener",
+        "_out_of_share",
+        "_until_ms",
+        "_wait_until_ms",
+        "_waiter",
+        "core",
+        "group",
+        "lease",
+        "name",
+        "options",
+        "reason",
+        "renews",
+        "seq",
+        "session",
+        "state",
+        "text",
+        "token",
+        "trace",
+        "ttl_ms",
+        "wait_ms",
     )  # fmt: skip
 
     def __init__(

@@ -797,7 +797,7 @@ def test_a_router_that_says_nothing_is_asked_and_then_given_up(world: World, pee
         world.step(50)
         world.flush()
     assert Msg.PING in [kind for kind, _, _, _ in peer.up]
-    assert peer.drops == ["the router does not answer"]
+    assert peer.drops == ["the router is not responding"]
 
 
 def test_a_router_that_has_nothing_to_say_is_left_alone(world: World, peer: Peer) -> None:

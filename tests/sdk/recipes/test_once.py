@@ -131,7 +131,7 @@ async def test_the_limits_of_a_window(client: Client) -> None:
         async with client.once(f"job/{every}", every=every) as run:
             assert run.held
     for every in (EVERY_S_MIN - 0.001, EVERY_S_MAX + 1, math.nan):
-        with pytest.raises(holdfast.InvalidArgument, match="every is"):
+        with pytest.raises(holdfast.InvalidArgument, match="every must be"):
             client.once("job", every=every)
 
 

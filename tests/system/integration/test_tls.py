@@ -121,13 +121,13 @@ async def test_a_certificate_for_another_name(service: Service) -> None:
 
 async def test_a_client_without_tls_at_a_router_with_it(service: Service) -> None:
     told = await refused(f"holdfast://{service.with_tls}", service.key)
-    assert "if it is run with TLS, the URL begins with holdfasts://" in told
+    assert "if the router uses TLS, the URL must start with holdfasts://" in told
 
 
 async def test_a_client_with_tls_at_a_router_without_it(service: Service) -> None:
     told = await refused(f"holdfasts://{service.without}", service.key, service.trust)
     assert "TLS: " in told
-    assert "(if the router is run without TLS, the URL begins with holdfast://)" in told
+    assert "(if the router does not use TLS, the URL must start with holdfast://)" in told
 
 
 @pytest.mark.parametrize(("scheme", "words"), [("holdfast", "no WELCOME in time"), ("holdfasts", "in time, with TLS")])
@@ -142,7 +142,7 @@ async def test_one_who_hangs_up_on_tls() -> None:
     async with server:
         told = await refused(f"holdfasts://127.0.0.1:{server.sockets[0].getsockname()[1]}", "hf_any")
     assert "TLS: " in told
-    assert "(if the router is run without TLS, the URL begins with holdfast://)" in told
+    assert "(if the router does not use TLS, the URL must start with holdfast://)" in told
 
 
 async def test_no_caller_without_tls_keeps_others_from_the_router(service: Service) -> None:
