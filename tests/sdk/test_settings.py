@@ -191,7 +191,7 @@ def test_a_variable_that_nothing_reads_is_warned_of_once_at_the_callers_line(
             holdfast.connect("holdfast://127.0.0.1:1")
     told = {str(warning.message): warning.filename for warning in recwarn}
     assert told == {
-        "Holdfast has no variable HOLDFAST_API_KY: is HOLDFAST_API_KEY meant?": __file__,
+        "Holdfast has no variable HOLDFAST_API_KY: did you mean HOLDFAST_API_KEY?": __file__,
         "Holdfast has no variable HOLDFAST_COLOUR": __file__,
     }
     assert len(recwarn) == 2
