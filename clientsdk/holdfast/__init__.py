@@ -1,10 +1,12 @@
-"""Holdfast: locks as a cloud service.
+"""The Python SDK of Holdfast, a distributed lock service.
 
-async with holdfast.connect() as client:
-    async with client.lock("deploy", ttl=30) as lock:
-        ...  # lock.token is the fencing token
+This module is the client for asyncio::
 
-``holdfast.sync`` is the same for threads.
+    async with holdfast.connect() as client:
+        async with client.lock("deploy", ttl=30) as lock:
+            ...  # lock.token is the fencing token
+
+:mod:`holdfast.sync` offers the same calls for threads.
 """
 
 from __future__ import annotations
@@ -103,14 +105,14 @@ __all__ = [
     "__version__",
 ]
 
-logging.getLogger("holdfast").addHandler(logging.NullHandler())  # what is heard of it is the program's choice
+logging.getLogger("holdfast").addHandler(logging.NullHandler())  # the program decides which logs to show
 
 if TYPE_CHECKING:
     __version__: str
 else:
 
     def __getattr__(name: str) -> object:
-        """Return a module that has moved, or ``__version__``, which takes longer to read than some whole imports."""
+        """Return a module by its released name, or ``__version__``, which is looked up lazily because that is slow."""
         if f"holdfast.{name}" in _renamed.RENAMED:
             return import_module(f"holdfast.{name}")
         if name != "__version__":

@@ -1,7 +1,7 @@
-"""Administration of a cluster: tenants, keys, locks and sessions of any tenant, the audit log.
+"""The asyncio client for administration. It manages tenants, API keys, locks and sessions, and reads the audit log.
 
-``async with holdfast.admin.connect(url, key) as admin:``, with the operator's key for everything, or with a tenant's
-key of role ``admin`` for its own keys, locks, sessions and audit records.
+Connect with ``async with holdfast.admin.connect(url, key) as admin``. The operator's key gives access to all tenants. A
+tenant's key with the role ``admin`` gives access to that tenant's keys, locks, sessions and audit records.
 """
 
 from __future__ import annotations
@@ -42,16 +42,20 @@ from .protocol.tenants import DEFAULT_PLAN, KeyRole
 from .protocol.tls import client_context
 
 DIAL_S: Final = 2.0
+"""The time limit for connecting to one router, after which the client tries the next."""
 PAGE: Final = 100
+"""The number of entries that a listing fetches with each request."""
 
 T = TypeVar("T")
 
 
 class Admin:
-    """One connection to one router; requests may be made side by side.
+    """A client for administrative requests. Create it with :func:`holdfast.admin.connect`.
 
-    Every method raises :class:`Forbidden`, :class:`NotFound`, :class:`Conflict`, :class:`InvalidArgument`,
-    :class:`Unavailable` when certainly nothing was done, and :class:`OutcomeUnknown` when something may have been.
+    The client uses one connection to one router, and reconnects when necessary. Several tasks can use it concurrently.
+
+    Besides the errors that a method lists, every request can raise ``Forbidden`` (the API key does not allow it),
+    ``InvalidArgument``, ``Unavailable`` (the request had no effect) or ``OutcomeUnknown`` (it may have had an effect).
     """
 
     def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
@@ -70,11 +74,31 @@ class Admin:
     async def create_tenant(
         self, tenant: str, *, display: str = "", plan: str = DEFAULT_PLAN, weight: int | None = None, **quotas: int
     ) -> TenantMade:
-        """``quotas``: those that differ from the plan's, by their names in ``holdfast.protocol.tenants.Quotas``."""
+        """Create a tenant and its first API key. This requires the operator's key.
+
+        Args:
+            tenant: The id of the new tenant.
+            display: A name for the tenant that is meant for people.
+            plan: The plan that provides the default weight and quotas: ``free``, ``standard`` or ``unlimited``.
+            weight: The tenant's share of a busy shard group relative to other tenants, from 1 to 1,000. The default
+                comes from the plan.
+            **quotas: The quotas that differ from the plan, such as ``rate=500``. The names are the fields of
+                ``holdfast.protocol.tenants.Quotas``.
+
+        Returns:
+            The tenant and its first API key, which has the role ``admin``. The key cannot be retrieved again.
+
+        Raises:
+            Conflict: If a tenant with this id already exists.
+        """
         return await self._ask(asked.CreateTenant(tenant, display, plan, weight, quotas), TenantMade)
 
     async def tenants(self) -> AsyncIterator[TenantInfo]:
-        """By id."""
+        """Iterate over all tenants in the order of their ids. This requires the operator's key.
+
+        Yields:
+            The settings, quotas and keys of each tenant.
+        """
         cursor = ""
         while True:
             page = await self._ask(asked.ListTenants(cursor, PAGE), asked.TenantPage)
@@ -84,7 +108,17 @@ class Admin:
                 return
 
     async def tenant(self, tenant: str = "") -> TenantInfo:
-        """One's own when it is not named, as everywhere."""
+        """Return one tenant.
+
+        Args:
+            tenant: The id of the tenant. The default is the tenant of the API key.
+
+        Returns:
+            The settings, quotas and keys of the tenant.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+        """
         return await self._ask(asked.ShowTenant(tenant), TenantInfo)
 
     async def set_tenant(
@@ -97,19 +131,64 @@ class Admin:
         version: int = 0,
         **quotas: int,
     ) -> TenantInfo:
-        """What is not named stays; a plan brings its weight and quotas. ``version``: as it was looked at, else
-        :class:`Conflict`."""
+        """Change the settings of a tenant. Settings that are not passed keep their values, unless the plan changes.
+
+        Args:
+            tenant: The id of the tenant.
+            display: The new display name.
+            plan: The new plan. It replaces the weight and all quotas, except for those passed in the same call.
+            weight: The new weight, from 1 to 1,000.
+            version: The ``version`` that the tenant must still have for the change to be made. With 0 it is not
+                checked.
+            **quotas: The quotas to change, such as ``rate=500``.
+
+        Returns:
+            The tenant after the change.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+            Conflict: If the tenant no longer has the given ``version``.
+        """
         return await self._ask(asked.SetTenant(tenant, display, plan, weight, quotas, version), TenantInfo)
 
     async def suspend_tenant(self, tenant: str) -> TenantInfo:
-        """Nothing of it is admitted any more and its connections are closed; what it holds runs out."""
+        """Suspend a tenant. Routers close its connections and reject its requests, so its leases expire.
+
+        Args:
+            tenant: The id of the tenant.
+
+        Returns:
+            The tenant after the change.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+        """
         return await self._ask(SuspendTenant(tenant), TenantInfo)
 
     async def resume_tenant(self, tenant: str) -> TenantInfo:
+        """Let a suspended tenant use the service again.
+
+        Args:
+            tenant: The id of the tenant.
+
+        Returns:
+            The tenant after the change.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+        """
         return await self._ask(ResumeTenant(tenant), TenantInfo)
 
     async def delete_tenant(self, tenant: str) -> None:
-        """A suspended one."""
+        """Delete a tenant, which must have been suspended first.
+
+        Args:
+            tenant: The id of the tenant.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+            Conflict: If the tenant is not suspended.
+        """
         await self._ask(DeleteTenant(tenant), Done)
 
     # Keys.
@@ -117,22 +196,63 @@ class Admin:
     async def create_key(
         self, tenant: str = "", *, name: str = "", role: KeyRole | str = KeyRole.LOCKS, prefix: str = ""
     ) -> KeyMade:
-        """The only time that the key is shown."""
+        """Create an API key.
+
+        Args:
+            tenant: The id of the tenant. The default is the tenant of the API key.
+            name: A label that helps people to recognise the key.
+            role: The role of the key: ``read``, ``locks`` or ``admin``.
+            prefix: The prefix of the lock names that the key may use. By default it may use all names.
+
+        Returns:
+            The key's description and its secret value. The secret cannot be retrieved again.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+            ValueError: If ``role`` is not a known role.
+        """
         return await self._ask(asked.CreateKey(tenant, name, KeyRole(role), prefix), KeyMade)
 
     async def rotate_key(self, key: str) -> KeyMade:
-        """Another with the same name, role and prefix in the place of the one with this id, which ends at once."""
+        """Replace an API key with a new one that has the same name, role and prefix. The old key is revoked at once.
+
+        Args:
+            key: The id of the key to replace.
+
+        Returns:
+            The new key's description and its secret value. The secret cannot be retrieved again.
+
+        Raises:
+            NotFound: If the key does not exist.
+        """
         return await self._ask(asked.RotateKey(key), KeyMade)
 
     async def revoke_key(self, key: str) -> None:
-        """By its id. It is accepted nowhere a second later; connections that use it are closed."""
+        """Revoke an API key. Within a second, all routers reject it and close the connections that use it.
+
+        Args:
+            key: The id of the key.
+
+        Raises:
+            NotFound: If the key does not exist.
+        """
         await self._ask(RevokeKey(key), Done)
 
-    # Usage. Like history, contention and marks it raises Conflict in a cluster below level 4.
+    # Usage.
 
     async def usage(self, tenant: str = "") -> AsyncIterator[asked.TenantUsage]:
-        """Of one tenant; for the operator of all, unless one is named. Raises :class:`Unavailable` when a group does
-        not answer."""
+        """Iterate over the usage counters of tenants.
+
+        Args:
+            tenant: The id of one tenant. By default, the operator gets all tenants, and a tenant gets itself.
+
+        Yields:
+            The usage of each tenant.
+
+        Raises:
+            Unavailable: If a shard group does not respond.
+            Conflict: If the cluster has not been upgraded to level 4.
+        """
         cursor = ""
         while True:
             page = await self._ask_newer(asked.ListUsage(tenant, cursor, PAGE), asked.UsageList)
@@ -142,12 +262,34 @@ class Admin:
                 return
 
     async def key_usage(self, tenant: str = "") -> list[asked.KeyUsage]:
-        """What this key and those that it manages did, when and from where."""
+        """Return how often, when and from which addresses API keys were used.
+
+        Args:
+            tenant: The id of the tenant. The default is the tenant of the API key.
+
+        Returns:
+            One entry for the caller's own key, and one for each key that it manages.
+
+        Raises:
+            Conflict: If the cluster has not been upgraded to level 4.
+        """
         return (await self._ask_newer(asked.ListKeyUsage(tenant), asked.KeyUsageList)).keys
 
     # Locks and sessions.
 
     async def locks(self, tenant: str = "", prefix: str = "") -> AsyncIterator[LockDetail]:
+        """Iterate over the locks of a tenant that are in use.
+
+        Args:
+            tenant: The id of the tenant. The default is the tenant of the API key.
+            prefix: The prefix that the lock names must have. By default all locks are listed.
+
+        Yields:
+            The state of each lock.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+        """
         cursor = ""
         while True:
             page = await self._ask(asked.ListLocks(tenant, prefix, cursor, PAGE), asked.LockList)
@@ -157,28 +299,96 @@ class Admin:
                 return
 
     async def lock(self, name: str, tenant: str = "") -> LockDetail:
+        """Return the current state of one lock.
+
+        Args:
+            name: The lock name.
+            tenant: The id of the tenant. The default is the tenant of the API key.
+
+        Returns:
+            The holders, the number of waiters and the marks of the name.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+        """
         return await self._ask(asked.ShowLock(name, tenant), LockDetail)
 
     async def history(self, name: str, tenant: str = "", *, limit: int = 20) -> asked.LockHistory:
-        """Who holds it, who waits, and its last ``limit`` holders with the reason that each ended."""
+        """Return the current holders, the waiters and the recent holders of a lock.
+
+        Args:
+            name: The lock name.
+            tenant: The id of the tenant. The default is the tenant of the API key.
+            limit: The maximum number of past holds to return.
+
+        Returns:
+            The history of the lock. Each past hold includes the reason why it ended.
+
+        Raises:
+            Conflict: If the cluster has not been upgraded to level 4.
+        """
         return await self._ask_newer(asked.ShowHistory(name, tenant, limit), asked.LockHistory)
 
     async def contended(self, tenant: str = "", prefix: str = "", *, limit: int = 20) -> asked.ContendedList:
-        """The names that callers waited for most in the last minute, from a sample."""
+        """Return the locks that callers waited for most in the last minute. The figures are based on a sample.
+
+        Args:
+            tenant: The id of the tenant. The default is the tenant of the API key.
+            prefix: The prefix that the lock names must have. By default all names are considered.
+            limit: The maximum number of locks to return.
+
+        Returns:
+            The locks with their waiting times, and the shard groups that did not respond.
+
+        Raises:
+            Conflict: If the cluster has not been upgraded to level 4.
+        """
         return await self._ask_newer(asked.ListContended(tenant, prefix, limit), asked.ContendedList)
 
     async def unmark(self, name: str, tenant: str = "", *, reason: str = "") -> None:
-        """Remove its gate, window and offer marks. Raises :class:`NotFound` when it has none."""
+        """Remove the gate, window and offer marks of a name.
+
+        Args:
+            name: The lock name.
+            tenant: The id of the tenant. The default is the tenant of the API key.
+            reason: An explanation, which is recorded in the audit log.
+
+        Raises:
+            NotFound: If the name has no marks.
+            Conflict: If the cluster has not been upgraded to level 4.
+        """
         await self._ask_newer(asked.UnmarkLock(name, tenant, reason), Done)
 
     async def break_lock(
         self, name: str, tenant: str = "", *, token: int = 0, reason: str = "", now: bool = False
     ) -> None:
-        """Take it from its holder (of that token). Raises :class:`NotFound` when nobody holds it."""
+        """Take a lock from its holders, so that the next waiter gets it.
+
+        Args:
+            name: The lock name.
+            tenant: The id of the tenant. The default is the tenant of the API key.
+            token: The fencing token of the only holder to remove. With 0, all holders are removed.
+            reason: An explanation for the holder and the audit log.
+            now: Whether to pass the lock on at once, without waiting for the holder to stop. Two clients can then rely
+                on the lock at the same time, and only the fencing token protects the resource.
+
+        Raises:
+            NotFound: If the lock is not held, or not under ``token``.
+        """
         await self._ask(asked.BreakLock(name, tenant, token, reason, now), Done)
 
     async def sessions(self, tenant: str = "") -> AsyncIterator[SessionDetail]:
-        """One for each group in which a session was used."""
+        """Iterate over the sessions of a tenant.
+
+        Args:
+            tenant: The id of the tenant. The default is the tenant of the API key.
+
+        Yields:
+            One entry for each session and each shard group in which it has a lease.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+        """
         cursor = ""
         while True:
             page = await self._ask(asked.ListSessions(tenant, cursor, PAGE), asked.SessionList)
@@ -188,6 +398,16 @@ class Admin:
                 return
 
     async def end_session(self, session: str, tenant: str = "", *, reason: str = "") -> None:
+        """End a session and release all its locks.
+
+        Args:
+            session: The id of the session, 32 hexadecimal digits.
+            tenant: The id of the tenant. The default is the tenant of the API key.
+            reason: An explanation for the session's client and the audit log.
+
+        Raises:
+            NotFound: If the session does not exist.
+        """
         await self._ask(asked.EndSession(session, tenant, reason), Done)
 
     async def audit(
@@ -200,13 +420,24 @@ class Admin:
         since_ms: int = 0,
         until_ms: int = 0,
     ) -> AsyncIterator[dict[str, Any]]:
-        """Newest first; of the last 4,096 of the cluster, those that fit all that is given.
+        """Iterate over the audit records that match all the given filters, newest first.
 
-        ``tenant``: about it or done with its keys, also when it was deleted; a tenant's own key sees no other.
-        ``action``: such as ``key.revoke``, or ``key`` for all that is done to keys. ``target``: a lock's name, a
-        session, the id of a tenant or key. ``key``: id of the key with which it was done. From ``since_ms`` on and
-        before ``until_ms``, in Unix time; 0 for no bound. Raises :class:`InvalidArgument` for a text of more than
-        1,024 characters.
+        Only the cluster's last 4,096 records are searched. A tenant's key sees only the records of that tenant.
+
+        Args:
+            tenant: The id of the tenant that the action concerned, or whose key performed it. The tenant may have been
+                deleted.
+            action: An action such as ``key.revoke``, or its first part, such as ``key`` for all actions on keys.
+            target: The object of the action: a lock name, or the id of a session, tenant or key.
+            key: The id of the API key that performed the action.
+            since_ms: The start of the period in Unix milliseconds, inclusive. With 0 there is no lower bound.
+            until_ms: The end of the period in Unix milliseconds, exclusive. With 0 there is no upper bound.
+
+        Yields:
+            Each record as a dictionary.
+
+        Raises:
+            InvalidArgument: If a filter is longer than 1,024 characters.
         """
         cursor = 0
         while True:
@@ -220,23 +451,36 @@ class Admin:
     # The cluster.
 
     async def upgrade(self) -> ClusterLevel:
-        """Raise the cluster to the newest level that its servers know; older releases take part no more.
+        """Raise the cluster to the newest level that its servers support. This requires the operator's key.
 
-        Asked again, it goes on where it was broken off. Raises :class:`Conflict` while a node or router is too old."""
+        Afterwards, servers of older releases can no longer join. If the upgrade is interrupted, call this method again
+        to continue it.
+
+        Returns:
+            The level of the cluster before and after the upgrade.
+
+        Raises:
+            Conflict: If a node or router runs a release that is too old.
+        """
         return await self._ask_newer(asked.UpgradeCluster(), ClusterLevel)
 
     # The connection.
 
     async def open(self) -> None:
-        """Connect to the first router that answers. Raises :class:`Unavailable`, :class:`Unauthenticated`,
-        :class:`Forbidden`."""
+        """Connect to the first router that responds. :func:`connect` and the requests call this automatically.
+
+        Raises:
+            Unavailable: If no router responds in time.
+            Unauthenticated: If the API key is unknown.
+            Forbidden: If the tenant is suspended.
+        """
         confinement.check(self._address, self._key)
         trouble: HoldfastError | None = None
         for host, port in self._address.ways:
             try:
                 await self._dial(host, port)
             except (OSError, TimeoutError, Unavailable) as error:
-                why = str(error) or "no answer in time; the router may have lost the meta group: see 'holdfast status'"
+                why = str(error) or "timed out; the router may be cut off from the meta group: see 'holdfast status'"
                 trouble = Unavailable(f"{host}:{port}: {why}")
             else:
                 return
@@ -244,6 +488,7 @@ class Admin:
         raise trouble
 
     async def close(self) -> None:
+        """Close the connection. Requests that are still in flight raise ``OutcomeUnknown``."""
         if self._connection is not None:
             self._connection.close()
             self._connection.abort()  # TLS would wait for the router's response, and the event loop may end first
@@ -300,27 +545,27 @@ class Admin:
             self._greeted.set_exception(Unavailable(str(error or "the router closed the connection")))
         for waiting in self._waiting.values():
             if not waiting.done():
-                waiting.set_exception(OutcomeUnknown("the connection was lost: check whether it was done"))
+                waiting.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))
 
     async def _ask_newer(self, request: AdminRequest, kind: type[T]) -> T:
-        """A request that routers of earlier releases do not know."""
+        """Send a request that routers of earlier releases do not know, and raise ``Conflict`` if the router is one."""
         try:
             return await self._ask(request, kind)
         except BadMessage as error:
             if "$.request.type" not in str(error):
                 raise
-            text = "this router is of an older release: update every router, then run 'holdfast upgrade'"
+            text = "this router runs an older release: update every router, then run 'holdfast upgrade'"
             raise Conflict(text) from error
 
     async def _connected(self) -> Connection:
-        """Return the connection. Of the calls that find it closed, one opens the next while the others wait."""
+        """Return the connection. If it is closed, one caller opens a new one while the other callers wait."""
         confinement.check(self._address, self._key)  # a test may have begun since the connection was opened
         try:
             async with asyncio.timeout(self._timeout_s), self._opening:
                 if self._connection is None or self._connection.closed:
                     await self.open()
         except TimeoutError:
-            raise Unavailable(f"no router answered within {self._timeout_s:g} s") from None
+            raise Unavailable(f"no router responded within {self._timeout_s:g} s") from None
         assert self._connection is not None
         return self._connection
 
@@ -336,7 +581,8 @@ class Admin:
             result: T = decode_result(body, kind)
             return result
         except TimeoutError:
-            raise OutcomeUnknown(f"no answer within {self._timeout_s:g} s: check whether it was done") from None
+            text = f"no response within {self._timeout_s:g} s: check whether the request took effect"
+            raise OutcomeUnknown(text) from None
         except UNREADABLE as error:
             raise BadMessage(f"the router sent an invalid result: {error}") from None
         finally:
@@ -355,7 +601,7 @@ def _weakly(method: Callable[..., None]) -> Callable[..., None]:
 
 
 class Connecting:
-    """What :func:`connect` returns: to be awaited, or used in ``async with``."""
+    """The result of :func:`connect`. Await it, or use it in ``async with``, to get the connected :class:`Admin`."""
 
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
@@ -379,7 +625,26 @@ class Connecting:
 def connect(
     url: str, api_key: str | None = None, *, timeout: float = 15.0, tls: ssl.SSLContext | None = None
 ) -> Connecting:
-    """``url`` and ``tls`` as of :func:`holdfast.connect`; ``api_key`` is else ``HOLDFAST_API_KEY``. ``timeout``: how
-    long a request is waited for, in seconds."""
+    """Connect to a router for administration.
+
+    Write ``async with connect(url, key) as admin``, or ``admin = await connect(url, key)`` and close the client later.
+
+    Args:
+        url: The addresses of one or more routers, as ``holdfast://host:port[,host:port]``. Use ``holdfasts://`` for
+            TLS.
+        api_key: The operator's key, or a tenant's key with the role ``admin``. The default is ``HOLDFAST_API_KEY``.
+        timeout: The longest time to wait for a response, in seconds.
+        tls: The TLS context for a ``holdfasts://`` URL. By default the client trusts the certificates in the file
+            ``HOLDFAST_CA``, or else those of the system.
+
+    Returns:
+        An awaitable and asynchronous context manager that gives the :class:`Admin`.
+
+    Raises:
+        InvalidArgument: If the URL is invalid, or the API key is missing.
+        Unavailable: If no router responds in time.
+        Unauthenticated: If the API key is unknown.
+        Forbidden: If the tenant is suspended.
+    """
     warn_of_unknown_variables()
     return Connecting(Admin(parse_url(url), key_of(api_key), timeout, tls))

@@ -1,4 +1,4 @@
-"""Errors of the SDK. Those of the protocol are here too, so that ``holdfast.errors`` is the one place to look."""
+"""All exceptions that the SDK raises, including those defined in :mod:`holdfast.protocol.errors`."""
 
 from __future__ import annotations
 
@@ -64,9 +64,14 @@ __all__ = [
 
 
 class LockLost(HoldfastError):
-    """The lock was held and is held no longer. ``reason`` says why, as far as it is known here.
+    """A lock that was held has been lost.
 
-    ``Reason.EXPIRED`` also when the service could not be reached in time to renew.
+    Attributes:
+        name: The lock name.
+        token: The fencing token of the lost grant.
+        reason: The cause, as far as the client knows it. It is also ``Reason.EXPIRED`` if the client could not reach
+            the service in time to renew the lease.
+        text: An explanation, such as the ``reason`` that was passed to ``steal``. It may be empty.
     """
 
     definite = False
@@ -80,7 +85,13 @@ class LockLost(HoldfastError):
 
 
 class SessionLost(HoldfastError):
-    """A session, or its part in one shard group, has ended. ``names`` were held through it."""
+    """A session has ended, either entirely or in one shard group.
+
+    Attributes:
+        reason: The cause, as far as the client knows it.
+        names: The names of the locks that were lost with the session.
+        text: An explanation, such as the ``reason`` that was passed to ``end_session``. It may be empty.
+    """
 
     def __init__(self, reason: Reason, names: tuple[str, ...] = (), text: str = "") -> None:
         super().__init__(f"the session was lost: {reason.name.lower()}{': ' + text if text else ''}")
@@ -90,7 +101,12 @@ class SessionLost(HoldfastError):
 
 
 class LockTimeout(Rejected, TimeoutError):
-    """The lock was not acquired within ``wait``. Nothing is held and nothing waits any more."""
+    """The lock was not acquired within ``wait``. The caller does not hold it and has left its queue.
+
+    Attributes:
+        name: The lock name.
+        wait_s: The time limit in seconds, or ``None`` if the caller had set none.
+    """
 
     def __init__(self, name: str, wait_s: float | None) -> None:
         super().__init__(f"lock {name!r} was not acquired{'' if wait_s is None else f' within {wait_s:g} s'}")
@@ -99,7 +115,12 @@ class LockTimeout(Rejected, TimeoutError):
 
 
 class NotDue(LockTimeout):
-    """This caller is not to run the job of ``once``: its window is used up, or another caller is ``running`` it."""
+    """The caller must not run a ``once`` job, because the job has already started in this window or is still running.
+
+    Attributes:
+        name: The name of the job.
+        running: Whether another caller is running the job at this moment.
+    """
 
     def __init__(self, name: str, running: bool = False) -> None:
         super().__init__(name, 0)
@@ -108,15 +129,24 @@ class NotDue(LockTimeout):
 
 
 class NotHeld(Rejected):
-    """This lock object holds nothing, or the token is not the holder's."""
+    """The operation needs a lock or session that is not held, or the token is not that of the current holder."""
 
 
 class AlreadyHeld(Rejected):
-    """The session holds or awaits this name already; pass ``reentrant=True`` to hold it several times."""
+    """The caller already holds or awaits this lock, through the same session or the same lock object.
+
+    To hold a name several times through one session, pass ``reentrant=True``.
+    """
 
 
 class CapacityMismatch(Rejected):
-    """The semaphore in use has another capacity than the one asked for."""
+    """The semaphore is in use with a different capacity than the caller requested.
+
+    Attributes:
+        name: The name of the semaphore.
+        capacity: The capacity with which the semaphore is in use.
+        asked: The capacity that the caller requested.
+    """
 
     def __init__(self, name: str, capacity: int, asked: int) -> None:
         super().__init__(f"semaphore {name!r} is in use with capacity {capacity}, not {asked}")
@@ -126,8 +156,13 @@ class CapacityMismatch(Rejected):
 
 
 class QuotaExceeded(Rejected):
-    """A limit was reached; ``which`` names it and ``limit`` is its value: of a total (``shared_out``), what of it the
-    shard group that was asked has now."""
+    """A quota of the tenant or a limit of the service has been reached.
+
+    Attributes:
+        which: The name of the quota or limit.
+        limit: The value of the limit. For a quota that is divided among the shard groups, this is the current share of
+            the group that rejected the request.
+    """
 
     def __init__(self, which: str, limit: int, shared_out: bool = False) -> None:
         share = f"the quota {which!r} is used up: this shard group's share of it is {limit}, and none is left elsewhere"
@@ -142,11 +177,11 @@ class ClientClosed(Rejected):
 
 @contextmanager
 def after_a_change() -> Iterator[None]:
-    """Whatever error ends this context, something was changed before."""
+    """Mark any ``HoldfastError`` that the block raises as not ``definite``, because the call has changed something."""
     try:
         yield
     except HoldfastError as error:
-        # A copy: what ended a whole section is one error for all who asked for something in it.
+        # Copy the error, because all callers whose operations were in one failed batch receive the same instance.
         mine = copy(error)
         mine.definite = False
         raise mine from error

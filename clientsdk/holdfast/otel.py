@@ -1,7 +1,8 @@
-"""Spans and metrics of the SDK, through the application's OpenTelemetry providers (``docs/guide/sdk.md``, Telemetry).
+"""Reports the SDK's spans and metrics to the application's OpenTelemetry providers (see ``docs/guide/sdk.md``).
 
-A span or a histogram record costs several times the SDK's share of an operation. So calls under an unsampled span
-start none, totals are plain numbers that the provider reads, and only a sample of the locks is timed.
+A span or a histogram record costs several times as much CPU as the SDK spends on the operation itself. To keep the
+overhead low, the SDK creates no span below an unsampled parent, keeps its counters as plain numbers that the provider
+polls, and times only a sample of the locks.
 """
 
 from __future__ import annotations
@@ -43,26 +44,33 @@ BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0
                    60, 300, 3600)  # fmt: skip
 SLOW_NS: Final = 100_000_000
 NOTABLE_FACTOR: Final = 10
-"""Calls that are so slow, or fail, get spans beyond ``children_per_second``: so many times as many."""
+"""Calls that fail, or take at least ``SLOW_NS``, get spans from a budget this many times ``children_per_second``."""
 PENDING_MAX: Final = 10_000
-"""Spans and records that wait for the next call of a thread. Beyond, the oldest are dropped."""
+"""The maximum number of spans and records that wait for a thread's next call. Beyond it, the oldest are dropped."""
 
 _NO_SPAN: Final = trace.set_span_in_context(trace.INVALID_SPAN, Context())
 _SPAN: Final = next(iter(_NO_SPAN))
-"""The key of the current span in a context. ``get_current_span`` costs far more than looking it up."""
+"""The key of the current span in a context. Looking it up directly is far cheaper than ``get_current_span``."""
 _reporting: Final[set[int]] = set()
-"""Threads that are in a provider. A signal handler that entered it again would wait for a mutex of its own thread."""
+"""The threads that are inside a provider. A signal handler that re-entered one would deadlock on its own thread."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Telemetry:
-    """Where a client reports: ``connect(telemetry=Telemetry(...))``. A provider that is left out is the global one,
-    whenever that is set.
+    """The telemetry settings of a client. Pass them as ``connect(telemetry=Telemetry(...))``.
 
-    ``roots_per_second``: about how many calls outside any span are offered to the sampler as new traces.
-    ``records_per_second``: about how many acquires and their holds are timed.
-    ``children_per_second``: how many calls below a sampled span get a span, besides some that are slow or fail.
-    Each may be 0 or ``math.inf``.
+    Each rate can be any number from 0 to ``math.inf``.
+
+    Args:
+        tracer_provider: The provider for spans. The default is the global provider, even if it is set later.
+        meter_provider: The provider for metrics. The default is the global provider, even if it is set later.
+        roots_per_second: The approximate rate at which calls outside any span are offered to the sampler as new traces.
+        records_per_second: The approximate rate at which acquires and their holds are timed.
+        children_per_second: The rate at which calls below a sampled span get their own span. Slow and failed calls have
+            an additional budget.
+
+    Raises:
+        InvalidArgument: If a rate is negative or not a number, or a provider has the wrong type.
     """
 
     tracer_provider: TracerProvider | None = None
@@ -75,14 +83,14 @@ class Telemetry:
         for name in ("roots_per_second", "records_per_second", "children_per_second"):
             rate = getattr(self, name)
             if not (isinstance(rate, int | float) and rate >= 0):
-                raise InvalidArgument(f"{name} is a number from 0 on, not {rate!r}")
+                raise InvalidArgument(f"{name} must be a number of at least 0, got {rate!r}")
         for name, kind in (("tracer_provider", TracerProvider), ("meter_provider", MeterProvider)):
             if not isinstance(getattr(self, name), kind | None):
-                raise InvalidArgument(f"{name} is a {kind.__name__} of OpenTelemetry, not {getattr(self, name)!r}")
+                raise InvalidArgument(f"{name} must be an OpenTelemetry {kind.__name__}, got {getattr(self, name)!r}")
 
 
 def has_global_providers() -> bool:
-    """Whether the application has set one. The API's own providers do nothing."""
+    """Return whether the application has set a global provider. The defaults of OpenTelemetry's API do nothing."""
     providers = (trace.get_tracer_provider(), metrics.get_meter_provider())
     return not all(
         type(each).__module__.startswith(("opentelemetry.trace", "opentelemetry.metrics")) for each in providers
@@ -90,11 +98,12 @@ def has_global_providers() -> bool:
 
 
 def _context_reader() -> Callable[[], Context]:
-    """``get_current``, without its two Python calls where the context is kept in a variable, as it is by default."""
+    """Return a faster equivalent of ``get_current`` if the context is kept in a context variable, as it is by
+    default."""
     token = attach(get_current())
     detach(token)
     with suppress(LookupError):
-        # In an empty context, as a new thread has it, the variable must have a default.
+        # Check that the variable has a default, because a new thread starts with an empty context.
         if isinstance(token, contextvars.Token) and contextvars.Context().run(token.var.get) == Context():
             return token.var.get
     return get_current
@@ -104,7 +113,7 @@ _current: Final = _context_reader()
 
 
 def context_of(span: Span, service: str, name: str, now_ms: float, outer: tuple[Hop, ...] = ()) -> TraceContext | None:
-    """What travels with the operation of a span that starts now; None unless it is sampled."""
+    """Return the trace context to send with the operation of a span that starts now, or None if it is not sampled."""
     context = span.get_span_context()
     if not context.trace_flags.sampled:
         return None
@@ -116,7 +125,7 @@ def context_of(span: Span, service: str, name: str, now_ms: float, outer: tuple[
 
 
 def outcome_of(error: BaseException) -> str:
-    """A lock that others have, and a caller that gives up, are no errors."""
+    """Return the ``outcome`` label for an exception. A lock timeout and a cancellation do not count as errors."""
     if isinstance(error, LockTimeout):
         return "timeout"
     return "error" if isinstance(error, Exception) else "cancelled"
@@ -139,7 +148,8 @@ def _title(operation: str) -> str:
 
 
 class _Withheld(msgspec.Struct):
-    """The span of a call beyond the rate. It is made afterwards if the call was slow or failed."""
+    """A call that got no span because of the rate limit. Its span is created afterwards if the call was slow or
+    failed."""
 
     operation: str
     name: str
@@ -154,7 +164,8 @@ class _Totals(dict[str, Total]):
 
 
 class _Instruments:
-    """Those of all clients of one provider, which would ignore a second instrument of the same name."""
+    """The instruments that all clients of one provider share. A provider ignores a second instrument of the same
+    name."""
 
     def __init__(self, provider: MeterProvider) -> None:
         meter = provider.get_meter(SCOPE)
@@ -177,7 +188,7 @@ class _Instruments:
         self.retries = counter("retries", "{operation}", "reason", "Operations that were sent again")
         self.wait = histogram("wait.duration", "How long acquires took; a sample")
         self.hold = histogram("hold.duration", "How long locks were held; a sample")
-        # An alert on an increase misses the first loss of a series that did not exist before.
+        # Export this series from the start. An alert on an increase would miss the first loss in a new series.
         self.holds["lost"] = Total()
 
 
@@ -187,7 +198,7 @@ def _observed(totals: Mapping[str, Total], label: str) -> list[Observation]:
 
 _instruments: Final[WeakKeyDictionary[MeterProvider, _Instruments]] = WeakKeyDictionary()
 _GLOBAL: Final = metrics.NoOpMeterProvider()
-"""The key of the global provider, which is another object before and after the application sets it."""
+"""The dictionary key for the global provider, whose identity changes when the application sets it."""
 
 
 def _instruments_of(given: MeterProvider | None) -> _Instruments:
@@ -199,12 +210,13 @@ def _instruments_of(given: MeterProvider | None) -> _Instruments:
 
 
 class Reporter:
-    """Carries out the calls of one link, and reports them. Once it is made, errors of providers stay here."""
+    """Runs the calls of one link and reports their spans and metrics. After construction, provider errors are only
+    logged."""
 
     def __init__(
         self, telemetry: Telemetry, clock: Callable[[], float], log: Callable[..., None], *, defers: bool
     ) -> None:
-        """``defers``: spans end and durations are recorded only in :meth:`flush`."""
+        """Create a reporter. With ``defers``, spans are ended and durations are recorded only in :meth:`flush`."""
         self._tracer = (telemetry.tracer_provider or trace.get_tracer_provider()).get_tracer(SCOPE)
         self._instruments = _instruments_of(telemetry.meter_provider)
         self.sampler = Sampler(
@@ -216,9 +228,9 @@ class Reporter:
             children=Budget(telemetry.children_per_second),
             timed=Sample(telemetry.records_per_second),
         )
-        """Locks acquire and release through it."""
+        """The sampler through which locks acquire and release."""
         self.acquired = self._instruments.acquires["ok"]
-        """Locks count their grants here themselves, which saves a call."""
+        """The count of successful acquires. Locks increment it directly, which saves a call."""
         self._notable = Budget(NOTABLE_FACTOR * telemetry.children_per_second)
         self._clock = clock
         self._log = log
@@ -227,7 +239,7 @@ class Reporter:
         self.pending: deque[Callable[[], None]] = deque(maxlen=PENDING_MAX)
 
     async def acquire(self, hold: Hold, waiter: Any, listener: Listener, traced: int, is_timed: bool) -> float | None:
-        """One that the sampler has picked, like the next."""
+        """Run an acquire that the sampler has selected. Return the time of the grant if the hold is to be timed."""
         began_ms, span, outcome = self._clock(), None, "ok"
         if traced:
             span, hold.trace = self._start("acquire", hold.name, traced)
@@ -246,6 +258,7 @@ class Reporter:
         return ended_ms if is_timed else None
 
     def release(self, hold: Hold, waiter: Any, traced: int, granted_ms: float | None) -> Any:
+        """Send a release that the sampler has selected, and return what to await in place of ``waiter``."""
         span, ended_ms = None, self._clock()
         if traced:
             span, hold.trace = self._start("release", hold.name, traced)
@@ -258,7 +271,7 @@ class Reporter:
         return waiter if span is None else self._until(waiter, span, hold.token)
 
     def call(self, operation: str, name: str, waiter: Any, send: Callable[[TraceContext | None], object]) -> Any:
-        """Any other call. ``send`` issues it. Returns what to await in the place of ``waiter``."""
+        """Trace any other call, which ``send`` issues. Return what to await in place of ``waiter``."""
         traced = self.sampler.traced()
         span, context = self._start(operation, name, traced) if traced else (None, None)
         send(context)
@@ -268,7 +281,7 @@ class Reporter:
         self._instruments.acquires[outcome_of(error)].count += 1
 
     def lost(self, reason: Reason, granted_ms: float | None) -> None:
-        """A hold has ended other than through its lock object."""
+        """Count a hold that has ended without a release through its lock object."""
         outcome = "released" if reason == Reason.RELEASED else "lost"
         self._instruments.holds[outcome].count += 1
         if reason != Reason.RELEASED:
@@ -280,7 +293,7 @@ class Reporter:
         self._instruments.retries[reason].count += operations
 
     def flush(self) -> None:
-        """Hand over to the providers, which may block."""
+        """Pass the pending spans and records to the providers. This may block."""
         me = get_ident()
         if me in _reporting:
             return
@@ -291,7 +304,7 @@ class Reporter:
                     self.pending.popleft()()
                 except IndexError:
                     pass  # another thread took the last one
-                except Exception as error:  # noqa: BLE001 - no provider breaks a lock
+                except Exception as error:  # noqa: BLE001 - a failing provider must not affect locks
                     self.failed(error)
         finally:
             _reporting.discard(me)
@@ -336,7 +349,7 @@ class Reporter:
         end_span(self._span(call.operation, call.name, call.context, call.start_ns), end_ns, error, token)
 
     def _record(self, histogram: Histogram, duration_ms: float, outcome: str, span: Span | _Withheld | None) -> None:
-        # The exemplar is this call's span, not that of the thread that happens to record it.
+        # Use this call's span as the exemplar, not the span of the thread that happens to record the duration.
         context = _NO_SPAN if span is None or isinstance(span, _Withheld) else trace.set_span_in_context(span)
         self._report(partial(histogram.record, duration_ms / 1000, {"outcome": outcome}, context))
 

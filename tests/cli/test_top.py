@@ -18,7 +18,7 @@ def test_router_that_never_responds_gives_timeout_message(monkeypatch, capfd):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("HOLDFAST_URL", f"holdfast://127.0.0.1:{silent.getsockname()[1]}")
         assert run_program(["top"]) == 69
-    assert "no answer in time" in capfd.readouterr().err
+    assert "timed out; the router may be cut off" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("trouble", ["", "no answer from group 1"])

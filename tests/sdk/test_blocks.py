@@ -22,7 +22,7 @@ def stand_still(seconds: float) -> None:
 async def test_one_lock_object_is_in_one_block_at_a_time(client: holdfast.Client) -> None:
     lock = client.lock("a")
     async with lock:
-        with pytest.raises(AlreadyHeld, match="in a block already"):
+        with pytest.raises(AlreadyHeld, match="already in a block"):
             async with lock:
                 pass
         assert lock.held

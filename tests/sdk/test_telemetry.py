@@ -270,5 +270,5 @@ def test_wrong_arguments_are_refused() -> None:
         with pytest.raises(holdfast.InvalidArgument, match=name):
             Telemetry(**{name: wrong})
     for connect in (holdfast.connect, holdfast.sync.connect):
-        with pytest.raises(holdfast.InvalidArgument, match="telemetry is True, False or"):
+        with pytest.raises(holdfast.InvalidArgument, match="telemetry must be True, False or"):
             connect("holdfast://127.0.0.1", KEY, lazy=True, telemetry=wrong)

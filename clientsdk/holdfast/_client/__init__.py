@@ -1,1 +1,2 @@
-"""Lock objects: the steps that tasks and threads share, and the shell for asyncio. Import them from ``holdfast``."""
+"""The asyncio client, and the lock logic that it shares with the client for threads. Import from ``holdfast``
+instead."""

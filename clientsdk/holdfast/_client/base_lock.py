@@ -1,7 +1,8 @@
-"""The lock, for tasks and threads alike.
+"""The lock logic that is common to asyncio and threads.
 
-Each step is a coroutine that awaits nothing but the link's waiters, so an event loop can run it, and so can the calling
-thread. Two shells inherit the steps and add the waiting: :class:`holdfast.Lock` and :class:`holdfast.sync.Lock`.
+Each step, such as an acquire or a release, is a coroutine that awaits only the link's waiters. So either an event loop
+or the calling thread can run it. The two subclasses :class:`holdfast.Lock` and :class:`holdfast.sync.Lock` add the
+public methods that wait for the steps.
 """
 
 from __future__ import annotations
@@ -58,8 +59,11 @@ class LockLink(Protocol):
 
 
 class BaseLock(Shared[Taker]):
-    """Public properties answer for the caller's own place (:meth:`_mine`). Steps act on the object itself and never ask
-    who calls, because another thread may run them."""
+    """The base class of all lock objects.
+
+    Public properties describe the caller's own place (see :meth:`_mine`). Steps act on the object itself and never
+    check the current task or thread, because another thread may run them.
+    """
 
     __slots__ = (
         "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_named", "_link", "_lost", "_released_by_id",
@@ -82,12 +86,12 @@ class BaseLock(Shared[Taker]):
         self._wait_ms = wait_ms
         self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
         self._lost: Any = None
-        """The shell's ``lost`` signal or event, created on first use."""
+        """The ``lost`` signal or event of the subclass, created on first use."""
         self._callbacks: list[LostCallback] | None = None
         self._released_by_id: Waiter | None = None
         """The waiter of a release by LockID through this client. It is kept until the object's own release."""
         self._is_named = False
-        """Whether the program has read the LockID, so that another process may release the lock."""
+        """Whether the program has read the LockID, in which case another process may release the lock."""
         self._granted_ms: float | None = None
         """The time of the grant, if telemetry times this hold."""
 
@@ -95,23 +99,25 @@ class BaseLock(Shared[Taker]):
         hold = getattr(self, "_hold", None)
         if hold is None or hold.state is IDLE or hold.core.closed:
             return
-        hold.listen(self)  # the object lives on, for its callbacks
+        hold.listen(self)  # keeps this object alive for its callbacks
         if not hold.renews:
             self._expire_unseen()
         elif not self._is_named:
             self._release_when_orphaned()
 
-    # Provided by the shells.
+    # Provided by the subclasses for asyncio and threads.
 
     def _release_when_orphaned(self) -> None:
-        """Release the lock once its taker has ended. The program has dropped the object, but may rely on the lock."""
+        """Release the lock when its task or thread ends. The program dropped the object but may still rely on the
+        lock."""
         raise NotImplementedError
 
     def _expire_unseen(self) -> None:
-        """Make sure that the end of the lease is noticed. The program has dropped the object, and will not check."""
+        """Arrange for the client to notice the lease's expiry, which the program cannot check after dropping the
+        object."""
 
     def _mine(self) -> Self:
-        """Return the place of the calling task or thread."""
+        """Return the lock object (the place) through which the calling task or thread has acquired."""
         raise NotImplementedError
 
     def _notify_loss(self, reason: Reason) -> None:
@@ -125,12 +131,13 @@ class BaseLock(Shared[Taker]):
         """Prepare ``_lost`` for the next grant. Called only if it exists."""
 
     def _stop_block(self) -> None:
-        """Interrupt the block that runs under the lost lock, if the shell can."""
+        """Interrupt the block that runs under the lost lock. Only the asyncio subclass can do this."""
 
     # Sharing.
 
     def _copy(self) -> Self:
-        """Return an unused lock with the same arguments. The copy of a steal waits for its turn instead."""
+        """Return an unused lock with the same arguments. The copy of a stealing lock queues normally instead of
+        stealing."""
         hold = self._hold
         options = without_steal(hold.options)
         return type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, options, hold.session, hold.renews)
@@ -162,6 +169,10 @@ class BaseLock(Shared[Taker]):
 
     @property
     def idle(self) -> bool:
+        """Whether this object itself has no pending request, no grant and no unreleased loss.
+
+        :meta private:
+        """
         return not self._is_active
 
     @property
@@ -176,11 +187,15 @@ class BaseLock(Shared[Taker]):
 
     @property
     def name(self) -> str:
+        """The name of the lock."""
         return self._hold.name
 
     @property
     def link(self) -> LockLink:
-        """The transport through which the lock is held."""
+        """The transport through which the lock is held.
+
+        :meta private:
+        """
         return self._link
 
     @property
@@ -190,22 +205,33 @@ class BaseLock(Shared[Taker]):
 
     @property
     def wait_ms(self) -> int:
-        """The longest wait of the latest acquire."""
+        """The time limit of the latest acquire, in milliseconds.
+
+        :meta private:
+        """
         return self._hold.wait_ms
 
     def limit_silence(self, max_hold_ms: int) -> None:
-        """Set ``max_hold`` of :meth:`holdfast.sync.Client.lock`."""
+        """Limit to ``max_hold_ms`` how long an agent renews the lock without receiving a message from this process.
+
+        :meta private:
+        """
         self._hold.limit_silence(max_hold_ms)
 
     # The caller's grant.
 
     @property
     def held(self) -> bool:
-        """Whether the lock is held and its lease valid, by the clock as of now."""
+        """Whether the lock is held and its lease is valid at this moment. This uses the local clock, not the
+        service."""
         return self._mine()._remaining() > 0.0
 
     def remaining(self) -> float:
-        """Return the seconds for which the lease stays valid without a renewal, or 0 if the lock is not held."""
+        """Return how long the lease stays valid without a renewal.
+
+        Returns:
+            The remaining time in seconds, or 0 if the lock is not held.
+        """
         return self._mine()._remaining()
 
     def _remaining(self) -> float:
@@ -215,15 +241,17 @@ class BaseLock(Shared[Taker]):
             return 0.0
         if hold.in_doubt:
             if hold.core.has_jumped:
-                self._link.soon(self._link.advance)  # which renews the lease
+                self._link.soon(self._link.advance)  # this renews the lease
             return 0.0
         return max((until_ms - hold.core.clock()) / 1000, 0.0)
 
     @property
     def token(self) -> int:
-        """The fencing token: greater than that of every earlier grant of this name, and below 2^53.
+        """The fencing token of the grant. It is greater than that of every earlier grant of this name, and below 2^53.
 
-        Raises :class:`LockLost` if the lock was lost, and :class:`NotHeld` if it was released or never acquired.
+        Raises:
+            LockLost: If the lock was lost.
+            NotHeld: If the lock was released or never acquired.
         """
         mine = self._mine()
         hold = mine._hold
@@ -233,7 +261,12 @@ class BaseLock(Shared[Taker]):
 
     @property
     def id(self) -> str:
-        """The LockID, by which any process of the tenant can release or check this grant. Raises as ``token`` does."""
+        """The LockID, a string with which any process of the tenant can release or check this grant.
+
+        Raises:
+            LockLost: If the lock was lost.
+            NotHeld: If the lock was released or never acquired.
+        """
         mine = self._mine()
         mine._is_named = True
         hold, token = mine._hold, mine.token
@@ -241,7 +274,7 @@ class BaseLock(Shared[Taker]):
 
     @property
     def loss(self) -> Reason:
-        """The reason why the lock was lost, or ``NONE`` if it was not lost or has been acquired again."""
+        """The reason why the lock was lost, or ``Reason.NONE`` if it was not lost or has been acquired again."""
         return self._mine()._hold.reason
 
     def _not_held(self) -> LockLost | NotHeld:
@@ -252,7 +285,7 @@ class BaseLock(Shared[Taker]):
         if hold.state is LOST or hold.reason:
             return LockLost(hold.name, hold.token, hold.reason, hold.text)
         if hold.state is HELD:
-            return LockLost(hold.name, hold.token, Reason.EXPIRED, "it could not be renewed in time")
+            return LockLost(hold.name, hold.token, Reason.EXPIRED, "the lease could not be renewed in time")
         return NotHeld(f"lock {hold.name!r} is not held")
 
     # Steps: acquiring.
@@ -262,7 +295,10 @@ class BaseLock(Shared[Taker]):
         await self._link.ready((self._wait_ms if wait_ms is None else wait_ms) / 1000 or inf)
 
     async def take(self, wait_ms: int | None = None) -> None:
-        """Acquire through this object itself. ``wait_ms`` replaces the lock's own wait."""
+        """Acquire the lock through this object itself. If ``wait_ms`` is given, it replaces the lock's own time limit.
+
+        :meta private:
+        """
         hold = self._hold
         core = hold.core
         if not core.ready:
@@ -274,10 +310,10 @@ class BaseLock(Shared[Taker]):
             if hold.state is LOST:
                 self.let_go()
             elif hold.state is RELEASING:
-                # The caller no longer waits for its release, which goes on in the old hold.
+                # The caller has stopped waiting for its release, which continues in the old hold.
                 hold = self._hold = self._unused_hold()
             elif self._hold.state is not IDLE:  # an agent may just have reported that it was released
-                raise AlreadyHeld(f"this lock object of {hold.name!r} is in use; make another with client.lock()")
+                raise AlreadyHeld(f"the lock object for {hold.name!r} is in use: create another with client.lock()")
         if self._lost is not None:
             self._rearm()
         self._released_by_id = None
@@ -310,7 +346,10 @@ class BaseLock(Shared[Taker]):
         return self._link.hold(old.core, old.name, old.ttl_ms, old.wait_ms, options, old.session, old.renews)
 
     def abandon(self) -> None:
-        """Cancel the acquire or release the lock, for a caller that was interrupted or is gone."""
+        """Cancel the acquire or release the lock without waiting, because the caller was interrupted or has ended.
+
+        :meta private:
+        """
         self._awaits_release = False
         self._hold.give_up()
 
@@ -362,7 +401,10 @@ class BaseLock(Shared[Taker]):
         return waiter
 
     async def give_up(self) -> None:
-        """Release the grant of this object itself. Raises if it has none."""
+        """Release the grant of this object itself. Raise ``LockLost`` or ``NotHeld`` if it has none.
+
+        :meta private:
+        """
         hold = self._hold
         hold.check_clock()
         self._awaits_release = False
@@ -377,17 +419,24 @@ class BaseLock(Shared[Taker]):
             raise lost
 
     def let_go(self) -> None:
-        """Release a lost lock, so that the next holder need not wait for this holder's last deadline."""
+        """Release a lost lock, so that the next holder need not wait until this holder's lease expires.
+
+        :meta private:
+        """
         if self._hold.state is LOST:
             self._hold.release(None)
 
     def _block_ends(self, error: type[BaseException] | None) -> None:
-        """Note what the block has raised, for recipes. Called before :meth:`leave`."""
+        """Record which exception, if any, has ended the block. Recipes override this. It is called before
+        :meth:`leave`."""
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
-        """End a block. Return the error to raise if the lock was lost, or None, also if the block released it.
+        """Release the lock at the end of a block. Return the error to raise if the lock was lost, and otherwise None.
 
-        A release that gets no response goes on in the background, or the lease expires.
+        With ``lost_for_certain``, an error is returned even if the lost lock has been released since. A release that
+        gets no response continues in the background, or the lease expires.
+
+        :meta private:
         """
         self.in_block = False
         hold = self._hold
@@ -410,9 +459,13 @@ class BaseLock(Shared[Taker]):
         self.let_go()
         return lost
 
-    # The hold's listener.
+    # Callbacks from the hold.
 
     def hold_lost(self, reason: Reason, text: str) -> None:
+        """Handle the loss of the hold, which has ended for ``reason`` with the explanation ``text``.
+
+        :meta private:
+        """
         hold = self._hold
         self._awaits_release = True
         if self._link.reporter is not None:
@@ -428,12 +481,15 @@ class BaseLock(Shared[Taker]):
             return
         self._notify_loss(reason)
         if reason == Reason.RELEASED and not self.in_block and not hold.core.closing:
-            # The client that released it wants the name free, and no work is under way here.
+            # Confirm the release at once: another client is waiting for that, and no block runs under the lock.
             self.let_go()
         self._stop_block()
 
     def hold_released(self) -> None:
-        """The exiting program has released the lock, or handed it over."""
+        """Handle that the client has released the lock, or handed it over, because the program is exiting.
+
+        :meta private:
+        """
         if self._lost is not None:
             self._notify_release()
 
@@ -443,7 +499,7 @@ class BaseLock(Shared[Taker]):
 
 
 def without_steal(options: Options | None) -> Options | None:
-    """Return the options of an acquire that waits for its turn."""
+    """Return ``options`` without the steal flags, so that the acquire queues normally."""
     if options is None or not options.steal:
         return options
     return msgspec.structs.replace(options, steal=False, now=False, reason="")

@@ -1,4 +1,4 @@
-"""The client: where locks, sessions and inspection come from."""
+"""The asyncio client, which creates locks, sessions and recipes, and inspects the locks of its tenant."""
 
 from __future__ import annotations
 
@@ -59,8 +59,14 @@ T = TypeVar("T")
 
 
 class Client:
-    """One process's way to the service. Belongs to the event loop that opened it, and to the process: a forked child's
-    copy is closed and holds nothing."""
+    """An asyncio client of the lock service. Create it with :func:`holdfast.connect`.
+
+    One client is enough for a process. The client belongs to the event loop that opened it. In a forked child process,
+    it is closed and holds no locks.
+
+    Durations are given in seconds or as a :class:`datetime.timedelta`. Besides the errors that a method lists, every
+    request can raise ``Forbidden`` (the API key does not allow it), ``Throttled``, ``Overloaded`` or ``ClientClosed``.
+    """
 
     def __init__(self, link: Connector) -> None:
         self._link = link
@@ -70,7 +76,7 @@ class Client:
         self._terms: Terms = {}
         self._contended: Contended = {}
 
-    # Life.
+    # Life cycle.
 
     async def __aenter__(self) -> Self:
         return self
@@ -81,7 +87,10 @@ class Client:
         await self.close()
 
     async def close(self) -> None:
-        """Give back what is held and disconnect. What the service cannot be told within a second runs out by itself."""
+        """Release all locks of this client and disconnect.
+
+        If the service cannot be reached within a second, the locks stay held until their leases expire.
+        """
         try:
             await step_down(self._link, self._terms)
         finally:
@@ -89,15 +98,21 @@ class Client:
 
     @property
     def connected(self) -> bool:
-        """Whether there is a connection to a router now. Calls wait for the next one, within ``timeout``."""
+        """Whether the client is connected to a router. While it is not, calls wait up to ``timeout`` for a
+        connection."""
         return self._core.connected
 
     def on_connection(self, callback: Callable[[bool], object]) -> None:
-        """Call ``callback(connected)`` in the event loop whenever a connection is had or lost."""
+        """Register a function to call whenever the client connects or loses its connection.
+
+        Args:
+            callback: The function. It runs in the event loop and receives the new value of :attr:`connected`.
+        """
         self._link.listen(callback)
 
     @property
     def closed(self) -> bool:
+        """Whether the client has been closed, or belongs to the parent of this forked process."""
         return self._core.closed
 
     # Locks.
@@ -116,16 +131,27 @@ class Client:
         renew: bool = True,
         tree: bool = False,
     ) -> Lock:
-        """A lock by that name; nothing is asked of the service until it is acquired.
+        """Create a lock object. No request is sent until the lock is acquired.
 
-        ``ttl``: seconds of its lease, 0.1 to 86,400. ``wait``: seconds to queue for it, 0 to try once, None for as long
-        as it takes (24 h). ``shared``: together with other shared holders. ``metadata``: up to 1 KiB, shown to whoever
-        inspects. ``lock_delay``: seconds, at most 60, for which the name stays closed after this holder's lease ran
-        out. ``session``: hold it under that session's lease. ``reentrant``: the session may hold it several times.
-        ``renew=False``: the lease is renewed by :meth:`Lock.renew` only. ``tree``: it also conflicts with the tree
-        locks above and below its name, which has a ``{tag}``.
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
+            reentrant: Whether the session may hold the lock several times. This requires a session.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
+                ``{tag}``.
 
-        Raises :class:`InvalidName` or :class:`InvalidArgument`.
+        Returns:
+            The lock, which is not held yet. Use it in ``async with``, or call :meth:`Lock.acquire`.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         if session is not None:
             return session.lock(
@@ -146,7 +172,28 @@ class Client:
         renew: bool = True,
         tree: bool = False,
     ) -> Lock | None:
-        """The lock, held, or None when others hold or await it. Arguments and errors otherwise as with :meth:`lock`."""
+        """Acquire a lock if that is possible without waiting.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
+            reentrant: Whether the session may hold the lock several times. This requires a session.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
+                ``{tag}``.
+
+        Returns:
+            The held lock, or ``None`` if other clients hold the name or wait for it.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            QuotaExceeded: If a quota of the tenant is used up.
+        """
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
             reentrant=reentrant, renew=renew, tree=tree,
@@ -171,7 +218,27 @@ class Client:
         session: Session | None = None,
         renew: bool = True,
     ) -> Semaphore:
-        """``permits`` of a semaphore of ``capacity`` permits, at most 1,000,000. Otherwise as :meth:`lock`."""
+        """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
+                value.
+            permits: The number of permits to acquire, from 1 to ``capacity``.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+
+        Returns:
+            The semaphore, which is not held yet. It is acquired and released like a lock.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         if session is not None:
             return session.semaphore(name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay)
         return new_semaphore(
@@ -179,7 +246,20 @@ class Client:
         )
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
-        """A session; it exists in the service once something is held or awaited through it."""
+        """Create a session, which holds any number of locks under one lease.
+
+        The service learns of the session when the first lock is requested through it.
+
+        Args:
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            metadata: Up to 1 KiB of data, which other clients see in :meth:`sessions`.
+
+        Returns:
+            The session. Use it in ``async with``, or call :meth:`Session.end` to release its locks.
+
+        Raises:
+            InvalidArgument: If an argument is invalid.
+        """
         return Session(self._link, ttl_ms_of(ttl), metadata_of(metadata))
 
     async def steal(
@@ -194,11 +274,32 @@ class Client:
         now: bool = False,
         renew: bool = True,
     ) -> Lock:
-        """Take the lock from whoever holds it, ahead of all who wait; returns it held.
+        """Take a lock from its current holder and acquire it ahead of all waiters.
 
-        The holder is told, with ``reason``, and the lock passes on when it has let go or when the last deadline that it
-        was told has passed, so that there are never two holders. ``now=True`` does not wait for that: the one thing
-        that breaks the rule of one holder, and then only the fencing token protects.
+        The service notifies the holder. It grants the lock when the holder has released it or the holder's lease has
+        expired, so there are never two holders unless ``now`` is true.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            session: The session whose lease covers the lock. With a session, ``ttl`` is ignored.
+            reason: An explanation for the holder, up to 256 bytes.
+            now: Whether to pass the lock on at once, without waiting for the holder to stop. Two clients can then rely
+                on the lock at the same time, and only the fencing token protects the resource.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+
+        Returns:
+            The held lock.
+
+        Raises:
+            LockTimeout: If the lock was not granted within ``wait``. The previous holder may still have lost it, in
+                which case the error's ``definite`` is false.
+            Forbidden: If ``now`` is true and the API key does not have the role ``admin``.
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
         """
         core = session.core if session is not None else None
         lock = await new_steal(Lock, self._link, name, ttl, wait, metadata, core, reason, now, renew).acquire()
@@ -206,10 +307,20 @@ class Client:
         return lock
 
     async def release(self, lock_id: str) -> None:
-        """Release a grant by its LockID, from any process. Raises :class:`NotHeld` when it holds nothing any more.
+        """Release a lock by its LockID. Any process of the tenant can do this.
 
-        A lock object that holds it hears of it first. One of this client's ends as by its own ``release``. Another
-        client's is told, and the name is free when it has let go, at its last deadline at the latest.
+        The lock object that holds the grant is notified first. If it belongs to this client, the effect is that of
+        :meth:`Lock.release`. If it belongs to another client, the name becomes free when that client confirms the
+        release, or at the latest when its lease expires.
+
+        Args:
+            lock_id: The value of :attr:`Lock.id`.
+
+        Raises:
+            NotHeld: If the grant has already ended.
+            InvalidLockID: If the LockID is malformed or belongs to another tenant.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
         await self._ready()
         found = parse_lock_id(lock_id, self._core.tenant, self._core.signing_key)
@@ -233,9 +344,23 @@ class Client:
         await until_let_go(lambda: self.check(lock_id), left_ms, pause=link.pause, within=link.within)
 
     async def force_release(self, name: str, *, token: int = 0, reason: str = "", now: bool = False) -> None:
-        """Take the lock from its holders (from that of ``token`` alone when given), as :meth:`steal` does.
+        """Take a lock from its holders, so that the next waiter gets it.
 
-        Raises :class:`NotHeld` when nobody holds it.
+        The service notifies the holders. It passes the lock on when they have released it or their leases have expired.
+
+        Args:
+            name: The lock name.
+            token: The fencing token of the only holder to remove. With 0, all holders are removed.
+            reason: An explanation for the holder, up to 256 bytes.
+            now: Whether to pass the lock on at once, without waiting for the holder to stop. Two clients can then rely
+                on the lock at the same time, and only the fencing token protects the resource.
+
+        Raises:
+            NotHeld: If the lock is not held, or not under ``token``.
+            Forbidden: If the API key does not have the role ``admin``.
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
         check_name(name)
         token_of(token)
@@ -248,13 +373,13 @@ class Client:
             with after_a_change() if mine else nullcontext():
                 await self._held_call(Kind.FORCE, name, token, options)
         except BaseException:
-            # They are lost to their holders, so they are let go whatever became of this.
+            # The lock objects already count these holds as lost, so release them even though the request failed.
             for hold in mine:
                 hold.group.release_grant(hold.name, hold.token)
             raise
 
     async def _held_call(self, kind: Kind, name: str, token: int, options: Options | None) -> object:
-        """The detail of the answer."""
+        """Send a request that requires the lock to be held, and return the detail of the response."""
         status, _, detail = await self._link.ask(kind, name, token, options)
         if status == Status.NOT_HELD:
             raise NotHeld(f"lock {name!r} is not held{f' under token {token}' if token else ''}")
@@ -263,16 +388,30 @@ class Client:
         return detail
 
     async def end_session(self, session_id: str, *, reason: str = "", now: bool = False) -> None:
-        """End a session of any process, in every group; its locks pass on as with :meth:`steal`.
+        """End a session of any process of the tenant, in every shard group.
 
-        Raises :class:`NotHeld` when there is no such session.
+        The service notifies the session's client. It passes the locks on when that client has released them or the
+        lease has expired.
+
+        Args:
+            session_id: The value of :attr:`Session.id`.
+            reason: An explanation for the holder, up to 256 bytes.
+            now: Whether to pass the locks on at once, without waiting for the session's client to stop. Only the
+                fencing tokens protect the resources then.
+
+        Raises:
+            NotHeld: If the session does not exist.
+            Forbidden: If the API key does not have the role ``admin``.
+            InvalidArgument: If an argument is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
         try:
             number = bytes.fromhex(session_id)
         except ValueError:
             number = b""
         if len(number) != 16:
-            raise InvalidArgument(f"a session id is 32 hexadecimal digits, not {session_id!r}")
+            raise InvalidArgument(f"session_id must be 32 hexadecimal digits, got {session_id!r}")
         mine = self._core.sessions.get(number)
         options = Options(session=number, reason=reason_of(reason), now=bool(now) or mine is not None)
         self._check(Kind.END, "", options)
@@ -281,13 +420,13 @@ class Client:
             with after_a_change() if mine is not None else nullcontext():
                 await self._end_everywhere(session_id, options)
         except BaseException:
-            # As with a lock: groups that were not reached are told until they answer.
+            # The session already counts as lost here, so keep ending its leases until every group has responded.
             for group, lease in leases:
                 group.end_lease(lease)
             raise
 
     async def _ready(self) -> None:
-        """Where a program did not wait for the service at its start, its first call does."""
+        """Wait for the first connection. A client that was created with ``lazy=True`` may not have had one yet."""
         if not self._core.ready:
             await self._link.ready()
 
@@ -301,9 +440,9 @@ class Client:
                     raise refusal(status, detail, "", None)
             found = found or status == Status.OK
         if not found:
-            raise NotHeld(f"there is no session {session_id}")
+            raise NotHeld(f"session {session_id} does not exist")
 
-    # Recipes (docs/guide/recipes.md). ``ttl``, ``wait``, ``metadata`` and ``lock_delay`` are as for a lock.
+    # Recipes (docs/guide/recipes.md).
 
     def once(
         self,
@@ -318,14 +457,33 @@ class Client:
         wait: Seconds | None = 0,
         metadata: bytes | str = b"",
     ) -> Once:
-        """Return a block or decorator that starts a job at most once in each window of ``every`` seconds.
+        """Create a guard that starts a job at most once in each time window, however many hosts try.
 
-        For all other callers the block raises :class:`NotDue`, and the function returns None. With ``retry`` only a
-        run that succeeds uses up the window. ``wait`` is how long to wait for a run that is still going on.
+        Use the result in ``async with`` or as a decorator. If the caller is not the one to run the job, the block
+        raises ``NotDue`` and the decorated function returns ``None``.
 
-        Windows follow the clock of ``timezone``, by default UTC, and begin ``offset`` after midnight or the full hour.
-        A call up to ``tolerance`` before a window counts for that window. If a scheduler makes the calls, pass its time
-        zone and ``tolerance=30``, so that neither summer time nor an early timer skips a run.
+        If a scheduler makes the calls, pass its time zone and ``tolerance=30``, so that neither daylight saving time
+        nor an early timer skips a run.
+
+        Args:
+            name: The name of the job, which is also the name of its lock.
+            every: The length of a window in seconds, from 0.1 seconds to 366 days.
+            timezone: The time zone whose clock the windows follow, such as ``"Europe/Berlin"``. The default is UTC.
+            offset: The number of seconds by which the windows are shifted from midnight or the full hour. It must be
+                less than ``every``.
+            tolerance: The number of seconds by which a call may precede a window and still count for it, at most half
+                of ``every``.
+            retry: Whether the job may run again in the same window after a run has failed.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for a run that is still in progress, in seconds. With ``None`` the client
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+
+        Returns:
+            The guard, which is not acquired yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         return new_once(Once, self._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
 
@@ -339,7 +497,24 @@ class Client:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> Claim:
-        """A lock on any one of ``names``, or of the names offered under ``prefix``. Enter or acquire it like a lock."""
+        """Create a lock on any one of several names. No request is sent until it is acquired.
+
+        Args:
+            names: The lock names to choose from. Pass either ``names`` or ``prefix``.
+            prefix: The prefix of the offered names to choose from (see :meth:`offer`). It must end with ``/`` or ``:``.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for a free name, in seconds. With 0 the client tries once, and with ``None``
+                it waits without a limit.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            The claim, which is not held yet. Use it like a lock. Once it is held, :attr:`Claim.name` is the chosen
+                name.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         return new_claim(Claim, self._link, names, prefix, ttl, wait, metadata, lock_delay, self._claimed)
 
     async def try_any(
@@ -351,7 +526,23 @@ class Client:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> Claim | None:
-        """As :meth:`claim_any` without waiting: the claim, held, or None when no name is free."""
+        """Acquire any one of several names if that is possible without waiting.
+
+        Args:
+            names: The lock names to choose from. Pass either ``names`` or ``prefix``.
+            prefix: The prefix of the offered names to choose from (see :meth:`offer`). It must end with ``/`` or ``:``.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            The held claim, or ``None`` if no name is free.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            QuotaExceeded: If a quota of the tenant is used up.
+        """
         claim = self.claim_any(names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay)
         try:
             claim = await claim.acquire()
@@ -361,14 +552,39 @@ class Client:
         return claim
 
     async def offer(self, *names: str) -> int:
-        """Let claims by prefix get these names until they are done or withdrawn. Returns how many are new.
+        """Offer names as work, so that :meth:`claim_any` finds them by prefix.
 
-        After an error some may be offered. It is safe to offer them all again.
+        A name stays offered until :meth:`Claim.done` or :meth:`withdraw` is called for it. After an error, some of the
+        names may have been offered. It is safe to offer them all again.
+
+        Args:
+            *names: The names to offer. Each must contain 1 to 32 separators (``/`` or ``:``), as in ``orders/17``.
+
+        Returns:
+            The number of names that were not offered before.
+
+        Raises:
+            InvalidName: If a name is invalid.
+            QuotaExceeded: If a quota of the tenant is used up.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
         return await claims.offer(self._link, names)
 
     async def withdraw(self, *names: str) -> int:
-        """End the offers of these names; their holders keep them. Returns how many were offered."""
+        """Withdraw the offers of these names. A worker that has claimed one of them keeps its lock.
+
+        Args:
+            *names: The names to withdraw.
+
+        Returns:
+            The number of names that had been offered.
+
+        Raises:
+            InvalidName: If a name is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         return await claims.withdraw(self._link, names)
 
     def lock_all(
@@ -381,29 +597,79 @@ class Client:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> LockSet:
-        """Locks on all of up to 1,024 names, or on none. Callers of this never deadlock with each other."""
+        """Create a lock on several names, which acquires either all of them or none.
+
+        Callers of this method never deadlock with each other. No request is sent until the set is acquired.
+
+        Args:
+            names: The lock names, 1 to 1,024 of them. Their order does not matter, and duplicates are ignored.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for all the locks, in seconds. With 0 the client tries once, and with
+                ``None`` it waits up to 24 hours for each lock.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            The set, which is not held yet. Use it like a lock, and read the fencing tokens from :attr:`LockSet.tokens`.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         return new_lock_set(LockSet, self._link, names, ttl, wait, shared, metadata, lock_delay, self._contended)
 
     def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
-        """The election of that name, to campaign in or to observe. ``ttl``: how long a dead leader stays leader."""
+        """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
+
+        Args:
+            name: The name of the election, which is also the name of its lock.
+            ttl: The duration of the leader's lease in seconds. A leader that has crashed is replaced within this time.
+
+        Returns:
+            The election.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         check_name(name)
         return Election(self._link, name, ttl_ms_of(ttl), self._terms)
 
     async def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
-        """Raise :class:`holdfast.fencing.TokenTooOld` if a higher token has passed the gate of ``resource``.
+        """Check that no higher fencing token has been used for a resource, and record this one.
 
-        The gate remembers for ``keep`` after the last pass; with None, for ever. It cannot stop a caller that is
-        paused after it has passed.
+        A gate is meant for resources that cannot store a token themselves. It cannot stop a caller that is paused after
+        it has passed the gate.
+
+        Args:
+            resource: The name of the resource. It follows the rules for lock names.
+            token: The caller's fencing token.
+            keep: The number of seconds for which the gate remembers the token after the last pass, or ``None`` to
+                remember it forever.
+
+        Raises:
+            holdfast.fencing.TokenTooOld: If a higher token has already passed the gate.
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
         await pass_gate(self._link, resource, token, keep)
 
     # Inspection.
 
     async def get(self, name: str, *, cache: bool = False) -> LockInfo:
-        """Who holds the name, and how many wait.
+        """Return the current state of a lock.
 
-        ``cache=True`` may answer "not held" from this process for up to a second, without being wrong about any acquire
-        that has been answered: whoever wants the name waits until the cachers have let go.
+        Args:
+            name: The lock name.
+            cache: Whether the result "not held" may come from a local cache, for up to a second. The cache never hides
+                a completed acquire, because the service grants the name only after all cache entries for it are gone.
+
+        Returns:
+            The holders, the number of waiters and the marks of the name. A name that is not in use has none.
+
+        Raises:
+            InvalidName: If the name is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
         """
         check_name(name)
         if cache and await self._is_cached(name):
@@ -423,7 +689,19 @@ class Client:
         return self._negative_cache.knows(name)
 
     async def check(self, lock: str, token: int | None = None) -> bool:
-        """Whether ``token`` still holds the lock of that name; or whether a LockID, given alone, still does."""
+        """Ask the service whether a grant still holds its lock.
+
+        Args:
+            lock: The lock name, or a LockID if ``token`` is omitted.
+            token: The fencing token of the grant.
+
+        Returns:
+            Whether the grant holds the lock.
+
+        Raises:
+            InvalidArgument: If the name, the token or the LockID is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         if token is None:
             await self._ready()
             found = parse_lock_id(lock, self._core.tenant, self._core.signing_key)
@@ -436,9 +714,21 @@ class Client:
         return status == Status.OK
 
     async def list(self, prefix: str = "", *, page: int = LIST_PAGE_MAX) -> AsyncIterator[LockInfo]:
-        """Every name under the prefix that is held, awaited, closed or marked, group by group, ``page`` at a time.
+        """Iterate over all names that are held, awaited, closed by a lock delay, or marked.
 
-        Each page is as of its own moment: what changes in between may be missed or shown twice.
+        The names are read page by page, one shard group after another. The result is not a snapshot: a name that
+        changes during the iteration may be missed or appear twice.
+
+        Args:
+            prefix: The prefix that the names must have. By default all names are listed.
+            page: The number of entries to fetch with each request, from 1 to 1,000.
+
+        Yields:
+            The state of each name.
+
+        Raises:
+            InvalidArgument: If an argument is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
         """
         page = _page_of(page)
         prefix_of(prefix)
@@ -454,25 +744,44 @@ class Client:
                     break
 
     def watch(self, name: str = "", *, prefix: str | None = None) -> Watching:
-        """How the name looks, now and after every change, for as long as the iteration goes on.
+        """Follow the state of one name, or of all names with a prefix.
 
-        With ``prefix`` instead: every name under it that :meth:`list` shows, and each that changes; one that is
-        free again is shown once so. What is shown is the latest: whoever is slower than the changes sees fewer of them.
-        A renewal is no change, nor is time that passes. Trouble on the way is waited out, and what changed meanwhile is
-        shown then.
+        The iterator first yields the current state, and then the new state after each change. A slow reader gets only
+        the latest state of each name. Renewals and the passing of time do not count as changes. After an outage, the
+        watch continues and yields what has changed in the meantime.
 
-        Raises :class:`InvalidName` or :class:`InvalidArgument`, and :class:`ClientClosed` when the client is closed,
-        then and later.
+        Args:
+            name: The name to watch. Pass either ``name`` or ``prefix``.
+            prefix: The prefix of the names to watch. The iterator starts with the names that :meth:`list` returns. When
+                a name becomes free, it is yielded once more.
+
+        Returns:
+            An asynchronous iterator of :class:`~holdfast.LockInfo` objects.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            ClientClosed: If the client is closed, either now or during the iteration.
         """
         if prefix is None:
             check_name(name)
         elif name:
-            raise InvalidArgument("a name or a prefix is watched, not both: iterate over two watches")
+            raise InvalidArgument("watch() takes either a name or a prefix, got both")
         self._core.check_open()
         return Watching(self._link, name if prefix is None else prefix_of(prefix), prefix=prefix is not None)
 
     async def sessions(self, *, page: int = LIST_PAGE_MAX) -> AsyncIterator[SessionInfo]:
-        """Every session's part in every group."""
+        """Iterate over the sessions of the tenant.
+
+        Args:
+            page: The number of entries to fetch with each request, from 1 to 1,000.
+
+        Yields:
+            One entry for each session and each shard group in which it has a lease.
+
+        Raises:
+            InvalidArgument: If ``page`` is out of range.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         page = _page_of(page)
         await self._ready()
         for group in self._core.all_groups():
@@ -492,12 +801,19 @@ class Client:
         return msgspec.convert(detail, shape)
 
     async def status(self) -> dict[str, Any]:
-        """What the router knows of itself, of the nodes and of the groups."""
+        """Return the status of the cluster as the connected router sees it.
+
+        Returns:
+            A dictionary that describes the router, the nodes and the shard groups.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         await self._ready()
         self._core.check_open()
         waiter = self._link.waiter()
         self._core.request_status(waiter)
-        late = Unavailable(f"the router did not answer within {self._core.timeout_ms / 1000:g} s")
+        late = Unavailable(f"the router did not respond within {self._core.timeout_ms / 1000:g} s")
         self._core.after(self._core.timeout_ms, partial(fail, waiter, late))
         body: bytes = await waiter
         return msgspec.msgpack.decode(body, type=dict[str, Any])
@@ -509,12 +825,12 @@ class Client:
 
 def _page_of(page: int) -> int:
     if not 1 <= (size := whole_of(page, "page")) <= LIST_PAGE_MAX:
-        raise InvalidArgument(f"page is 1 to {LIST_PAGE_MAX}, not {page}")
+        raise InvalidArgument(f"page must be between 1 and {LIST_PAGE_MAX}, got {page}")
     return size
 
 
 class Connecting:
-    """What :func:`connect` returns: ``client = await …``, or ``async with … as client``."""
+    """The result of :func:`holdfast.connect`. Await it, or use it in ``async with``, to get the connected client."""
 
     def __init__(self, link: Link, *, lazy: bool = False) -> None:
         self._link = link
@@ -522,11 +838,11 @@ class Connecting:
         self._client = Client(link)
         link.end_with(self._client)
 
-    if not TYPE_CHECKING:  # which finds it without running the program
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they still report the mistake
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(
-                f"no {name!r} before the client is there: 'client = await holdfast.connect()', or 'async with "
+                f"{name!r} needs a connected client: use 'client = await holdfast.connect()' or 'async with "
                 "holdfast.connect() as client'; without asyncio, use holdfast.sync.connect()"
             )
 
@@ -561,18 +877,33 @@ def connect(
     lazy: bool = False,
     telemetry: Telemetry | bool = True,
 ) -> Connecting:
-    """A client of the service: ``async with connect(...) as client``, or ``client = await connect(...)``.
+    """Connect to the lock service with asyncio.
 
-    ``url`` (else ``HOLDFAST_URL``) names one or more routers, ``holdfast://host:port[,host:port]``; ``holdfasts://``
-    uses TLS, with ``tls`` or the system's certificates. ``api_key`` is else ``HOLDFAST_API_KEY``. Without either, the
-    cluster that ``holdfast up`` runs on this machine is used. ``timeout`` is how many seconds any answer may take;
-    waiting for a lock that others hold is not an answer's time. ``lazy=True`` does not wait for the service: the
-    program starts without it, and calls raise what connecting else would. ``telemetry``: True reports spans and
-    metrics if the program has set OpenTelemetry's global providers; a :class:`holdfast.otel.Telemetry` names others.
+    Write ``async with holdfast.connect() as client``, or ``client = await holdfast.connect()`` and close the client
+    later. If neither the arguments nor the environment give a URL or an API key, the client uses the cluster that
+    ``holdfast up`` runs on this machine.
 
-    Connecting raises :class:`Unavailable` when no router answers in time, :class:`Unauthenticated` for a wrong key,
-    :class:`Forbidden` for that of a suspended tenant. What the key's role or name prefix does not allow raises
-    :class:`Forbidden`, too, before anything is sent.
+    Args:
+        url: The addresses of one or more routers, as ``holdfast://host:port[,host:port]``. Use ``holdfasts://`` for
+            TLS, and ``holdfast+unix:///path`` for an agent. The default is ``HOLDFAST_URL``.
+        api_key: The API key. The default is ``HOLDFAST_API_KEY``, or the content of the file ``HOLDFAST_API_KEY_FILE``.
+        timeout: The longest time to wait for a response, in seconds. Waiting for a lock that another client holds does
+            not count.
+        tls: The TLS context for a ``holdfasts://`` URL. By default the client trusts the certificates in the file
+            ``HOLDFAST_CA``, or else those of the system.
+        lazy: Whether to return without waiting for a connection, so that the program can start while the service is
+            down. Later calls then raise the connection errors.
+        telemetry: Whether to report spans and metrics to the global OpenTelemetry providers, if the program has set
+            them. Pass a :class:`holdfast.otel.Telemetry` to use other providers.
+
+    Returns:
+        An awaitable and asynchronous context manager that gives the :class:`Client`.
+
+    Raises:
+        InvalidArgument: If an argument is invalid, or the URL or the API key is missing.
+        Unavailable: If no router responds within ``timeout``.
+        Unauthenticated: If the API key is unknown.
+        Forbidden: If the tenant is suspended.
     """
     check_telemetry(telemetry)
     origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry)
@@ -584,7 +915,7 @@ def connect(
 
 
 def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: ssl.SSLContext | None) -> Way:
-    """What a :class:`Connector` is made from. Says at once what is wrong with the arguments of ``connect``."""
+    """Validate the arguments of ``connect``, and return the arguments from which a :class:`Connector` is created."""
     timeout_s = timeout_s_of(timeout)
     warn_of_unknown_variables()
     address, key, authority = service_of(url, api_key)
@@ -595,7 +926,7 @@ def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: 
             )
         address = replace(address, agent="")
     if tls is not None and not address.tls:
-        raise InvalidArgument("tls was passed, but the url begins with holdfast://: it must begin with holdfasts://")
+        raise InvalidArgument("url must begin with holdfasts:// when tls is passed, got holdfast://")
     if tls is None and authority:
         tls = ssl.create_default_context(cafile=authority)
     return address, key, timeout_s, tls

@@ -1,4 +1,4 @@
-"""Checks the arguments of locks and recipes, and creates them as the class of either shell (``kind``)."""
+"""Validates the arguments of locks and recipes and creates them. ``kind`` is the class for asyncio or for threads."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ def new_lock(
     kind: type[L], link: LockLink, name: str, ttl: Seconds, wait: Seconds | None, shared: bool, metadata: bytes | str,
     lock_delay: Seconds, session: SessionCore | None, reentrant: bool, renew: bool, tree: bool,
 ) -> L:  # fmt: skip
-    """Create a lock. One of a session ignores ``ttl`` and ``renew``."""
+    """Create a lock. With a session, ``ttl`` and ``renew`` are ignored."""
     if reentrant and session is None:
-        raise InvalidArgument("reentrant needs a session, which is what holds a name several times")
+        raise InvalidArgument("reentrant=True needs a session, because only a session can hold a name several times")
     check_name(name)
     ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
     options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
@@ -53,7 +53,7 @@ def new_semaphore(
     kind: type[L], link: LockLink, name: str, capacity: int, permits: int, ttl: Seconds, wait: Seconds | None,
     metadata: bytes | str, lock_delay: Seconds, session: SessionCore | None, renew: bool,
 ) -> L:  # fmt: skip
-    """Create a semaphore. One of a session ignores ``ttl`` and ``renew``."""
+    """Create a semaphore. With a session, ``ttl`` and ``renew`` are ignored."""
     check_name(name)
     capacity = whole_of(capacity, "capacity")
     options = options_of(metadata=metadata, lock_delay=lock_delay, permits=permits, capacity=capacity)

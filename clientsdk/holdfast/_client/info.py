@@ -1,4 +1,4 @@
-"""What inspection shows. Ages and remaining times are seconds of the group's clock at the time of the look."""
+"""The results of inspecting locks and sessions. Durations are seconds on the shard group's clock, as of the read."""
 
 from __future__ import annotations
 
@@ -9,63 +9,97 @@ from holdfast.protocol.frames import HolderView, LockView, MarkKind, Mode, Reaso
 
 @dataclass(frozen=True, slots=True)
 class HolderInfo:
+    """One holder of a lock, as listed in :attr:`LockInfo.holders`.
+
+    Attributes:
+        token: The fencing token of the grant.
+        shared: Whether the lock is held in shared mode.
+        permits: The number of permits held if the lock is a semaphore, and otherwise 1.
+        session: The id of the session through which the lock is held, or ``None``.
+        metadata: The metadata that the holder passed.
+        held_for: The number of seconds since the grant.
+        remaining: The number of seconds until the lease expires, unless it is renewed.
+        why: The way in which the lock was acquired, which is ``free``, ``queued`` or ``stolen``.
+        leaving: The reason why the lock is being taken from this holder, or ``None`` if it is not.
+        count: The number of times that a session holds a reentrant lock.
+        delegated: Whether an agent holds the lock and has not reported which of its processes, if any, is using it.
+        tree: Whether the lock also excludes the tree locks above and below its name.
+        key: The id of the API key that acquired the lock. It is empty in a cluster below level 4.
+        address: The network address from which the lock was acquired. It is empty in a cluster below level 4.
+    """
+
     token: int
     shared: bool
     permits: int
-    """Of a semaphore; 1 otherwise."""
     session: str | None
-    """Id of the session that it is held through."""
     metadata: bytes
     held_for: float
     remaining: float
-    """Until its lease ends, unless it is renewed."""
     why: str
-    """How it was acquired: ``free``, ``queued`` or ``stolen``."""
     leaving: Reason | None
-    """Why it is being taken away, if it is."""
     count: int
-    """How many times it is held, when reentrantly."""
     delegated: bool = False
-    """An agent has it that has not said who uses it, or whether anybody does."""
     tree: bool = False
-    """Whether it also excludes the tree locks above and below its name."""
     key: str = ""
-    """Id of the API key that acquired it. Empty in a cluster below level 4, like ``address``."""
     address: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class MarkInfo:
-    """A number that the service keeps with a name, held or not."""
+    """A number that the service stores with a name, whether or not the name is held.
+
+    Attributes:
+        kind: The kind of mark, which is ``gate``, ``window`` or ``offer``.
+        value: The stored number, such as the highest fencing token that has passed a gate.
+        remaining: The number of seconds until the mark expires, or ``None`` if it is kept forever.
+    """
 
     kind: str
-    """``gate``, ``window`` or ``offer``."""
     value: int
     remaining: float | None
-    """None when it is kept for ever."""
 
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
+    """The state of a lock name, as returned by ``get``, ``list`` and ``watch``.
+
+    Attributes:
+        name: The lock name.
+        capacity: The capacity of the semaphore while any of its permits are held or awaited, and otherwise 0.
+        waiters: The number of waiters in the queue.
+        holders: The first 256 holders.
+        closed_for: The remaining seconds of a lock delay, or 0 if there is none.
+        holder_count: The total number of holders.
+        marks: The gate, window and offer marks of the name.
+    """
+
     name: str
     capacity: int
-    """Of the semaphore, while anybody holds or awaits permits of it; 0 otherwise."""
     waiters: int
     holders: tuple[HolderInfo, ...]
-    """The first 256 of them."""
     closed_for: float
-    """What is left of a lock delay."""
     holder_count: int
     marks: tuple[MarkInfo, ...] = ()
 
     @property
     def held(self) -> bool:
+        """Whether the lock has at least one holder."""
         return self.holder_count > 0
 
 
 @dataclass(frozen=True, slots=True)
 class SessionInfo:
-    """A session's part in one group."""
+    """The state of a session in one shard group, as returned by ``sessions``.
+
+    Attributes:
+        id: The id of the session.
+        group: The number of the shard group.
+        ttl: The duration of the lease in seconds.
+        remaining: The number of seconds until the lease expires, unless it is renewed.
+        held: The number of locks that the session holds in this group.
+        waiting: The number of locks that the session waits for in this group.
+        metadata: The metadata with which the session was created.
+    """
 
     id: str
     group: int

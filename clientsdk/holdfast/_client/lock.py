@@ -1,15 +1,16 @@
-"""The lock's shell for asyncio. It adds coroutines for tasks, and cancels a block whose lock is lost.
+"""The lock for asyncio. It adds the public coroutines to ``BaseLock``, and cancels a block whose lock is lost.
 
 A lock is held under a lease. The client renews the lease while it can reach the service. If it cannot, it stops relying
-on the lease before the service can grant the name to another client:
+on the lease before the service can grant the name to another client::
 
-    t=0    lease of 30 s granted, renewed at 10 s, 20 s, …
-    t=20   the network is gone; the lease was last renewed by what left at t=20
-    t=49.7 the lease is not valid any more: ``held`` is false, ``lost`` is set, an ``async with`` body is cancelled
-    t=50+  the service may grant the name to another, with a higher token
+    t=0    A lease of 30 s is granted. It is renewed at 10 s, 20 s, and so on.
+    t=20   The network fails, just after a successful renewal.
+    t=49.7 The lease is no longer valid: ``held`` is false, ``lost`` is set, an ``async with`` body is cancelled.
+    t=50+  The service may grant the name to another client, with a higher token.
 
-A process that is stopped between looking and acting knows nothing of this. Against that only the *fencing token* helps:
-the store has to know who is the latest before anything is read for a write (``docs/guide/fencing.md``).
+A process that is paused between checking the lock and acting on it notices none of this. Only the fencing token
+protects against that: the store must learn the newest token before the holder reads the data that it will overwrite
+(``docs/guide/fencing.md``).
 """
 
 from __future__ import annotations
@@ -45,22 +46,23 @@ _Task = asyncio.Task[Any]
 
 _OURS: Final = str(Path(__file__).parents[1])
 _release_waiter: Final = getattr(asyncio.tasks, "_release_waiter", None)
-"""By which Python 3.11's ``wait_for`` hears of the end of its work, done by a task of its own; later ones make none."""
+"""The callback by which ``wait_for`` of Python 3.11 learns that its helper task has ended. Later versions use no
+task."""
 _own_places: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("holdfast places", default=())
 """The places through which the current task, or a task that created it, has acquired shared lock objects."""
 _OWN_PLACES_MAX: Final = 16
 
 
 class Lock(BaseLock[_Task]):
-    """One name. Made by :meth:`Client.lock`; costs nothing until used.
+    """A distributed lock for asyncio. Create it with :meth:`holdfast.Client.lock`.
 
-    Tasks may share the object. Each waits for its turn, and the object answers about the calling task's own grant. A
-    task that holds the lock may enter ``async with`` without a new request. So may any task, once, if the task that
-    acquired the lock has ended, or if the lock came from ``try_lock`` or ``steal``.
+    ``async with lock:`` acquires and releases the lock. If the lock is lost inside the block, the body is cancelled at
+    its next ``await`` and the block raises ``LockLost``. If the release at the end of the block gets no response, no
+    error is raised: the release continues in the background, or the lease expires.
 
-    ``async with lock:`` acquires and releases. When the lock is lost inside, the body is cancelled at its next await
-    and the block raises :class:`LockLost`. Leaving the block never fails for a release that got no answer: it is
-    carried out in the background, or the lease runs out.
+    Tasks can share one lock object. Each waits for its turn, and the object's properties describe the calling task's
+    own grant. A task that holds the lock can enter ``async with`` without a new request. Any one task can also do so if
+    the task that acquired the lock has ended, or if the lock came from ``try_lock`` or ``steal``.
     """
 
     __slots__ = ("_behind", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator", "_task")
@@ -80,7 +82,7 @@ class Lock(BaseLock[_Task]):
     ) -> None:
         BaseLock.__init__(self, link, name, ttl_ms, wait_ms, options, session, renew)
         self._client = link.owner()
-        """Keeps the client from being collected, and so from disconnecting."""
+        """A reference that keeps the client from being garbage collected, which would disconnect it."""
         self._task: asyncio.Task[object] | None = None
         """The task to cancel on a loss. It is set inside ``async with``."""
         self._generator = 0
@@ -89,7 +91,7 @@ class Lock(BaseLock[_Task]):
         """The task that continues with the lock after the task that acquired or entered it has ended."""
         self._cancelled = False
         self._cancelling = self._cancelling_behind = 0
-        """How often the two were being cancelled before the block."""
+        """The ``cancelling()`` counts of ``_task`` and ``_behind`` when the block was entered."""
 
     def _release_when_orphaned(self) -> None:
         self._link.soon(self._look_after)
@@ -108,7 +110,7 @@ class Lock(BaseLock[_Task]):
             warnings.warn(text, ResourceWarning, stacklevel=2)
 
     def _follow_restart(self) -> None:
-        """Begin anew if the test kit has restarted the client, unless a block has yet to learn of its loss."""
+        """Reset the lock if the test kit has restarted the client, unless a block has yet to learn of its loss."""
         link, old = self._link.latest(), self._hold
         blocks = [place._task for place in self._places if place._task is not None and not place._task.done()]
         if link is self._link or any(not task.get_loop().is_closed() for task in blocks):
@@ -120,7 +122,7 @@ class Lock(BaseLock[_Task]):
         self._hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, options, session, old.renews)
         self._reset()
 
-    # Tasks that share it.
+    # Sharing between tasks.
 
     def _has_ended(self, taker: _Task) -> bool:
         return taker.done()
@@ -135,7 +137,8 @@ class Lock(BaseLock[_Task]):
         return super()._is_orphaned and (self._behind is None or self._behind.done())
 
     def _bequeath(self, place: Self) -> None:
-        """Let the tasks that the calling task creates find its place, as in ``asyncio.shield(lock.release())``."""
+        """Make ``place`` visible to tasks that the calling task creates, as ``asyncio.shield(lock.release())``
+        needs."""
         kept = (known for known in _own_places.get() if (other := known()) is not None and other._is_used)
         _own_places.set((weakref.ref(place), *islice(kept, _OWN_PLACES_MAX - 1)))
 
@@ -149,7 +152,10 @@ class Lock(BaseLock[_Task]):
 
     @property
     def lost(self) -> Signal[Reason]:
-        """``await lock.lost`` returns the reason once the lock is no longer held (``RELEASED`` after a release)."""
+        """A signal that is set when the lock is no longer held.
+
+        ``await lock.lost`` returns the reason, which is ``Reason.RELEASED`` after a normal release.
+        """
         mine = self._mine()
         mine._check_unambiguous()
         if mine._lost is None:
@@ -160,8 +166,14 @@ class Lock(BaseLock[_Task]):
         return mine._lost
 
     def on_lost(self, callback: LostCallback) -> None:
-        """Call ``callback(reason)`` in the event loop when the lock is lost, also by the end of our own session; soon
-        when it is lost already. A coroutine that it returns is run as a task."""
+        """Register a function to call when the lock is lost, including when its session is ended.
+
+        If the lock is already lost, the function is called soon.
+
+        Args:
+            callback: The function. It runs in the event loop and receives the :class:`~holdfast.Reason`. If it returns
+                a coroutine, that is run as a task.
+        """
         self._add_callback(callback)
         if self.loss:
             self._link.tell(callback, self.loss)
@@ -177,18 +189,29 @@ class Lock(BaseLock[_Task]):
     async def acquire(
         self,
         blocking: bool | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109 - as other locks have it
+        timeout: Seconds | None = None,  # noqa: ASYNC109 - named as in other lock libraries
     ) -> Self | bool:
-        """Wait until the lock is held, as long as ``wait`` allows.
+        """Wait until the lock is held, up to the ``wait`` with which the lock was created.
 
-        Returns the object that has the grant, which any task may use. For an ordinary lock that no other task is using,
-        that is this object. ``blocking`` and ``timeout`` replace ``wait``, as in other lock libraries; the result is
-        then whether the lock was acquired.
+        An acquire that is cancelled or fails leaves the queue, and cannot obtain the lock later.
 
-        Raises :class:`LockTimeout` when it was not acquired in time, :class:`Unavailable` when the service could not be
-        reached in time (then nothing is held, and nothing will be), :class:`AlreadyHeld` when the calling task has it
-        through this object, :class:`QuotaExceeded`, :class:`CapacityMismatch`, :class:`SessionLost`. A cancelled
-        acquire leaves nothing behind.
+        Args:
+            blocking: Whether to wait. If false, the client tries once.
+            timeout: The longest time to wait in seconds, in place of ``wait``. With -1 the client waits as with
+                ``wait=None``.
+
+        Returns:
+            Without arguments, the lock object that has the grant. For an ordinary lock that no other task is using,
+                that is this object. With ``blocking`` or ``timeout``, whether the lock was acquired, as in other lock
+                libraries.
+
+        Raises:
+            LockTimeout: If the lock was not acquired in time, and neither ``blocking`` nor ``timeout`` was passed.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            AlreadyHeld: If the calling task already holds the lock through this object, or the session holds the name.
+            QuotaExceeded: If a quota of the tenant is used up.
+            CapacityMismatch: If a semaphore of this name is in use with a different capacity.
+            SessionLost: If the lock's session has ended.
         """
         as_others = blocking is not None or timeout is not None
         wait_ms = wait_ms_of_call(blocking, timeout) if as_others else None
@@ -201,7 +224,7 @@ class Lock(BaseLock[_Task]):
                 self._taker = task
             else:
                 behind = _behind(task) if not self.idle else None
-                # Who waits for itself is told so.
+                # Reuse the place of the awaiting task, so that it gets AlreadyHeld instead of waiting for itself.
                 place = self._place(behind if self._is_of(behind) else task)
                 self._bequeath(place)
             await place.take(wait_ms)
@@ -216,10 +239,13 @@ class Lock(BaseLock[_Task]):
         return True if as_others else place
 
     async def release(self) -> None:
-        """Let go. Raises :class:`LockLost` when it was lost before, :class:`NotHeld` when it was not held.
+        """Release the lock. Cancelling this call does not cancel the release.
 
-        Cancelling this does not cancel the release. ``OutcomeUnknown`` or ``Unavailable``: no answer came in time; the
-        release goes on in the background.
+        Raises:
+            LockLost: If the lock had been lost.
+            NotHeld: If the lock was not held.
+            OutcomeUnknown: If no response arrived in time. The release continues in the background.
+            Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         if self._others is None:
             await self.give_up()
@@ -230,29 +256,67 @@ class Lock(BaseLock[_Task]):
             self._tidy()
 
     async def renew(self) -> None:
-        """Renew the lease now (that of the whole session, in the lock's group, when it is held through one).
+        """Renew the lease now. This is only needed for a lock that was created with ``renew=False``.
 
-        Needed only with ``renew=False``. Raises :class:`LockLost` when it is over; ``OutcomeUnknown`` when no answer
-        came in time.
+        If the lock is held through a session, this renews the session's lease in the lock's shard group.
+
+        Raises:
+            LockLost: If the lock has been lost.
+            NotHeld: If the lock is not held.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
         await self._mine()._renew()
 
     async def extend(self, seconds: Seconds) -> None:
-        """Renew the lease for so long, from now on and at each later renewal. Raises as :meth:`renew`."""
+        """Renew the lease now with a new duration, which also applies to all later renewals.
+
+        Args:
+            seconds: The new duration of the lease, from 0.1 to 86,400 seconds.
+
+        Raises:
+            InvalidArgument: If ``seconds`` is out of range, or the lock is held through a session.
+            LockLost: If the lock has been lost.
+            NotHeld: If the lock is not held.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         await self._mine()._extend(seconds)
 
     async def locked(self) -> bool:
-        """Whether anybody holds the name, as the service knows."""
+        """Ask the service whether the lock is held by any client.
+
+        Returns:
+            Whether the name has at least one holder.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         return await self._mine()._locked()
 
     async def owned(self) -> bool:
-        """Whether the lock is still ours, as the service knows; ``held`` says so without asking."""
+        """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
+
+        Returns:
+            Whether the caller's grant is still valid.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         return await self._mine()._owned()
 
     def __call__(self, work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-        """As a decorator of a coroutine function: each call runs under the lock."""
+        """Decorate a coroutine function, so that each call of it runs under the lock.
+
+        Args:
+            work: The function to decorate.
+
+        Returns:
+            The decorated function.
+
+        Raises:
+            InvalidArgument: If ``work`` is not a coroutine function.
+        """
         if not inspect.iscoroutinefunction(work):
-            raise InvalidArgument("this lock decorates coroutine functions; holdfast.sync has one for others")
+            raise InvalidArgument("an asyncio lock only decorates coroutine functions: use holdfast.sync for others")
 
         @wraps(work)
         async def under_the_lock(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -274,7 +338,7 @@ class Lock(BaseLock[_Task]):
             place = self._entrance(task)
             self._bequeath(place)
         if place.in_block:
-            raise AlreadyHeld(f"this object of lock {place._hold.name!r} is in a block already; make another")
+            raise AlreadyHeld(f"the lock object for {place._hold.name!r} is already in a block: create another")
         place.in_block = True
         place._taker = task
         has_grant = False
@@ -310,7 +374,7 @@ class Lock(BaseLock[_Task]):
             place._block_ends(exc_type)
             lost = await place.leave(lost_for_certain=cancelled)
         except (asyncio.CancelledError, HoldfastError):
-            raise  # the release goes on
+            raise  # the release continues in the background
         except BaseException:
             # A signal handler has raised, perhaps before the release was sent.
             if place is None:
@@ -326,7 +390,7 @@ class Lock(BaseLock[_Task]):
             assert task is not None
             cancelled_by_others = task.uncancel() > (place._cancelling if task is entered else place._cancelling_behind)
             if exc is not None and (cancelled_by_others or exc_type is not asyncio.CancelledError):
-                # Somebody else cancels too, or the body has its own error to tell.
+                # The task was also cancelled from elsewhere, or the body raised its own error. Let that propagate.
                 return
         elif exc is not None:
             return
@@ -364,16 +428,16 @@ class Lock(BaseLock[_Task]):
             return
         if asyncio.current_task(self._link.loop) is task:
             if self._hold.core.closing:
-                return  # it closes the client, and may have left an asynchronous generator in the middle of the block
-            # A call of its own found out. Python 3.11 cannot take back the cancel of a running task (uncancel leaves it
-            # pending), so it is cancelled at its next await, if it is in the block then.
+                return  # the task is closing the client, and may have left an asynchronous generator inside the block
+            # A call of the task itself has noticed the loss. Python 3.11 cannot undo the cancellation of a running task
+            # (uncancel leaves it pending), so cancel the task at its next await, if it is still in the block then.
             self._link.loop.call_soon(self._cancel_body, task)
         else:
             self._cancel_body(task)
 
     @property
     def _body(self) -> _Task | None:
-        """Which task is in the block: the one that entered it, unless that was done for another."""
+        """The task that runs the block. If the task that entered it has ended, this is the task that awaited it."""
         return self._behind if self._task is not None and self._task.done() else self._task
 
     def _cancel_body(self, task: _Task) -> None:
@@ -383,29 +447,31 @@ class Lock(BaseLock[_Task]):
 
 
 class Semaphore(Lock):
-    """``permits`` of the ``capacity`` permits that go by one name; held, renewed and lost like a lock.
+    """A lock on some permits of a distributed semaphore. Create it with :meth:`holdfast.Client.semaphore`.
 
-    Clients that hold or await permits have fixed the capacity. A request with another capacity raises
-    :class:`CapacityMismatch`.
+    It is acquired, renewed, released and lost like a :class:`Lock`. While any client holds or awaits permits, the
+    capacity is fixed, and a request with a different capacity raises ``CapacityMismatch``.
     """
 
     __slots__ = ()
 
     @property
     def permits(self) -> int:
+        """The number of permits that this object acquires."""
         options = self._hold.options
         assert options is not None
         return options.permits
 
     @property
     def capacity(self) -> int:
+        """The total number of permits of the semaphore."""
         options = self._hold.options
         assert options is not None
         return options.capacity
 
 
 def _is_a_call_of_ours(task: _Task) -> bool:
-    """Tell whether the task only acquired for a task that awaits it, as in Python 3.11's ``wait_for``."""
+    """Return whether the task only runs an SDK call for a task that awaits it, as in Python 3.11's ``wait_for``."""
     code = getattr(task.get_coro(), "cr_code", None)
     return code is not None and code.co_filename.startswith(_OURS)
 
@@ -413,7 +479,8 @@ def _is_a_call_of_ours(task: _Task) -> bool:
 def _behind(task: _Task | None) -> _Task | None:
     """Find the task that awaits ``task``, directly or by ``wait_for``, and then continues with its lock."""
     for callback, _ in getattr(task, "_callbacks", None) or ():
-        if type(callback) is FunctionType:  # of gather and others, which go on with nothing
+        # A callback of gather or a similar function, which does not take over the lock
+        if type(callback) is FunctionType:
             continue
         awaiting = [callback]
         if type(callback) is partial and callback.func is _release_waiter:

@@ -1,4 +1,7 @@
-"""The negative cache: short shared holds, which tell us when anybody wants a name (``docs/internals/locks.md``)."""
+"""The negative cache, which remembers names that are not held (``docs/internals/locks.md``).
+
+Each entry is a short shared hold, so the service notifies this client before it grants the name to another.
+"""
 
 from __future__ import annotations
 
@@ -12,24 +15,27 @@ from holdfast.protocol.frames import Mode, Options, Reason
 from holdfast.protocol.limits import CACHE_TTL_MS_MAX
 
 CACHED_MAX: Final = 10_000
-"""Names cached at once; each is a lease of its own until it runs out."""
+"""The maximum number of cached names. Each has its own lease in the service."""
 
 
 class NegativeCache:
-    """What this client knows to be held by nobody. An entry is never wrong about an acquire that has been answered."""
+    """The names that this client knows to be free. An entry never hides an acquire that has completed."""
 
     def __init__(self, core: ClientCore) -> None:
         self._core = core
         self._entries: dict[str, _Entry] = {}
-        """Also those that the service has not granted yet."""
+        """The entries by name, including those that the service has not granted yet."""
 
     def knows(self, name: str) -> bool:
         entry = self._entries.get(name)
         return entry is not None and entry.hold.until_ms > self._core.clock() and not entry.hold.in_doubt
 
     def learn(self, name: str, waiter: Waiter) -> None:
-        """Ask to cache that ``name`` is not held, once for all who want it meanwhile. When the waiter ends,
-        :meth:`knows` says whether it was granted: not if the name is held or awaited, or the cache is full."""
+        """Request a cache entry for ``name``. Concurrent callers share one request.
+
+        When the waiter completes, :meth:`knows` returns whether the entry was granted. It is not granted if the name is
+        held or awaited, or if the cache is full.
+        """
         self._core.check_open()
         self.give_back(name)
         if name in self._entries:
@@ -39,10 +45,11 @@ class NegativeCache:
         else:
             entry = _Entry(self, self._core, name, waiter)
             entry.hold.acquire(entry, entry)
-            self._entries[name] = entry  # last: nobody may join what an interruption kept from being asked
+            # Add the entry last, so that no caller waits for a request that an interruption kept from being sent.
+            self._entries[name] = entry
 
     def give_back(self, name: str) -> None:
-        """The entry of this name, if one was granted."""
+        """Release the entry for ``name``, if one was granted."""
         entry = self._entries.get(name)
         if entry is not None and not entry.waiters:
             del self._entries[name]
@@ -54,13 +61,13 @@ class NegativeCache:
 
 
 class _Entry:
-    """The waiter of its hold, and then its listener."""
+    """One cached name. The entry acts as the waiter for its hold's acquire, and then as the hold's listener."""
 
     def __init__(self, cache: NegativeCache, core: ClientCore, name: str, waiter: Waiter) -> None:
         self._cache = cache
         self.hold = Hold(core, name, CACHE_TTL_MS_MAX, 0, Options(mode=int(Mode.CACHE)), None, False)
         self.waiters = [waiter]
-        """Empty once the service has answered."""
+        """The callers that wait for the entry. The list is empty once the service has responded."""
 
     def done(self) -> bool:
         return False
@@ -80,7 +87,7 @@ class _Entry:
                 fail(waiter, exception)
 
     def hold_lost(self, reason: Reason, text: str) -> None:
-        """It ran out, or somebody queues for the name: let go at once, for they wait for us."""
+        """Drop the entry. Unless it has expired, release it at once, because another client is waiting for the name."""
         self._cache.forget(self)
         if reason != Reason.EXPIRED:
             self.hold.release(None)

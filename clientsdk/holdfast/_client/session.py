@@ -1,4 +1,4 @@
-"""Many locks under one lease per group."""
+"""Sessions for asyncio. A session holds many locks under one lease in each shard group."""
 
 from __future__ import annotations
 
@@ -22,7 +22,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SessionLoss:
-    """What ended, and the names of the locks that were lost with it."""
+    """The loss of a session, or of its lease in one shard group.
+
+    Attributes:
+        reason: The cause, as far as the client knows it.
+        names: The names of the locks that were lost.
+        text: An explanation, such as the ``reason`` that was passed to ``end_session``. It may be empty.
+    """
 
     reason: Reason
     names: tuple[str, ...]
@@ -33,10 +39,13 @@ SessionLostCallback = Callable[[SessionLoss], object]
 
 
 class Session:
-    """Locks that live and die together, kept alive by one keepalive per shard group however many they are.
+    """A lease that covers many locks. Create it with :meth:`holdfast.Client.session`.
 
-    A session has a part in each group in which something is held or awaited through it. Losing a part loses its locks
-    and sets ``lost``; the locks in other parts live on, but the session takes no new ones.
+    The session has one lease in each shard group in which it holds or awaits a lock, and one keepalive renews all its
+    locks in that group. If one of these leases is lost, its locks are lost and :attr:`lost` is set. The locks in other
+    groups stay held, but the session accepts no new ones.
+
+    ``async with session:`` ends the session at the end of the block.
     """
 
     def __init__(self, link: Connector, ttl_ms: int, metadata: bytes) -> None:
@@ -57,23 +66,34 @@ class Session:
 
     @property
     def id(self) -> str:
-        """By which any process of the tenant can end it: ``client.end_session(id)``."""
+        """The id of the session. Any process of the tenant can pass it to :meth:`Client.end_session`."""
         self._follow_restart()
         return self._id.hex()
 
     @property
     def core(self) -> SessionCore:
+        """The protocol state of the session on the client's current link.
+
+        :meta private:
+        """
         self._follow_restart()
         return self._core
 
     @property
     def lost(self) -> Signal[SessionLoss]:
-        """``await session.lost`` ends when a part of the session is lost."""
+        """A signal that is set when the session loses a lease. ``await session.lost`` returns the
+        :class:`SessionLoss`."""
         self._follow_restart()
         return self._lost
 
     def on_lost(self, callback: SessionLostCallback) -> None:
-        """Call ``callback(loss)`` in the event loop whenever a part of the session is lost; soon when one is."""
+        """Register a function to call whenever the session loses a lease.
+
+        If a lease is already lost, the function is called soon.
+
+        Args:
+            callback: The function. It runs in the event loop and receives the :class:`~holdfast.SessionLoss`.
+        """
         self._follow_restart()
         self._callbacks.append(callback)
         if self._lost.value is not None:
@@ -90,7 +110,25 @@ class Session:
         reentrant: bool = False,
         tree: bool = False,
     ) -> Lock:
-        """As :meth:`Client.lock`, under the session's lease and TTL."""
+        """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            reentrant: Whether the session may hold the lock several times.
+            tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
+                ``{tag}``.
+
+        Returns:
+            The lock, which is not held yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         self._follow_restart()
         return new_lock(
             Lock, self._link, name, 0, wait, shared, metadata, lock_delay, self._core, reentrant, True, tree
@@ -106,17 +144,35 @@ class Session:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> Semaphore:
-        """As :meth:`Client.semaphore`, under the session's lease and TTL."""
+        """Create a lock object for some permits of a semaphore, which uses the session's lease.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
+                value.
+            permits: The number of permits to acquire, from 1 to ``capacity``.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            The semaphore, which is not held yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         self._follow_restart()
         return new_semaphore(
             Semaphore, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, self._core, True
         )
 
     async def end(self) -> None:
-        """Let go of everything held through the session. It cannot be used afterwards.
+        """Release all locks of the session. The session cannot be used afterwards.
 
-        Raises ``OutcomeUnknown`` or ``Unavailable`` when not every group answered in time; then it goes on in the
-        background.
+        Raises:
+            OutcomeUnknown: If a shard group did not respond in time. The release continues in the background.
+            Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         self._follow_restart()
         waiter = self._link.waiter()
@@ -135,7 +191,10 @@ class Session:
             await self.end()
 
     def session_lost(self, reason: Reason, names: tuple[str, ...], text: str) -> None:
-        """The core's listener."""
+        """Handle the loss of a lease and its locks ``names``, for ``reason`` and with the explanation ``text``.
+
+        :meta private:
+        """
         loss = SessionLoss(reason, names, text)
         self._lost.set(loss)
         for callback in self._callbacks:

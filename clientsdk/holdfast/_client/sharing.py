@@ -1,4 +1,4 @@
-"""Tracks which task or thread holds what when several of them use one lock object."""
+"""Tracks the grant of each task or thread when several of them share one lock object."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Taker = TypeVar("Taker")
 
 
 class Shared(Generic[Taker]):
-    """Gives each taker a *place*: the lock object through which it acquires.
+    """Gives each task or thread (a *taker*) its own *place*, which is the lock object through which it acquires.
 
     The first taker uses the object itself. A taker that arrives while the object is in use gets another object with the
     same arguments, which waits for its turn in the service like any other lock.
@@ -18,17 +18,23 @@ class Shared(Generic[Taker]):
     __slots__ = ("_awaits_release", "_others", "_taker", "handed_out", "in_block")
 
     _taker: Taker | None
-    """The taker that has acquired this object, or is about to."""
+    """The task or thread that has acquired this object, or is about to."""
     _others: dict[Taker, Self] | None
-    """The places of the other takers, oldest first."""
+    """The lock objects of the other tasks or threads, oldest first."""
     _awaits_release: bool
-    """Whether the grant has ended from outside, and its taker has yet to call release or leave its block."""
+    """Whether the grant was ended from outside, and its task or thread has yet to release it or leave its block."""
     handed_out: bool
-    """Whether the lock was acquired on behalf of the first taker that enters it."""
-    in_block: bool
-    """Whether a block runs under the lock. A release by another client then takes effect at the end of the block."""
+    """Whether the lock was acquired on behalf of the first task or thread that enters it, as by ``try_lock``.
 
-    # Provided by the lock and its shells.
+    :meta private:
+    """
+    in_block: bool
+    """Whether a block runs under the lock. A release by another client then takes effect at the end of the block.
+
+    :meta private:
+    """
+
+    # Provided by the subclasses.
 
     def _has_ended(self, taker: Taker) -> bool:
         raise NotImplementedError
@@ -39,11 +45,11 @@ class Shared(Generic[Taker]):
 
     @property
     def _is_orphaned(self) -> bool:
-        """Whether every taker for which :meth:`_is_of` is true has ended."""
+        """Whether every task or thread that uses this object itself has ended."""
         return self._taker is None or self._has_ended(self._taker)
 
     def _inherited(self) -> list[Self]:
-        """Return the places that the creators of the calling task had at its creation, newest first."""
+        """Return the places that the calling task has inherited from the tasks that created it, newest first."""
         return []
 
     def _another(self) -> Self:
@@ -52,7 +58,7 @@ class Shared(Generic[Taker]):
 
     @property
     def idle(self) -> bool:
-        """Whether this object itself has no request, no grant and no unreleased loss."""
+        """Whether this object itself has no pending request, no grant and no unreleased loss."""
         raise NotImplementedError
 
     @property
@@ -62,19 +68,22 @@ class Shared(Generic[Taker]):
 
     @property
     def _is_valid(self) -> bool:
-        """Whether this object itself holds the lock, by the clock as of now."""
+        """Whether this object itself holds the lock at this moment, according to the local clock."""
         raise NotImplementedError
 
     # The state of one place.
 
     @property
     def _is_left(self) -> bool:
-        """Whether no taker is known that would release the lock."""
+        """Whether the lock has no running task or thread that is responsible for releasing it."""
         return self.handed_out or self._taker is None or self._has_ended(self._taker)
 
     @property
     def _is_used(self) -> bool:
-        """A lost grant still belongs to its taker, whose release must not end a later grant of another taker."""
+        """Whether this place is reserved for its taker.
+
+        A lost grant still counts, so that the taker's late release cannot end the grant of another taker.
+        """
         if self.in_block:
             return True
         if self.idle and not self._awaits_release:
@@ -88,7 +97,7 @@ class Shared(Generic[Taker]):
 
     @property
     def _may_be_entered(self) -> bool:
-        """Whether any taker may enter the lock without acquiring it."""
+        """Whether any task or thread may enter the lock without acquiring it."""
         return self._is_left and self._is_valid and not self.in_block
 
     # Choosing a place.
@@ -133,7 +142,8 @@ class Shared(Generic[Taker]):
         return place
 
     def _entrance(self, taker: Taker) -> Self:
-        """Return the place that ``taker`` enters: its own, one that any taker may enter, or one to acquire through."""
+        """Return the place for the block of ``taker``: its own, a held one that has no owner, or one to acquire
+        through."""
         others = self._others or {}
         for place in self._places:
             if place._is_of(taker) and place._is_used:

@@ -1,4 +1,4 @@
-"""Something that happens at most once and that any number of tasks may await."""
+"""An event with a value, which is set at most once and which any number of tasks can await."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ T = TypeVar("T")
 
 
 class Signal(Generic[T]):
-    """``await signal`` ends with its value, at once when set. Cancelling a task that awaits it disturbs no other."""
+    """An event with a value, such as :attr:`holdfast.Lock.lost`. It is set at most once.
+
+    ``await signal`` waits until the signal is set and returns the value. Cancelling one waiting task does not affect
+    the others.
+    """
 
     __slots__ = ("_value", "_waiters")
 
@@ -20,14 +24,19 @@ class Signal(Generic[T]):
 
     @property
     def value(self) -> T | None:
-        """None until it is set."""
+        """The value of the signal, or ``None`` if it is not set yet."""
         return self._value
 
     def is_set(self) -> bool:
+        """Return whether the signal has been set."""
         return self._value is not None
 
     def set(self, value: T) -> None:
-        """The first value counts."""
+        """Set the signal and wake all waiting tasks. Later calls have no effect.
+
+        Args:
+            value: The value that the waiting tasks receive. It must not be ``None``.
+        """
         if self._value is not None:
             return
         self._value = value
@@ -37,7 +46,11 @@ class Signal(Generic[T]):
                 waiter.set_result(value)
 
     async def wait(self) -> T:
-        """For where a coroutine is wanted."""
+        """Wait until the signal is set. Use this where a coroutine is required, as in ``asyncio.create_task``.
+
+        Returns:
+            The value of the signal.
+        """
         return await self
 
     def __await__(self) -> Generator[object, None, T]:

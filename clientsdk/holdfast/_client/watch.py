@@ -1,4 +1,4 @@
-"""A watch as its caller iterates over it."""
+"""The asynchronous iterator that ``Client.watch`` returns."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from holdfast.core.watch import Watch
 
 
 class Watching:
-    """What :meth:`Client.watch` returns: ``async for info in client.watch(...)``.
+    """An asynchronous iterator over the states of watched names. Create it with :meth:`holdfast.Client.watch`.
 
-    It goes on until the client is closed, :meth:`aclose` is called, or nobody refers to it any more. A ``next`` that is
-    cancelled, say by a timeout, loses nothing: the next one gets what it would have got.
+    The watch runs until the client is closed, :meth:`aclose` is called, or the iterator is garbage collected.
+    Cancelling a pending ``anext``, for example by a timeout, loses no change: the next call returns it.
     """
 
     def __init__(self, link: Connector, target: str, *, prefix: bool) -> None:
@@ -37,11 +37,11 @@ class Watching:
         return lock_info(changed.pop(next(iter(changed))))
 
     async def aclose(self) -> None:
-        """Watch no longer; a pending ``next`` ends the iteration."""
+        """Stop watching. A pending ``anext`` raises ``StopAsyncIteration``."""
         self._watch.end()
 
     def __del__(self) -> None:
         watch = getattr(self, "_watch", None)
         if watch is not None and watch.lives:
-            # Whoever drops the last reference may be any thread.
+            # The finalizer can run in any thread, so pass the work to the link.
             self._link.soon(watch.end)

@@ -1,1 +1,1 @@
-"""The parts of :mod:`holdfast.sync`."""
+"""The implementation of :mod:`holdfast.sync`."""

@@ -1,4 +1,4 @@
-"""The client of a process whose address names an agent."""
+"""The per-process client for a URL that names an agent."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from holdfast.otel import Telemetry
 
 RETURN_MS: Final = 10_000.0
-"""How often the client checks for an agent while routers serve in its place."""
+"""The interval at which a client that has fallen back to a router checks whether the agent is back."""
 
 
 class AgentProcess(ProcessClient):
-    """Holds locks through the agent, or through a router while there is no agent and the address names one."""
+    """Holds locks through the agent. While the agent is down, it falls back to a router if the URL names one."""
 
     def __init__(
         self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool
@@ -41,13 +41,14 @@ class AgentProcess(ProcessClient):
         self._service = service
         self._agent: AgentLink | None = None
         self._return_ms = inf
-        """When to check for an agent again."""
+        """The time at which to check for the agent again."""
 
         def make() -> ThreadLink:
             link = self._agent
             if link is None or link.core.closed:
                 link = self._agent = AgentLink(address, api_key, timeout_s, service, telemetry)
-                # The finalizer only keeps the link. The garbage collector would close its sockets before __del__ does.
+                # This finalizer only keeps the link alive. Otherwise the garbage collector would close its sockets
+                # before __del__ runs.
                 weakref.finalize(self, id, link)
             if address.hosts and not link.is_there():
                 self._return_ms = boottime_ms() + RETURN_MS
@@ -87,7 +88,8 @@ class AgentProcess(ProcessClient):
         super().forked()
 
     def farewell(self) -> None:
-        agent = self._agent  # It may have locks even while routers serve. Their client has a farewell of its own.
+        # The agent's link may hold locks even during a fallback. The router's client releases its own locks.
+        agent = self._agent
         if agent is not None and not agent.core.closed and agent.core.keeps_alive:
             agent.run(agent.farewell())
 
@@ -100,7 +102,8 @@ class AgentProcess(ProcessClient):
             link.core.after(hold.until_ms - boottime_ms() + LOOK_MS, hold.check_clock)
 
     def get_cached(self, name: str) -> LockInfo:
-        """Ask the machine's cache. The process's own cache serves if the agent ends, or is too old to know GET."""
+        """Read through the agent's cache. Use the process's own cache if the agent has ended or does not support
+        GET."""
         check_name(name)
         link = self.link
         if isinstance(link, AgentLink):
@@ -108,7 +111,7 @@ class AgentProcess(ProcessClient):
             if not isinstance(answer, HoldfastError):
                 return lock_info(decode_seen(answer))
             if not isinstance(answer, BadMessage | ClientClosed | ConnectionLost) and not link.is_broken:
-                # A read changes nothing, whatever has become of it.
+                # A read changes nothing, so its outcome is never unknown.
                 raise Unavailable(str(answer)) if isinstance(answer, OutcomeUnknown) else answer
         return self._service.get_cached(name)
 

@@ -7,7 +7,7 @@ from datetime import tzinfo
 from types import TracebackType
 from typing import Any, Self
 
-import holdfast._client.client
+import holdfast
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
 from holdfast._client.info import LockInfo, SessionInfo
 from holdfast._client.recipes.gate import GATE_KEPT
@@ -23,16 +23,24 @@ from .session import Session
 
 
 class Client:
-    """Made by :func:`connect`; any thread may use it. See :class:`holdfast.Client` for arguments and errors."""
+    """A client of the lock service for threads. Create it with :func:`holdfast.sync.connect`.
+
+    One client is enough for a process, and any thread can use it. After a fork, the child process reconnects at its
+    first call and holds none of its parent's locks.
+
+    Durations are given in seconds or as a :class:`datetime.timedelta`. Besides the errors that a method lists, every
+    request can raise ``Forbidden`` (the API key does not allow it), ``Throttled``, ``Overloaded`` or ``ClientClosed``.
+    """
 
     def __init__(self, process: ProcessClient, holder: ProcessClient | None = None) -> None:
-        """``process`` talks to a router. ``holder`` holds ordinary locks instead, if there is an agent."""
         self._process = process
+        """The client that talks to a router."""
         self._holder = holder or process
+        """The client that holds ordinary locks. If the URL names an agent, it talks to the agent."""
         self._block: Block | None = None
 
     @property
-    def _client(self) -> holdfast._client.client.Client:
+    def _client(self) -> holdfast.Client:
         return self._process.client
 
     # Life cycle.
@@ -49,7 +57,10 @@ class Client:
         self._block = None
 
     def close(self) -> None:
-        """Release all locks and disconnect."""
+        """Release all locks of this client and disconnect.
+
+        If the service cannot be reached within a second, the locks stay held until their leases expire.
+        """
         try:
             for process in {self._holder: None, self._process: None}:
                 process.close()
@@ -65,14 +76,19 @@ class Client:
 
     @property
     def connected(self) -> bool:
-        """Whether the client is connected to a router or to the agent. Calls wait up to ``timeout`` for that."""
+        """Whether the client is connected to a router or to the agent. While it is not, calls wait up to
+        ``timeout``."""
         return self._holder.link.is_connected()
 
     def on_connection(self, callback: Callable[[bool], object]) -> None:
-        """Call ``callback(connected)`` in a thread of the client whenever a connection is made or lost."""
+        """Register a function to call whenever the client connects or loses its connection.
+
+        Args:
+            callback: The function. It runs in a thread of the client and receives the new value of :attr:`connected`.
+        """
         self._holder.link.listen(callback)
 
-    # Locks. An agent knows neither sessions nor tree locks, so those pass through it to a router.
+    # Locks. The agent supports neither sessions nor tree locks, so those pass through it to a router.
 
     def lock(
         self,
@@ -89,10 +105,30 @@ class Client:
         tree: bool = False,
         max_hold: Seconds | None = None,
     ) -> Lock:
-        """See :meth:`holdfast.Client.lock`.
+        """Create a lock object. No request is sent until the lock is acquired.
 
-        ``max_hold``: the seconds for which an agent renews the lock without hearing from this process, up to the
-        agent's own limit. Without an agent, the lock of a silent process expires with its TTL.
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
+            reentrant: Whether the session may hold the lock several times. This requires a session.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
+                ``{tag}``.
+            max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
+                in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
+                expires after ``ttl``.
+
+        Returns:
+            The lock, which is not held yet. Use it in ``with``, or call :meth:`Lock.acquire`.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
         if session is not None:
@@ -117,6 +153,31 @@ class Client:
         tree: bool = False,
         max_hold: Seconds | None = None,
     ) -> Lock | None:
+        """Acquire a lock if that is possible without waiting.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
+            reentrant: Whether the session may hold the lock several times. This requires a session.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
+                ``{tag}``.
+            max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
+                in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
+                expires after ``ttl``.
+
+        Returns:
+            The held lock, or ``None`` if other clients hold the name or wait for it.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            QuotaExceeded: If a quota of the tenant is used up.
+        """
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
             reentrant=reentrant, renew=renew, tree=tree, max_hold=max_hold,
@@ -142,6 +203,30 @@ class Client:
         renew: bool = True,
         max_hold: Seconds | None = None,
     ) -> Lock:
+        """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
+                value.
+            permits: The number of permits to acquire, from 1 to ``capacity``.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
+                in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
+                expires after ``ttl``.
+
+        Returns:
+            A lock on the permits, which is not held yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
         if session is not None:
             return session.semaphore(name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay)
@@ -150,6 +235,20 @@ class Client:
         return lock._bind(holder, None, max_hold_ms)
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
+        """Create a session, which holds any number of locks under one lease.
+
+        The service learns of the session when the first lock is requested through it.
+
+        Args:
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            metadata: Up to 1 KiB of data, which other clients see in :meth:`sessions`.
+
+        Returns:
+            The session. Use it in ``with``, or call :meth:`Session.end` to release its locks.
+
+        Raises:
+            InvalidArgument: If an argument is invalid.
+        """
         return Session(self._process, lambda: self._client.session(ttl=ttl, metadata=metadata))
 
     def steal(
@@ -164,6 +263,33 @@ class Client:
         now: bool = False,
         renew: bool = True,
     ) -> Lock:
+        """Take a lock from its current holder and acquire it ahead of all waiters.
+
+        The service notifies the holder. It grants the lock when the holder has released it or the holder's lease has
+        expired, so there are never two holders unless ``now`` is true.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            session: The session whose lease covers the lock. With a session, ``ttl`` is ignored.
+            reason: An explanation for the holder, up to 256 bytes.
+            now: Whether to pass the lock on at once, without waiting for the holder to stop. Two clients can then rely
+                on the lock at the same time, and only the fencing token protects the resource.
+            renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+
+        Returns:
+            The held lock.
+
+        Raises:
+            LockTimeout: If the lock was not granted within ``wait``. The previous holder may still have lost it, in
+                which case the error's ``definite`` is false.
+            Forbidden: If ``now`` is true and the API key does not have the role ``admin``.
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
         lock = new_steal(Lock, holder.link, name, ttl, wait, metadata, core() if core else None, reason, now, renew)
         lock._bind(holder, core).acquire()
@@ -171,13 +297,64 @@ class Client:
         return lock
 
     def release(self, lock_id: str) -> None:
+        """Release a lock by its LockID. Any process of the tenant can do this.
+
+        The lock object that holds the grant is notified first. If it belongs to this client, the effect is that of
+        :meth:`Lock.release`. If it belongs to another client, the name becomes free when that client confirms the
+        release, or at the latest when its lease expires.
+
+        Args:
+            lock_id: The value of :attr:`Lock.id`.
+
+        Raises:
+            NotHeld: If the grant has already ended.
+            InvalidLockID: If the LockID is malformed or belongs to another tenant.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         if not self._holder.release(lock_id):
             self._process.run(self._client.release(lock_id))
 
     def force_release(self, name: str, *, token: int = 0, reason: str = "", now: bool = False) -> None:
+        """Take a lock from its holders, so that the next waiter gets it.
+
+        The service notifies the holders. It passes the lock on when they have released it or their leases have expired.
+
+        Args:
+            name: The lock name.
+            token: The fencing token of the only holder to remove. With 0, all holders are removed.
+            reason: An explanation for the holder, up to 256 bytes.
+            now: Whether to pass the lock on at once, without waiting for the holder to stop. Two clients can then rely
+                on the lock at the same time, and only the fencing token protects the resource.
+
+        Raises:
+            NotHeld: If the lock is not held, or not under ``token``.
+            Forbidden: If the API key does not have the role ``admin``.
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         self._process.run(self._client.force_release(name, token=token, reason=reason, now=now))
 
     def end_session(self, session_id: str, *, reason: str = "", now: bool = False) -> None:
+        """End a session of any process of the tenant, in every shard group.
+
+        The service notifies the session's client. It passes the locks on when that client has released them or the
+        lease has expired.
+
+        Args:
+            session_id: The value of :attr:`Session.id`.
+            reason: An explanation for the holder, up to 256 bytes.
+            now: Whether to pass the locks on at once, without waiting for the session's client to stop. Only the
+                fencing tokens protect the resources then.
+
+        Raises:
+            NotHeld: If the session does not exist.
+            Forbidden: If the API key does not have the role ``admin``.
+            InvalidArgument: If an argument is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         self._process.run(self._client.end_session(session_id, reason=reason, now=now))
 
     # Recipes.
@@ -195,6 +372,34 @@ class Client:
         wait: Seconds | None = 0,
         metadata: bytes | str = b"",
     ) -> Once:
+        """Create a guard that starts a job at most once in each time window, however many hosts try.
+
+        Use the result in ``with`` or as a decorator. If the caller is not the one to run the job, the block raises
+        ``NotDue`` and the decorated function returns ``None``.
+
+        If a scheduler makes the calls, pass its time zone and ``tolerance=30``, so that neither daylight saving time
+        nor an early timer skips a run.
+
+        Args:
+            name: The name of the job, which is also the name of its lock.
+            every: The length of a window in seconds, from 0.1 seconds to 366 days.
+            timezone: The time zone whose clock the windows follow, such as ``"Europe/Berlin"``. The default is UTC.
+            offset: The number of seconds by which the windows are shifted from midnight or the full hour. It must be
+                less than ``every``.
+            tolerance: The number of seconds by which a call may precede a window and still count for it, at most half
+                of ``every``.
+            retry: Whether the job may run again in the same window after a run has failed.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for a run that is still in progress, in seconds. With ``None`` the client
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+
+        Returns:
+            The guard, which is not acquired yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         once = new_once(Once, self._client._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
         return once._bind(self._process)
 
@@ -208,6 +413,24 @@ class Client:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> Claim:
+        """Create a lock on any one of several names. No request is sent until it is acquired.
+
+        Args:
+            names: The lock names to choose from. Pass either ``names`` or ``prefix``.
+            prefix: The prefix of the offered names to choose from (see :meth:`offer`). It must end with ``/`` or ``:``.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for a free name, in seconds. With 0 the client tries once, and with ``None``
+                it waits without a limit.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            The claim, which is not held yet. Use it like a lock. Once it is held, :attr:`Claim.name` is the chosen
+                name.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         client = self._client
         claim = new_claim(Claim, client._link, names, prefix, ttl, wait, metadata, lock_delay, client._claimed)
         return claim._bind(self._process)
@@ -221,6 +444,23 @@ class Client:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> Claim | None:
+        """Acquire any one of several names if that is possible without waiting.
+
+        Args:
+            names: The lock names to choose from. Pass either ``names`` or ``prefix``.
+            prefix: The prefix of the offered names to choose from (see :meth:`offer`). It must end with ``/`` or ``:``.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            The held claim, or ``None`` if no name is free.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            QuotaExceeded: If a quota of the tenant is used up.
+        """
         claim = self.claim_any(names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay)
         try:
             claim = claim.acquire()
@@ -230,9 +470,39 @@ class Client:
         return claim
 
     def offer(self, *names: str) -> int:
+        """Offer names as work, so that :meth:`claim_any` finds them by prefix.
+
+        A name stays offered until :meth:`Claim.done` or :meth:`withdraw` is called for it. After an error, some of the
+        names may have been offered. It is safe to offer them all again.
+
+        Args:
+            *names: The names to offer. Each must contain 1 to 32 separators (``/`` or ``:``), as in ``orders/17``.
+
+        Returns:
+            The number of names that were not offered before.
+
+        Raises:
+            InvalidName: If a name is invalid.
+            QuotaExceeded: If a quota of the tenant is used up.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         return self._process.run(self._client.offer(*names))
 
     def withdraw(self, *names: str) -> int:
+        """Withdraw the offers of these names. A worker that has claimed one of them keeps its lock.
+
+        Args:
+            *names: The names to withdraw.
+
+        Returns:
+            The number of names that had been offered.
+
+        Raises:
+            InvalidName: If a name is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         return self._process.run(self._client.withdraw(*names))
 
     def lock_all(
@@ -245,32 +515,148 @@ class Client:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> LockSet:
+        """Create a lock on several names, which acquires either all of them or none.
+
+        Callers of this method never deadlock with each other. No request is sent until the set is acquired.
+
+        Args:
+            names: The lock names, 1 to 1,024 of them. Their order does not matter, and duplicates are ignored.
+            ttl: The duration of the lease in seconds, from 0.1 to 86,400.
+            wait: The longest time to wait for all the locks, in seconds. With 0 the client tries once, and with
+                ``None`` it waits up to 24 hours for each lock.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            The set, which is not held yet. Use it like a lock, and read the fencing tokens from :attr:`LockSet.tokens`.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         client = self._client
         locks = new_lock_set(LockSet, client._link, names, ttl, wait, shared, metadata, lock_delay, client._contended)
         return locks._bind(self._process)
 
     def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
+        """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
+
+        Args:
+            name: The name of the election, which is also the name of its lock.
+            ttl: The duration of the leader's lease in seconds. A leader that has crashed is replaced within this time.
+
+        Returns:
+            The election.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         return Election(self._process, lambda: self._client.election(name, ttl=ttl))
 
     def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
+        """Check that no higher fencing token has been used for a resource, and record this one.
+
+        A gate is meant for resources that cannot store a token themselves. It cannot stop a caller that is paused after
+        it has passed the gate.
+
+        Args:
+            resource: The name of the resource. It follows the rules for lock names.
+            token: The caller's fencing token.
+            keep: The number of seconds for which the gate remembers the token after the last pass, or ``None`` to
+                remember it forever.
+
+        Raises:
+            holdfast.fencing.TokenTooOld: If a higher token has already passed the gate.
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         self._process.run(self._client.gate(resource, token, keep=keep))
 
     # Inspection.
 
     def get(self, name: str, *, cache: bool = False) -> LockInfo:
+        """Return the current state of a lock.
+
+        Args:
+            name: The lock name.
+            cache: Whether the result "not held" may come from a local cache, for up to a second. The cache never hides
+                a completed acquire, because the service grants the name only after all cache entries for it are gone.
+
+        Returns:
+            The holders, the number of waiters and the marks of the name. A name that is not in use has none.
+
+        Raises:
+            InvalidName: If the name is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         return self._holder.get_cached(name) if cache else self._process.run(self._client.get(name))
 
     def check(self, lock: str, token: int | None = None) -> bool:
+        """Ask the service whether a grant still holds its lock.
+
+        Args:
+            lock: The lock name, or a LockID if ``token`` is omitted.
+            token: The fencing token of the grant.
+
+        Returns:
+            Whether the grant holds the lock.
+
+        Raises:
+            InvalidArgument: If the name, the token or the LockID is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         return self._process.run(self._client.check(lock, token))
 
     def status(self) -> dict[str, Any]:
+        """Return the status of the cluster as the connected router sees it.
+
+        Returns:
+            A dictionary that describes the router, the nodes and the shard groups.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         return self._process.run(self._client.status())
 
     def list(self, prefix: str = "", *, page: int = LIST_PAGE_MAX) -> Iterator[LockInfo]:
+        """Iterate over all names that are held, awaited, closed by a lock delay, or marked.
+
+        The names are read page by page, one shard group after another. The result is not a snapshot: a name that
+        changes during the iteration may be missed or appear twice.
+
+        Args:
+            prefix: The prefix that the names must have. By default all names are listed.
+            page: The number of entries to fetch with each request, from 1 to 1,000.
+
+        Yields:
+            The state of each name.
+
+        Raises:
+            InvalidArgument: If an argument is invalid.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         return self._process.iterate(self._client.list(prefix, page=page))
 
     def watch(self, name: str = "", *, prefix: str | None = None) -> Iterator[LockInfo]:
-        """See :meth:`holdfast.Client.watch`. ``next`` blocks until there is a change, or the client is closed."""
+        """Follow the state of one name, or of all names with a prefix.
+
+        The iterator first yields the current state, and then the new state after each change. A slow reader gets only
+        the latest state of each name. Renewals and the passing of time do not count as changes. After an outage, the
+        watch continues and yields what has changed in the meantime.
+
+        Args:
+            name: The name to watch. Pass either ``name`` or ``prefix``.
+            prefix: The prefix of the names to watch. The iterator starts with the names that :meth:`list` returns. When
+                a name becomes free, it is yielded once more.
+
+        Returns:
+            An blocking iterator of :class:`~holdfast.LockInfo` objects.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+            ClientClosed: If the client is closed, either now or during the iteration.
+        """
 
         async def watching() -> AsyncIterator[LockInfo]:
             return self._client.watch(name, prefix=prefix)
@@ -278,4 +664,16 @@ class Client:
         return self._process.iterate(self._process.run(watching()))
 
     def sessions(self, *, page: int = LIST_PAGE_MAX) -> Iterator[SessionInfo]:
+        """Iterate over the sessions of the tenant.
+
+        Args:
+            page: The number of entries to fetch with each request, from 1 to 1,000.
+
+        Yields:
+            One entry for each session and each shard group in which it has a lease.
+
+        Raises:
+            InvalidArgument: If ``page`` is out of range.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         return self._process.iterate(self._client.sessions(page=page))

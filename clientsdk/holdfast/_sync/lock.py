@@ -1,4 +1,5 @@
-"""The lock's shell for threads. It adds blocking calls, and copes with interruptions, forks and a change of link."""
+"""The lock for threads. It adds the blocking calls to ``BaseLock``, and handles interruptions, forks and link
+changes."""
 
 from __future__ import annotations
 
@@ -27,11 +28,14 @@ T = TypeVar("T")
 
 
 class Lock(BaseLock[threading.Thread]):
-    """A lock for threads; see :class:`holdfast.Lock`. ``with lock:`` acquires and releases. Threads may share the
-    object, as tasks may share an asyncio lock.
+    """A distributed lock for threads. Create it with :meth:`holdfast.sync.Client.lock`.
 
-    The loss of the lock does not interrupt the block. Check ``held`` or wait for ``lost`` between steps, and send
-    ``token`` with every write. Leaving the block then raises :class:`LockLost`.
+    ``with lock:`` acquires and releases the lock. Losing the lock does not interrupt the block, so check :attr:`held`
+    or wait for :attr:`lost` between steps, and send :attr:`token` with every write. If the lock was lost, leaving the
+    block raises ``LockLost``.
+
+    Threads can share one lock object. Each waits for its turn, and the object's properties describe the calling
+    thread's own grant.
     """
 
     _link: ThreadLink
@@ -41,14 +45,15 @@ class Lock(BaseLock[threading.Thread]):
     _ends_when_dropped = False
     """Whether an ``ExitStack`` or another context manager has entered this place, and keeps it until its own end."""
     _grants = 0
-    """How often the lock was acquired through this place."""
+    """The number of times that the lock was acquired through this object."""
     _is_given_up = False
-    """Whether the grant was taken back. Its release may still be waiting for a turn."""
+    """Whether the grant was abandoned after an error or an interruption. Its release may not have been sent yet."""
 
     def _bind(
         self, process: ProcessClient, session: Callable[[], SessionOfLocks] | None = None, max_hold_ms: int = 0
     ) -> Self:
-        """Complete a new lock. ``process`` and ``session`` provide the link and the lease, also after a fork."""
+        """Finish initialising a new lock. ``process`` provides the link and ``session`` the lease, also after a
+        fork."""
         self._process = process
         self._session = session
         self._max_hold_ms = max_hold_ms
@@ -57,7 +62,7 @@ class Lock(BaseLock[threading.Thread]):
         self._asks = False
         """Whether a thread is about to acquire through this object, or is acquiring."""
         self._sharing = threading.RLock()
-        """Guards the choice of a place. It is reentrant because a signal handler may use the lock meanwhile."""
+        """The mutex for choosing a place. It is reentrant because a signal handler may use the lock meanwhile."""
         if max_hold_ms:
             self._hold.limit_silence(max_hold_ms)
         return self
@@ -107,7 +112,8 @@ class Lock(BaseLock[threading.Thread]):
             heir = self._another()
             heir._hold, heir._is_named = old, True
             if self._lost is not None and self._is_granted:
-                self._lost.set()  # here, because the heir could set it after the next acquire has cleared it
+                # Set the event here, because the other object could set it after the next acquire has cleared it.
+                self._lost.set()
             old.listen(heir)
             self._link.surely(heir._discard)
         session = self._session() if self._session is not None else None
@@ -159,13 +165,18 @@ class Lock(BaseLock[threading.Thread]):
 
     @property
     def id(self) -> str:
-        """The LockID, by which any process of the tenant can release or check this grant. Raises as ``token`` does."""
-        self._mine()._link.watch()  # a release by this id waits for our confirmation
+        """The LockID, a string with which any process of the tenant can release or check this grant.
+
+        Raises:
+            LockLost: If the lock was lost.
+            NotHeld: If the lock was released or never acquired.
+        """
+        self._mine()._link.watch()  # a release by this id waits for this client's confirmation
         return super().id
 
     @property
     def lost(self) -> threading.Event:
-        """An event that is set when the lock ends other than by this object's own release."""
+        """An event that is set when the lock is lost. A release through this object does not set it."""
         mine = self._mine()
         mine._check_unambiguous()
         mine._link.watch()
@@ -176,9 +187,13 @@ class Lock(BaseLock[threading.Thread]):
         return event
 
     def on_lost(self, callback: LostCallback) -> None:
-        """Call ``callback(reason)`` in a thread of the client when the lock is lost, or soon if it is lost already.
+        """Register a function to call when the lock is lost, including when its session is ended.
 
-        Callbacks run one after another.
+        If the lock is already lost, the function is called soon.
+
+        Args:
+            callback: The function. It receives the :class:`~holdfast.Reason`. Callbacks run one after another in a
+                thread of the client, and may use the client.
         """
         mine = self._mine()
         with self._sharing:
@@ -208,7 +223,29 @@ class Lock(BaseLock[threading.Thread]):
     def acquire(self, blocking: bool = ..., timeout: Seconds | None = ...) -> bool: ...
 
     def acquire(self, blocking: bool | None = None, timeout: Seconds | None = None) -> Self | bool:
-        """Wait until the lock is held. See :meth:`holdfast.Lock.acquire` for arguments, result and errors."""
+        """Wait until the lock is held, up to the ``wait`` with which the lock was created.
+
+        An acquire that is interrupted or fails leaves the queue, and cannot obtain the lock later.
+
+        Args:
+            blocking: Whether to wait. If false, the client tries once.
+            timeout: The longest time to wait in seconds, in place of ``wait``. With -1 the client waits as with
+                ``wait=None``.
+
+        Returns:
+            Without arguments, the lock object that has the grant. For an ordinary lock that no other thread is using,
+                that is this object. With ``blocking`` or ``timeout``, whether the lock was acquired, as in other lock
+                libraries.
+
+        Raises:
+            LockTimeout: If the lock was not acquired in time, and neither ``blocking`` nor ``timeout`` was passed.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            AlreadyHeld: If the calling thread already holds the lock through this object, or the session holds the
+                name.
+            QuotaExceeded: If a quota of the tenant is used up.
+            CapacityMismatch: If a semaphore of this name is in use with a different capacity.
+            SessionLost: If the lock's session has ended.
+        """
         if blocking is None and timeout is None:
             return self._acquire(None)
         try:
@@ -236,7 +273,8 @@ class Lock(BaseLock[threading.Thread]):
         return place
 
     def _acquire_here(self, wait_ms: int | None) -> None:
-        """Acquire through this object itself. If the agent ends meanwhile and the URL names a router, go on there."""
+        """Acquire through this object itself. If the agent ends meanwhile, retry through a router if the URL names
+        one."""
         if self._link is not self._process.link and not self._remaining():
             self._relink()
         began_ms, definite = boottime_ms(), True
@@ -251,12 +289,12 @@ class Lock(BaseLock[threading.Thread]):
                 asked_ms, now_ms = self._hold.wait_ms, boottime_ms()
                 wait_ms = asked_ms if asked_ms in (0, WAIT_MS_MAX) else asked_ms - int(now_ms - began_ms)
                 options = self._hold.options
-                if wait_ms < 0 or (options is not None and options.steal):  # a second steal could rob another holder
+                if wait_ms < 0 or (options is not None and options.steal):  # a second steal could hit another holder
                     raise
                 began_ms = now_ms
                 self._relink()
         if self._lost is not None or self._callbacks:
-            self._link.watch()  # the program may have asked for losses on an earlier link
+            self._link.watch()  # the program may have subscribed to losses on an earlier link
         if self._lost is not None and self._lost.is_set():
             with self._sharing:
                 if not self._hold.reason:  # else it has been lost again
@@ -280,7 +318,14 @@ class Lock(BaseLock[threading.Thread]):
     # Holding and releasing.
 
     def release(self) -> None:
-        """Release the lock. Raises as :meth:`holdfast.Lock.release` does."""
+        """Release the lock. Interrupting this call does not cancel the release.
+
+        Raises:
+            LockLost: If the lock had been lost.
+            NotHeld: If the lock was not held.
+            OutcomeUnknown: If no response arrived in time. The release continues in the background.
+            Unavailable: If the service could not be reached in time. The release continues in the background.
+        """
         self._end_grant(type(self).give_up)
 
     def _end_grant(self, step: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
@@ -300,33 +345,75 @@ class Lock(BaseLock[threading.Thread]):
             self._tidy()
 
     def _is_reused_since(self, before: tuple[threading.Thread | None, int] | None) -> bool:
-        """Return whether a call is acquiring through this place, or has done so since it had that taker and grant."""
+        """Return whether a call is acquiring through this place, or has done so since the state ``before`` was read."""
         return self._asks or before not in (None, (self._taker, self._grants))
 
     def renew(self) -> None:
-        """Renew the lease now. Raises as :meth:`holdfast.Lock.renew` does."""
+        """Renew the lease now. This is only needed for a lock that was created with ``renew=False``.
+
+        If the lock is held through a session, this renews the session's lease in the lock's shard group.
+
+        Raises:
+            LockLost: If the lock has been lost.
+            NotHeld: If the lock is not held.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         mine = self._mine()
         mine._run(mine._renew())
 
     def extend(self, seconds: Seconds) -> None:
-        """Renew the lease for ``seconds``, now and at each later renewal. Raises as :meth:`renew` does."""
+        """Renew the lease now with a new duration, which also applies to all later renewals.
+
+        Args:
+            seconds: The new duration of the lease, from 0.1 to 86,400 seconds.
+
+        Raises:
+            InvalidArgument: If ``seconds`` is out of range, or the lock is held through a session.
+            LockLost: If the lock has been lost.
+            NotHeld: If the lock is not held.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         mine = self._mine()
         mine._run(mine._extend(seconds))
 
     def locked(self) -> bool:
-        """Ask the service whether any client holds the name."""
+        """Ask the service whether the lock is held by any client.
+
+        Returns:
+            Whether the name has at least one holder.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         mine = self._mine()
         return mine._run(mine._locked())
 
     def owned(self) -> bool:
-        """Ask the service whether this grant still holds the lock. ``held`` answers without a request."""
+        """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
+
+        Returns:
+            Whether the caller's grant is still valid.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         mine = self._mine()
         return mine._run(mine._owned())
 
     # Blocks.
 
     def __call__(self, work: Callable[P, T]) -> Callable[P, T]:
-        """Decorate a function, so that each call runs under the lock."""
+        """Decorate a function, so that each call of it runs under the lock.
+
+        Args:
+            work: The function to decorate.
+
+        Returns:
+            The decorated function.
+
+        Raises:
+            InvalidArgument: If ``work`` is a generator or coroutine function, whose body would run after the release.
+        """
         check_runs_when_called(work)
 
         @wraps(work)
@@ -349,7 +436,7 @@ class Lock(BaseLock[threading.Thread]):
                 else:
                     place = self._entrance(threading.current_thread())
                 if place.in_block:
-                    raise AlreadyHeld(f"this object of lock {place._hold.name!r} is in a block already; make another")
+                    raise AlreadyHeld(f"the lock object for {place._hold.name!r} is already in a block: create another")
                 # Set first: a lock that is lost later is released at the end of the block, not acquired again.
                 entered = place.in_block = True
             if block is not None:
@@ -400,7 +487,8 @@ class Lock(BaseLock[threading.Thread]):
         return mine
 
     def _end_interrupted_block(self) -> None:
-        """Release the grant of this place without waiting. Its block has ended, but :meth:`leave` has not."""
+        """Release the grant of this place without waiting, because its block has ended without completing
+        :meth:`leave`."""
         try:
             if self._pid == os.getpid():  # else the grant is the parent's
                 self._take_back(self)
@@ -412,6 +500,6 @@ def check_runs_when_called(work: Callable[..., object]) -> None:
     """Refuse to decorate a generator or coroutine function, whose body would run after the lock is released."""
     if isgeneratorfunction(work) or iscoroutinefunction(work) or isasyncgenfunction(work):
         raise InvalidArgument(
-            "a call of this function only makes what runs later, without the lock: use 'with lock' within it, or "
-            "for a coroutine function the lock of a client of holdfast.connect()"
+            "cannot decorate a generator or coroutine function, because its body would run without the lock: "
+            "use 'with lock' inside a generator, or a lock from holdfast.connect() for a coroutine function"
         )

@@ -1,4 +1,4 @@
-"""A client for threads in the life of a program: its processes fork, and end without closing anything."""
+"""Ties the client for threads to the life of a process, which may fork, or exit without closing its clients."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from holdfast.core.backend import Backend, BackendHold
 from holdfast.errors import HoldfastError
 
 LOOK_MS: Final = 1000.0
-"""How often it is looked whether the thread has ended that holds a lock whose object is gone."""
+"""The interval at which the client checks whether the thread that holds a dropped lock object has ended."""
 EXIT_MS: Final = 2000.0
-"""Longest that the end of a program waits for its clients."""
+"""The longest time for which an exiting program waits for its clients to release their locks."""
 
 T = TypeVar("T")
 
 _all: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
 _beginning = threading.RLock()
-"""While a link is made: two threads of a child may make their first calls together."""
+"""The mutex for creating a link. Two threads of a forked child may make their first calls at the same time."""
 
 
 class ThreadCore(Backend, Protocol):
-    """What threads ask of what is behind their link."""
+    """The part of a link's core that the client for threads uses."""
 
     @property
     def keeps_alive(self) -> bool: ...
@@ -48,8 +48,7 @@ class ThreadCore(Backend, Protocol):
 
 
 class ThreadLink(LockLink, Protocol):
-    """The way of threads to their locks: a router's (:class:`holdfast._transport.blocking.BlockingLink`), or an
-    agent's."""
+    """The transport through which threads hold locks, either to a router (``BlockingLink``) or to an agent."""
 
     @property
     def core(self) -> ThreadCore: ...
@@ -71,12 +70,12 @@ class ThreadLink(LockLink, Protocol):
 
 
 def client_of(link: ThreadLink) -> Client:
-    """Its calls run through ``link``. Of an agent's it uses no more than there is."""
+    """Return an asyncio client whose calls run through ``link``. An agent's link supports only some of these calls."""
     return Client(cast(Connector, link))
 
 
 class ProcessClient:
-    """In each process a client with a connection of its own, made when it is first used there."""
+    """Provides each process with its own client and connection, which are created on first use in that process."""
 
     def __init__(self, make: Callable[[], ThreadLink]) -> None:
         self._make = make
@@ -88,14 +87,14 @@ class ProcessClient:
 
     @property
     def link(self) -> ThreadLink:
-        """Locks and sessions of another are over: they are a parent's, or were lost with it."""
+        """The link of this process. Locks and sessions of earlier links belong to the parent process, or were lost."""
         found = self._link
         if found is None or found.is_broken:
             with _beginning:
                 link = self._new_link() if self._link is found else None
-                if link is not None and self._link is found:  # a signal handler may have made another meanwhile
+                if link is not None and self._link is found:  # a signal handler may have created one meanwhile
                     self._client = client_of(link)
-                    self._link = link  # last: other threads look at it first
+                    self._link = link  # set last, because other threads read it without the mutex
                 found = self._link
                 assert found is not None
         return found
@@ -104,7 +103,7 @@ class ProcessClient:
         return self._make() if self._substitute is None else self._substitute(self)
 
     def restart(self, substitute: Callable[[ProcessClient], ThreadLink]) -> ThreadLink | None:
-        """Begin anew on the test kit's links, as after a fork. Return the previous link, which the caller ends."""
+        """Switch to the test kit's links, as after a fork. Return the previous link, which the caller must close."""
         with _beginning:
             link, self._link, self._substitute = self._link, None, substitute
             self.restarts += 1
@@ -117,7 +116,7 @@ class ProcessClient:
         return self._client
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """As :meth:`BlockingLink.run`."""
+        """Run a coroutine on this process's link, and block until it returns."""
         return self.link.run(work)
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
@@ -136,7 +135,7 @@ class ProcessClient:
                 return
 
     def close(self) -> None:
-        """Give back what is held and disconnect."""
+        """Release all locks and disconnect."""
         self.run(self.client.close())
 
     def close_in_background(self) -> None:
@@ -146,15 +145,16 @@ class ProcessClient:
             link.surely(lambda: BlockingCall(client.close()).go_on())
 
     def _own_link(self) -> ThreadLink | None:
-        """Return the link that this object has made in this process, and has to close."""
+        """Return the link that this object has created in this process, and has to close."""
         return self._link
 
     def get_cached(self, name: str) -> LockInfo:
-        """Who holds the name; "not held" may come from a cache."""
+        """Return the state of a lock. The result "not held" may come from a cache."""
         return self.run(self.client.get(name, cache=True))
 
     def release(self, lock_id: str) -> bool:
-        """Whether the lock of that id was held here, and its release was no matter for the service."""
+        """Release a lock that this process holds through the agent. Return False if the caller must ask a router
+        instead."""
         return False
 
     def forked(self) -> None:
@@ -163,7 +163,7 @@ class ProcessClient:
             link.forked()
             self._link = self._client = None
 
-    # What nobody can release any more.
+    # Clean-up of clients and locks that the program has dropped.
 
     def __del__(self) -> None:
         """Disconnect. Locks, sessions and iterators refer to this object, so the program has none of them left."""
@@ -175,14 +175,16 @@ class ProcessClient:
         warn_of_forgotten_client()
 
     def _close_when_idle(self, link: ThreadLink) -> None:
-        """Wait while a lock is held: its object may have been collected with this one, and its thread rely on it."""
+        """Close the link once it holds no locks. A thread may still rely on a lock whose object was garbage
+        collected."""
         while link.core.holds_locks and not link.core.closed:
             time.sleep(RECHECK_S)
         with suppress(HoldfastError):
             link.run(link.close())
 
     def look_after(self, link: ThreadLink, lock: BaseLock[Any], taker: threading.Thread | None) -> None:
-        """The object by which threads use ``lock`` is gone. Whoever acquired it may still count on it."""
+        """Release a dropped lock object when ``taker`` has ended. Until then, that thread may still rely on the
+        lock."""
         if link is self._link:
             link.soon(partial(self._look_after, link, lock, taker))
 
@@ -196,10 +198,11 @@ class ProcessClient:
             link.call_back(_warn_of_lost_object, lock._hold.name)
 
     def notice_expiry(self, link: ThreadLink, hold: BackendHold) -> None:
-        """End ``hold`` at its deadline, so that it does not keep a forgotten client. A router's client does anyway."""
+        """End ``hold`` at its deadline, so that it cannot keep an unclosed client open. Only an agent's link needs
+        this."""
 
     def farewell(self) -> None:
-        """The program ends without closing its client."""
+        """Release the locks of a client that is still open when the program exits."""
         link = self._link
         if link is not None and not link.core.closed and link.core.keeps_alive:
             link.run(link.farewell())
@@ -211,7 +214,7 @@ def _warn_of_lost_object(name: str) -> None:
 
 
 def _after_fork() -> None:
-    global _beginning  # noqa: PLW0603 - a thread that is gone may hold the old one
+    global _beginning  # noqa: PLW0603 - a thread of the parent may hold the old mutex
     _beginning = threading.RLock()
     threads.after_fork()
     for client in list(_all):
@@ -226,7 +229,7 @@ def _farewell() -> None:
             try:
                 client.farewell()
             except HoldfastError:
-                pass  # it runs out
+                pass  # the leases will expire
 
 
 after_fork_in_child(_after_fork)

@@ -9,7 +9,7 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
-import holdfast._client.session
+import holdfast
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient
@@ -22,12 +22,19 @@ from .lock import Lock
 
 
 class Session:
-    """A session for threads; see :class:`holdfast.Session`."""
+    """A lease that covers many locks. Create it with :meth:`holdfast.sync.Client.session`.
 
-    def __init__(self, process: ProcessClient, make: Callable[[], holdfast._client.session.Session]) -> None:
-        """``make`` returns a new session on the current link, also in a forked child."""
+    The session has one lease in each shard group in which it holds or awaits a lock, and one keepalive renews all its
+    locks in that group. If one of these leases is lost, its locks are lost and :attr:`lost` is set. The locks in other
+    groups stay held, but the session accepts no new ones.
+
+    ``with session:`` ends the session at the end of the block.
+    """
+
+    def __init__(self, process: ProcessClient, make: Callable[[], holdfast.Session]) -> None:
         self._process = process
         self._make = make
+        """The function that creates a new session on the current link, also in a forked child."""
         self._callbacks: list[SessionLostCallback] = []
         self._block: Block | None = None
         self._begin()
@@ -43,24 +50,34 @@ class Session:
 
     @property
     def lost(self) -> threading.Event:
-        """An event that is set when a part of the session is lost."""
+        """An event that is set when the session loses a lease."""
         if self._restarts != self._process.restarts:
             self._begin()
         return self._lost
 
     def on_lost(self, callback: SessionLostCallback) -> None:
-        """Call ``callback(loss)`` in a thread of the client whenever a part of the session is lost."""
+        """Register a function to call whenever the session loses a lease.
+
+        If a lease is already lost, the function is called soon.
+
+        Args:
+            callback: The function. It runs in a thread of the client and receives the :class:`~holdfast.SessionLoss`.
+        """
         session = self.wrapped
         self._callbacks.append(callback)
         session.on_lost(partial(self._link.call_back, callback))
 
     @property
     def id(self) -> str:
+        """The id of the session. Any process of the tenant can pass it to :meth:`Client.end_session`."""
         return self.wrapped.id
 
     @property
-    def wrapped(self) -> holdfast._client.session.Session:
-        """The session on the current link."""
+    def wrapped(self) -> holdfast.Session:
+        """The asyncio session that implements this one on the current link.
+
+        :meta private:
+        """
         if self._link is not self._process.link:
             self._begin()
         return self._session
@@ -79,7 +96,25 @@ class Session:
         reentrant: bool = False,
         tree: bool = False,
     ) -> Lock:
-        """See :meth:`holdfast.Session.lock`."""
+        """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            shared: Whether to hold the lock together with other shared holders, instead of exclusively.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            reentrant: Whether the session may hold the lock several times.
+            tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
+                ``{tag}``.
+
+        Returns:
+            The lock, which is not held yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         core = self._core()
         lock = new_lock(Lock, self._link, name, 0, wait, shared, metadata, lock_delay, core, reentrant, True, tree)
         return lock._bind(self._process, self._core)
@@ -94,13 +129,35 @@ class Session:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
     ) -> Lock:
-        """See :meth:`holdfast.Session.semaphore`."""
+        """Create a lock object for some permits of a semaphore, which uses the session's lease.
+
+        Args:
+            name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+            capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
+                value.
+            permits: The number of permits to acquire, from 1 to ``capacity``.
+            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
+                waits up to 24 hours.
+            metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+
+        Returns:
+            A lock on the permits, which is not held yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
+        """
         core = self._core()
         lock = new_semaphore(Lock, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, core, True)
         return lock._bind(self._process, self._core)
 
     def end(self) -> None:
-        """Release everything that is held through the session."""
+        """Release all locks of the session. The session cannot be used afterwards.
+
+        Raises:
+            OutcomeUnknown: If a shard group did not respond in time. The release continues in the background.
+            Unavailable: If the service could not be reached in time. The release continues in the background.
+        """
         try:
             self._process.run(self.wrapped.end())
         except BaseException:

@@ -20,32 +20,32 @@ from holdfast.errors import Forbidden, InvalidArgument
 
 VARIABLE: Final = "HOLDFAST_TEST_CONFINEMENT"
 NOWHERE: Final = Address((("simulation.invalid", 8420),), tls=False)
-"""The address of clients that have no cluster to go to. No client looks it up or connects to it."""
+"""The placeholder address of clients for which the test has no cluster. Clients never resolve it or connect to it."""
 NO_KEY: Final = "hf_simulation"
 
 
 class Confinement(msgspec.Struct, frozen=True):
-    """The clusters that a test may use, and where its clients go instead of any other."""
+    """The clusters that a test may use, and the address to which clients of any other cluster are redirected."""
 
     address: Address = NOWHERE
     api_key: str = NO_KEY
     authority: str = ""
-    """The file of the TLS authority at ``address``, if it has one."""
+    """The path of the CA certificate for ``address``, or an empty string if it does not use TLS."""
     routers: frozenset[tuple[str, int]] = frozenset()
     """The routers of the test's own clusters."""
     keys: frozenset[str] = frozenset()
-    """The keys of those clusters. No real cluster accepts them."""
+    """The API keys of the test's own clusters. No real cluster accepts them."""
     real: frozenset[tuple[str, int]] = frozenset()
     """The routers and agents that are known to belong to real clusters."""
     since: float = 0.0
     """The Unix time at which the tests began."""
 
     def admits(self, address: Address, api_key: str) -> bool:
-        """Return whether every router and agent of the address is the test's own."""
+        """Return whether every router and agent in ``address`` belongs to the test."""
         return all(way in self.routers or self._is_relay(way, api_key) for way in address.ways)
 
     def _is_relay(self, way: tuple[str, int], api_key: str) -> bool:
-        """Return whether this can be a proxy or an agent that the test has put in front of its cluster."""
+        """Return whether the endpoint could be a proxy or an agent that the test has put in front of its cluster."""
         host, port = way
         if api_key not in self.keys or way in self.real:
             return False
@@ -57,7 +57,7 @@ class Confinement(msgspec.Struct, frozen=True):
             return False
 
     def including(self, routers: frozenset[tuple[str, int]], keys: frozenset[str]) -> Confinement:
-        """Return a copy that also admits these."""
+        """Return a copy that also admits the given routers and API keys."""
         return msgspec.structs.replace(self, routers=self.routers | routers, keys=self.keys | keys)
 
     def export(self) -> None:
@@ -75,7 +75,7 @@ def of_environment() -> Confinement | None:
 
 
 source: Callable[[], Confinement | None] = of_environment
-"""Returns the confinement of the calling thread. The test kit replaces it in its own process."""
+"""The function that returns the confinement of the calling thread. The test kit replaces it in its own process."""
 _routers: set[tuple[str, int]] = set()
 _keys: set[str] = set()
 

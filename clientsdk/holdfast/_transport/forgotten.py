@@ -1,4 +1,4 @@
-"""What the clients for asyncio and for threads share when a program drops one without closing it."""
+"""Handling of clients that a program drops without closing them, common to asyncio and threads."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import warnings
 from typing import Final
 
 RECHECK_S: Final = 1.0
-"""How often a forgotten client that still holds a lock checks whether it can disconnect."""
+"""The interval at which an unclosed client that still holds a lock checks whether it can disconnect."""
 
 
 def warn_of_forgotten_client() -> None:
-    """Call this last: the program may have turned warnings into errors."""
+    """Emit the warning about an unclosed client. Call this last, because the program may turn warnings into errors."""
     text = "unclosed Holdfast client: call close(), or open the client in a 'with' or 'async with' statement"
     warnings.warn(text, ResourceWarning, stacklevel=3)

@@ -1,4 +1,4 @@
-"""Records how each client was made, so that the test kit can restart it elsewhere (``docs/guide/test-kit.md``)."""
+"""Records how each client was created, so that the test kit can redirect it (``docs/guide/test-kit.md``)."""
 
 from __future__ import annotations
 
@@ -24,32 +24,33 @@ _origins: Final[weakref.WeakValueDictionary[int, Origin]] = weakref.WeakValueDic
 
 
 class Kit(Protocol):
-    """The test kit, as ``connect`` uses it."""
+    """The interface of the test kit that ``connect`` uses."""
 
     def way_of(self, resolve: Callable[[], Way], timeout_s: float) -> Way: ...
     def adopt(self, origin: Origin) -> None: ...
 
 
 class Origin:
-    """One call of ``connect``. It lives as long as a part of its client does."""
+    """The record of one ``connect`` call. It lives as long as any part of the resulting client."""
 
     kit: ClassVar[Kit | None] = None
-    """Set once the test kit has been used in this process."""
+    """The test kit, once it has been used in this process."""
 
     def __init__(self, resolve: Callable[[], Way], timeout_s: float, telemetry: Telemetry | bool) -> None:
-        """``resolve`` returns what the arguments and the environment name."""
+        """Record a call. ``resolve`` returns the connection settings from the call's arguments and the environment."""
         kit = Origin.kit
         self.way = confined(resolve(), confinement.current()) if kit is None else kit.way_of(resolve, timeout_s)
         self.telemetry = telemetry
         self.number = next(_numbers)
         self.parts: list[weakref.ref[Any]] = []
         self.is_deferred = False
-        """Whether ``connect`` returns without connecting, because no test has said yet where the client goes."""
+        """Whether ``connect`` returns without connecting, because no test has chosen a cluster for the client yet."""
         self.placement: Any = None
-        """The test kit's state of this client."""
+        """The state that the test kit keeps for this client."""
 
     def register(self, *parts: Any) -> None:
-        """Record the objects that the kit restarts: an asyncio client and its link, or a client's processes."""
+        """Record the objects that the kit restarts: an asyncio client and its link, or the ``ProcessClient``
+        objects."""
         for part in parts:
             part.origin = self
         self.parts = [weakref.ref(part) for part in parts]
@@ -64,12 +65,12 @@ def all_origins() -> list[Origin]:
 
 
 def confined(way: Way, rule: Confinement | None) -> Way:
-    """Return ``way`` if the rule admits it, else the way to the test's own cluster."""
+    """Return ``way`` if the rule admits it, and otherwise the connection settings of the test's own cluster."""
     address, api_key, timeout_s, _ = way
     return way if rule is None or rule.admits(address, api_key) else way_within(rule, timeout_s)
 
 
 def way_within(rule: Confinement, timeout_s: float) -> Way:
-    """Return the way to the test's own cluster."""
+    """Return the connection settings of the test's own cluster."""
     tls = ssl.create_default_context(cafile=rule.authority) if rule.authority else None
     return rule.address, rule.api_key, timeout_s, tls

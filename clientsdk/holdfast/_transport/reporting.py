@@ -1,4 +1,4 @@
-"""Whether a client has telemetry. OpenTelemetry is imported only by programs that use it."""
+"""Decides whether a client reports telemetry. OpenTelemetry is imported only if the program already uses it."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 def check_telemetry(telemetry: object) -> None:
     otel = sys.modules.get("holdfast.otel")
     if not isinstance(telemetry, bool) and not (otel is not None and isinstance(telemetry, otel.Telemetry)):
-        raise InvalidArgument(f"telemetry is True, False or a holdfast.otel.Telemetry, not {telemetry!r}")
+        raise InvalidArgument(f"telemetry must be True, False or a holdfast.otel.Telemetry, got {telemetry!r}")
 
 
 def reporter_of(
     telemetry: Telemetry | bool, clock: Callable[[], float], log: Callable[..., None], *, defers: bool = False
 ) -> Reporter | None:
-    """For a new link. With True there is one if the application has set a global provider by now."""
+    """Return the reporter for a new link, or None. With ``telemetry=True``, a global provider must already be set."""
     if telemetry is False or not ("opentelemetry.trace" in sys.modules or "opentelemetry.metrics" in sys.modules):
         return None
     try:
@@ -34,7 +34,7 @@ def reporter_of(
                 return None
             telemetry = Telemetry()
         return Reporter(telemetry, clock, log, defers=defers)
-    except Exception as error:  # noqa: BLE001 - a provider that fails, or an API that is too old, breaks no lock
+    except Exception as error:  # noqa: BLE001 - a failing provider or an outdated API must not affect locks
         log(logging.WARNING, "this client has no telemetry, because OpenTelemetry failed: %r", error)
         return None
 

@@ -56,7 +56,7 @@ async def test_done_without_waiting_logs_that_the_order_comes_back(
         await sim.cut_off(client)
         await order.done(wait=False)
     await sim.advance(60)
-    assert "'orders/1' was done, but may come back" in caplog.text
+    assert "done() failed for 'orders/1', so it may be claimed again" in caplog.text
     assert await finish_one(other) == "orders/1"
 
 

@@ -157,7 +157,7 @@ def test_a_rolling_upgrade_costs_no_caller_anything(servers: Servers, earlier: R
         servers.replace(name, today)
     upgrade = [HOLDFAST, "upgrade", "--yes"]
     environment = {**today, **servers.environment}
-    old_router = "this router is of an older release" if earlier.level == 1 else "does not know level 2"
+    old_router = "this router runs an older release" if earlier.level == 1 else "does not know level 2"
     for router, why in (("router-1", f"does not know level {NEWEST}"), ("router-2", old_router)):
         environment["HOLDFAST_URL"] = servers.url_of(router)
         early = subprocess.run(upgrade, env=environment, capture_output=True, text=True, check=False, timeout=30)

@@ -1,4 +1,4 @@
-"""Everyday coordination on top of locks (``docs/guide/recipes.md``). Programs get the recipes from their client.
+"""Common coordination patterns built on locks (``docs/guide/recipes.md``). Programs create them through their client.
 
 Each recipe is written once, as coroutines that take time, random numbers and waiters from their link. So asyncio,
 threads, the test kit and the simulator all run the same code.

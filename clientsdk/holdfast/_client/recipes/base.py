@@ -1,4 +1,4 @@
-"""What the recipes' locks share. They take several steps to acquire, and are then held and lost like any lock."""
+"""The base classes of the recipes. A recipe takes several steps to acquire, and is then held and lost like any lock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from holdfast.protocol.names import check_name
 
 
 class WaitLimit:
-    """One ``wait`` for all steps of an acquire."""
+    """The deadline that all steps of one acquire share."""
 
     def __init__(self, link: Connector, wait_ms: int) -> None:
         self._clock = link.core.clock
@@ -36,16 +36,16 @@ class WaitLimit:
 
     @property
     def left_ms(self) -> int:
-        """The wait of the next request."""
+        """The time limit for the next request, in milliseconds."""
         return 0 if self.only_tries else round(min(max(self._until_ms - self._clock(), 1), WAIT_MS_MAX))
 
 
 class RecipeSteps(BaseLock[Any]):
-    """The steps that all recipes share.
+    """The logic that all recipes share, for both asyncio and threads.
 
-    Each grant of a recipe is different work: another name, window or term. So every acquire gets a new place, and the
-    caller receives it as the object for that one grant. The object that was acquired through never guesses between the
-    grants of several takers.
+    Each grant of a recipe stands for different work: another name, window or term. So every acquire creates a new lock
+    object (a place), which the caller receives for that one grant. If the original object has several grants and cannot
+    tell which one a caller means, it raises an error instead of guessing.
     """
 
     _link: Connector
@@ -60,14 +60,15 @@ class RecipeSteps(BaseLock[Any]):
 
     def _reset(self) -> None:
         super()._reset()
-        self._others = {}  # with None, the shells would acquire through this object itself
+        self._others = {}  # with None, the subclasses would acquire through this object itself
         self._is_taking = False
         self._was_acquired = False
         self._replaced: list[Self] = []
         """Earlier places whose lost grants this one releases before it acquires."""
 
     def __bool__(self) -> bool:
-        """Raise before the first grant, because ``if client.once(...):`` would run the job on every host."""
+        """Raise ``TypeError`` before the first grant, because ``if client.once(...):`` would run the job on every
+        host."""
         mine = self._mine()
         if not (mine._was_acquired or mine._is_ambiguous):
             raise TypeError(f"{self._name!r} is not acquired yet: use a 'with' block, or test acquire(blocking=False)")
@@ -76,7 +77,10 @@ class RecipeSteps(BaseLock[Any]):
     # One place for each grant.
 
     def _of(self, taker: Any) -> Self:
-        """Return the grant of ``taker``, else this object's own, else the only one. Return ``self`` if ambiguous."""
+        """Return the place of ``taker``, else this object if it has a grant, else the only place with a grant.
+
+        If the choice is ambiguous, return this object.
+        """
         places = self._places
         own = [place for place in places if place._is_of(taker)]
         found = [place for place in own if place._is_used] or ([self] if self._has_grant else own[-1:])
@@ -104,7 +108,7 @@ class RecipeSteps(BaseLock[Any]):
         return place
 
     def _tidy(self) -> None:
-        """Keep an ended grant while its taker lives, whose late calls must not reach another taker's grant."""
+        """Forget unused places. Keep an ended grant while its taker lives, so that late calls reach no other grant."""
         latest = self._places[-1]
         self._others = {
             taker: place
@@ -132,7 +136,7 @@ class RecipeSteps(BaseLock[Any]):
     def _not_held(self) -> LockLost | NotHeld:
         if self._is_ambiguous:
             return NotHeld(
-                f"this object of {self._name!r} has several grants, and cannot tell which one the caller means: "
+                f"the lock object for {self._name!r} has several grants, and cannot tell which one the caller means: "
                 "use the object that acquire() or the 'with' statement returned"
             )
         return super()._not_held()
@@ -144,7 +148,7 @@ class RecipeSteps(BaseLock[Any]):
         return self._is_taking or super()._is_active
 
     async def _obtain(self, limit: WaitLimit) -> None:
-        """Run the recipe's steps. They end with ``_hold`` held, or raise."""
+        """Run the recipe's steps, which either leave ``_hold`` held or raise an error."""
         raise NotImplementedError
 
     async def take(self, wait_ms: int | None = None) -> None:
@@ -155,7 +159,7 @@ class RecipeSteps(BaseLock[Any]):
                 replaced.abandon()
         self._hold.check_clock()
         if self._is_taking or self._hold.state is HELD:
-            raise AlreadyHeld(f"this object of {self._name!r} is in use; make another")
+            raise AlreadyHeld(f"the lock object for {self._name!r} is in use: create another")
         if self._hold.state is LOST or self._awaits_release:
             lost, self._awaits_release = self._not_held(), False
             self.let_go()
@@ -198,11 +202,11 @@ class RecipeSteps(BaseLock[Any]):
         await waiter
 
     async def _check_may_finish(self) -> None:
-        """Raise, and release what is left, unless the lock is held."""
+        """Check that the lock is still held. If it is not, release what remains of it and raise an error."""
         hold = self._hold
         hold.check_clock()
         if hold.state is not HELD:
-            await self.give_up()  # which raises, except after a release by LockID through this client
+            await self.give_up()  # this raises, except after a release by LockID through this client
             raise unrecorded(hold.name, hold.token, Reason.RELEASED)
 
     def _note_release(self) -> None:
@@ -219,23 +223,23 @@ class RecipeSteps(BaseLock[Any]):
         await super().take(limit.left_ms)
 
     def _adopt(self, hold: Hold) -> None:
-        """Take over what an attempt has acquired."""
+        """Make a hold that an attempt has acquired the hold of this object."""
         hold.trace = None
         hold.listen(weakref.proxy(self))
         self._hold = hold
 
 
 class RecipeLock(RecipeSteps, Lock):
-    """The recipes' shell for asyncio."""
+    """The base class of the recipes for asyncio."""
 
     def _bequeath(self, place: Self) -> None:
-        """Do nothing: a task's creator may have another grant than the one that the task means."""
+        """Do nothing. A new task must not inherit its creator's grant, because it may be working under another one."""
 
 
 def names_of(names: Iterable[str]) -> list[str]:
-    """Checked, in their order, each once."""
+    """Validate the names and remove duplicates, preserving their order."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
-        raise InvalidArgument(f"names is a list of lock names such as ['a', 'b'], not {names!r:.40}")
+        raise InvalidArgument(f"names must be a list of lock names such as ['a', 'b'], got {names!r:.40}")
     found = list(names)
     for name in found:
         check_name(name)

@@ -1,7 +1,7 @@
-"""Any one of many names, and work that is offered under a prefix.
+"""Claims, which lock any one of several names or of the names that are offered under a prefix.
 
-A claim tries one group after the other, in random order so that none is starved. It waits in all of them only when none
-has anything, because each may then grant a name and all but one have to go back.
+A claim tries the shard groups one after another, in random order so that none is starved. Only if no group has a free
+name does it wait in all of them, because each may then grant a name and all but one must be released again.
 """
 
 from __future__ import annotations
@@ -42,33 +42,37 @@ from .base import RecipeLock, RecipeSteps, WaitLimit, names_of
 from .parallel import Attempt, Parallel, ask_each
 
 EMPTY_MS: Final = 100.0
-"""For so long a client's waiting claims do not try a group again that had no offers."""
+"""The time for which a client's waiting claims skip a group that had no free offers."""
 SLOW_MS: Final = 1000.0
-"""A group that has not answered a try after this time does not hold up the next one."""
+"""The time after which a claim tries the next group, although the previous one has not responded yet."""
 SLOW_SKIPPED_MS: Final = 5000.0
+"""The time for which a client's claims skip a group that was slow to respond."""
 SAME_GROUP_SHARE: Final = 0.9
-"""So many claims after a ``done(wait=False)`` join its batch. The others keep the other groups from starving."""
+"""The share of claims after a ``done(wait=False)`` that try the same group first, and so share its batch.
+
+The remaining claims keep the other groups from starving.
+"""
 BACKOFF_MS: Final = 100.0
 BACKOFF_MS_MAX: Final = 5000.0
-"""Work that a client leaves unfinished again stays closed for a time that doubles from the first to the second."""
+"""The longest backoff. Each time a client leaves a name unfinished again, its backoff doubles from ``BACKOFF_MS``."""
 REMEMBERED_MAX: Final = 4096
 _WITHDRAWAL: Final = Record(MarkKind.OFFER)
 
 
 class History:
-    """What a client's claims have learned. It is safe to forget."""
+    """Hints that a client has collected from earlier claims. They only affect speed, and can be dropped at any time."""
 
     def __init__(self) -> None:
         self.skipped: dict[tuple[str, int], float] = {}
-        """By prefix and group: until when a try is not worth its round trip."""
+        """The time until which a group is not worth trying, by prefix and group number."""
         self.backoffs_ms: dict[str, float] = {}
-        """By name: its backoff if it is left unfinished once more."""
+        """The backoff to apply to each name if it is left unfinished once more."""
         self.finishing: GroupClient | None = None
         """The group for which a ``done(wait=False)`` has just been queued."""
 
 
 class _Unawaited(Nobody):
-    """The waiter of a ``done(wait=False)``."""
+    """The waiter of a ``done(wait=False)``. It logs a failure, because no caller awaits the result."""
 
     def __init__(self, link: Connector, name: str) -> None:
         self._link = link
@@ -80,18 +84,20 @@ class _Unawaited(Nobody):
             return
         self._has_warned = True
         if isinstance(exception, LockLost):
-            self._link.log(logging.WARNING, "%r was lost before it was done; it comes back", self._name)
+            self._link.log(logging.WARNING, "lost %r before done(); it can be claimed again", self._name)
         else:
-            self._link.log(logging.WARNING, "%r was done, but may come back: %s", self._name, exception)
+            self._link.log(
+                logging.WARNING, "done() failed for %r, so it may be claimed again: %s", self._name, exception
+            )
 
 
 class _NoListener:
     def hold_lost(self, reason: Reason, text: str) -> None:
-        """Nobody works under this hold any more."""
+        """Ignore the loss, because no work runs under this hold any more."""
 
 
 class Choice(NamedTuple):
-    """What a claim chooses from: names, or else the offers under a prefix."""
+    """The candidates of a claim, which are either a list of names or the names offered under a prefix."""
 
     names: list[str]
     prefix: str
@@ -101,9 +107,9 @@ def choice_of(names: Iterable[str] | None, prefix: str | None) -> Choice:
     if names is not None and prefix is None:
         return Choice(names_of(names), "")
     if names is not None or prefix is None:
-        raise InvalidArgument("pass either a list of names or prefix=")
+        raise InvalidArgument("pass exactly one of names and prefix")
     if not prefix_of(prefix).endswith(SEPARATORS):
-        raise InvalidArgument(f"a prefix of offers ends with '/' or ':', as in 'orders/'; not {prefix!r}")
+        raise InvalidArgument(f"prefix must end with '/' or ':', as in 'orders/', got {prefix!r}")
     check_name(prefix)
     return Choice([], prefix)
 
@@ -114,7 +120,7 @@ class _Request(NamedTuple):
 
 
 def _requests_for(core: ClientCore, choice: Choice) -> list[_Request]:
-    """One for each group concerned, and more where its names exceed the limits of a claim."""
+    """Return one request for each group involved, or several if a group's names exceed the limits of one request."""
     if choice.prefix:
         has_tag = tag_of(choice.prefix) != choice.prefix
         return [_Request(group, []) for group in ([core.group_of(choice.prefix)] if has_tag else core.all_groups())]
@@ -132,6 +138,8 @@ def _requests_for(core: ClientCore, choice: Choice) -> list[_Request]:
 
 
 class ClaimSteps(RecipeSteps):
+    """The logic of a claim, for both asyncio and threads."""
+
     def __init__(
         self, link: Connector, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, history: History
     ) -> None:
@@ -146,7 +154,11 @@ class ClaimSteps(RecipeSteps):
 
     @property
     def name(self) -> str:
-        """The name that was claimed. Raises :class:`NotHeld` before there is one."""
+        """The name that was claimed.
+
+        Raises:
+            NotHeld: If no name has been claimed yet.
+        """
         mine = self._mine()
         mine._check_unambiguous()
         hold = mine._hold
@@ -188,7 +200,11 @@ class ClaimSteps(RecipeSteps):
             raise Unavailable(f"could not claim {self._name!r}; nothing is held: {core.trouble}") from error
 
     async def _try_each(self, parallel: Parallel, requests: list[_Request], limit: WaitLimit) -> None:
-        """Raises :class:`LockTimeout` if every name is taken, and a group's error if that is not known."""
+        """Try the groups one after another without queueing, and keep the first name that is granted.
+
+        Raise ``LockTimeout`` if every name is taken. If no name was granted and a group failed, raise that group's
+        error.
+        """
         clock = self._link.core.clock
         untried: deque[_Request | str] = deque(requests)
         attempts: list[Attempt] = []
@@ -281,7 +297,13 @@ class ClaimSteps(RecipeSteps):
         self._may_back_off = bool(self._choice.prefix) and (error is None or issubclass(error, Exception))
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
-        """Without a backoff, work that always fails would use up a core and the tenant's rate."""
+        """End the block, and delay the release if this client has left the same name unfinished before.
+
+        Without this backoff, work that always fails would use up a CPU core and the tenant's rate. For
+        ``lost_for_certain`` and the result, see the base class.
+
+        :meta private:
+        """
         name, backoffs_ms = self._hold.name, self._history.backoffs_ms
         is_unfinished = self._may_back_off and self._is_valid
         backoff_ms = backoffs_ms.get(name, 0.0)
@@ -295,9 +317,14 @@ class ClaimSteps(RecipeSteps):
         return lost
 
     def _release_after(self, delay_ms: float) -> None:
-        """The client keeps the name, while this object and its worker go on."""
+        """Let the client hold the name for another ``delay_ms``, and free this object and its worker at once."""
         link, hold = self._link, self._hold
-        link.log(logging.WARNING, "%r was left without done() again; it comes back in %g s", hold.name, delay_ms / 1000)
+        link.log(
+            logging.WARNING,
+            "%r was left without done() again; it can be claimed again in %g s",
+            hold.name,
+            delay_ms / 1000,
+        )
         hold.listen(_NoListener())
         link.core.after(delay_ms, hold.give_up)
         self._hold = self._new_hold(hold.name, self._wait_ms)
@@ -306,15 +333,26 @@ class ClaimSteps(RecipeSteps):
 
 
 class Claim(ClaimSteps, RecipeLock):
-    """Made by :meth:`Client.claim_any`. Each acquire returns a claim of its own, which is the lock on ``name``."""
+    """A lock on any one of several names. Create it with :meth:`holdfast.Client.claim_any`.
+
+    Each ``acquire()`` or ``async with`` returns a new claim, which holds the lock on :attr:`name`. It has the
+    properties and methods of a :class:`Lock`.
+    """
 
     async def done(self, *, wait: bool = True) -> None:
-        """Finish the work: withdraw its offer and release the name, in one step.
+        """Finish the work by withdrawing its offer and releasing the name in one step.
 
-        An offer that was repeated after this claim stays. Raises :class:`LockLost` if the name was lost before; then
-        the work comes back. After ``OutcomeUnknown`` or ``Unavailable`` it may come back.
+        If the name was offered again after this claim was granted, the new offer stays.
 
-        ``wait=False`` returns at once, so that the next claim shares the round trip. A failure is then only logged.
+        Args:
+            wait: Whether to wait for the response. If false, the call returns at once, so that the next claim can share
+                the round trip. A failure is then only logged.
+
+        Raises:
+            LockLost: If the lock had been lost. The work can be claimed again.
+            NotHeld: If the claim is not held.
+            OutcomeUnknown: If no response arrived in time. The work may be claimed again.
+            Unavailable: If the service could not be reached in time. The work may be claimed again.
         """
         try:
             await self._mine()._done(wait=wait)
@@ -333,7 +371,7 @@ def _failure_of(attempt: Attempt) -> BaseException:
 
 
 def _can_go_on(error: BaseException, attempts: list[Attempt]) -> bool:
-    """A group that is down does not end the wait for the work of the others."""
+    """Return whether to keep waiting after ``error``. A group that is down does not end the wait in other groups."""
     if isinstance(error, Unavailable):
         return any(attempt.hold.state is WAITING for attempt in attempts)
     return isinstance(error, LockLost)
@@ -341,19 +379,19 @@ def _can_go_on(error: BaseException, attempts: list[Attempt]) -> bool:
 
 def _unpacked(names: tuple[str, ...]) -> list[str]:
     if not all(isinstance(name, str) for name in names):
-        raise InvalidName("each name is a str and an argument of its own: pass a list as *names")
+        raise InvalidName("each name must be a string and a separate argument: pass a list as *names")
     return names_of(names)
 
 
 async def offer(link: Connector, names: tuple[str, ...]) -> int:
-    """Returns how many were not offered before."""
+    """Offer the names, and return how many of them were not offered before."""
     checked = _unpacked(names)
     for name in checked:
         if not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
-            raise InvalidName(f"an offered name has 1 to {DEPTH_MAX} of '/' and ':', as in 'orders/17'; not {name!r}")
+            raise InvalidName(f"an offered name must contain 1 to {DEPTH_MAX} separators ('/' or ':'), got {name!r}")
     return sum(is_new for _, is_new, _ in await ask_each(link, Kind.MARK, checked, lease=int(MarkKind.OFFER)))
 
 
 async def withdraw(link: Connector, names: tuple[str, ...]) -> int:
-    """Returns how many were offered."""
+    """Withdraw the offers of the names, and return how many of them had been offered."""
     return sum(status == Status.OK for status, _, _ in await ask_each(link, Kind.WITHDRAW, _unpacked(names)))

@@ -24,19 +24,25 @@ from .resigning import LateResignation, must_wait, note_leader, wait_for_threads
 from .sigterm import exit_on_sigterm
 
 CAMPAIGN_PAUSE_S: Final = 0.5
-"""Longest pause before a campaign that an outage has interrupted goes on."""
+"""The longest pause before a campaign is retried after an outage."""
 STEP_DOWN_S: Final = 5.0
-"""How long a client that closes waits for its leaders to leave their blocks, and then for their threads."""
+"""The time for which a closing client waits for its leaders to leave their blocks, and then again for their threads."""
 
 Terms = dict["Leadership", Signal[bool]]
-"""A client's leaders that are in an ``async with`` block, and the end of each block."""
+"""The leaderships of a client that are inside ``async with``, each with a signal for the end of its block."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
+    """The leader of an election.
+
+    Attributes:
+        value: The value that the leader passed to ``campaign`` or ``proclaim``.
+        token: The fencing token of the leader's term. Every later leader has a higher one.
+    """
+
     value: bytes
     token: int
-    """The fencing token of its term. Every later leader has a higher one."""
 
 
 def _leader_in(info: LockInfo) -> Leader | None:
@@ -44,6 +50,8 @@ def _leader_in(info: LockInfo) -> Leader | None:
 
 
 class LeadershipSteps(RecipeSteps):
+    """The logic of a campaign and of the term that follows it, for both asyncio and threads."""
+
     def __init__(
         self, link: Connector, name: str, ttl_ms: int, wait_ms: int, options: Options | None, terms: Terms
     ) -> None:
@@ -54,7 +62,7 @@ class LeadershipSteps(RecipeSteps):
         return type(self)(self._link, self._name, self._ttl_ms, self._wait_ms, self._options, self._terms)
 
     async def _ready(self, wait_ms: int | None = None) -> None:
-        """Does not wait: a campaign may begin during an outage."""
+        """Start connecting without waiting for the connection, because a campaign may start during an outage."""
         self._link.start()
 
     async def _obtain(self, limit: WaitLimit) -> None:
@@ -71,7 +79,7 @@ class LeadershipSteps(RecipeSteps):
                 if limit.is_over:
                     raise
                 self._link.core.check_open()
-                self._link.log(logging.WARNING, "the campaign for %r goes on after an error: %s", self._name, error)
+                self._link.log(logging.WARNING, "retrying the campaign for %r after an error: %s", self._name, error)
                 await self._link.pause(min(CAMPAIGN_PAUSE_S * self._link.rng.random(), limit.left_ms / 1000))
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
@@ -104,7 +112,7 @@ class LeadershipSteps(RecipeSteps):
         options, hold, token = Options(metadata=metadata_of(value)), self._hold, self._hold.token
         [(status, _, _)] = await ask_each(self._link, Kind.PROCLAIM, [self._name], token=token, options=options)
         if status != Status.OK:
-            hold.lose(Reason.EXPIRED, "the service knows another leader, or none")
+            hold.lose(Reason.EXPIRED, "the service no longer lists this client as the leader")
             raise LockLost(self._name, token, hold.reason or Reason.RELEASED, hold.text)
 
 
@@ -112,14 +120,35 @@ AnyLeadership = TypeVar("AnyLeadership", bound=LeadershipSteps)
 
 
 class Leadership(LeadershipSteps, RecipeLock):
-    """Made by :meth:`Election.campaign`. Its holder is the leader."""
+    """A candidacy in an election, which is the leadership while it is held.
+
+    Create it with :meth:`holdfast.Election.campaign`. It has the properties and methods of a :class:`Lock`, and its
+    :attr:`token` is the fencing token of the term.
+    """
 
     async def proclaim(self, value: bytes | str) -> None:
-        """Change the leader's value without a new election. Raises :class:`LockLost` if it leads no longer."""
+        """Change the leader's value without a new election.
+
+        Args:
+            value: The new value, up to 1 KiB.
+
+        Raises:
+            LockLost: If the leadership has been lost.
+            NotHeld: If this candidate has not been elected, or has resigned.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
         await self._mine()._proclaim(value)
 
     async def resign(self) -> None:
-        """Let the next candidate lead. The end of a block does the same. Raises as :meth:`release`."""
+        """Give up the leadership, so that the next candidate can lead. The end of a block does this automatically.
+
+        Raises:
+            LockLost: If the leadership had been lost.
+            NotHeld: If this candidate has not been elected, or has already resigned.
+            OutcomeUnknown: If no response arrived in time. The resignation continues in the background.
+            Unavailable: If the service could not be reached in time. The resignation continues in the background.
+        """
         await self.release()
 
     async def __aenter__(self) -> Self:
@@ -132,21 +161,25 @@ class Leadership(LeadershipSteps, RecipeLock):
             end.set(True)
 
     def _interrupt(self) -> bool:
-        """Make another task leave the block, and release nothing. Returns whether there is such a task."""
+        """Make another task leave the leader's block, without releasing the lock. Return whether there is such a
+        task."""
         body = self._body
         if body is None or body.done() or body is asyncio.current_task():
             return False
         if body.cancelling():
             return True  # a second cancellation would cut its clean-up short
         if must_wait(self._hold):
-            body.cancel()  # without a loss, which would end the renewals
+            body.cancel()  # do not mark the lock as lost, which would stop the renewals
         else:
             self._hold.lose(Reason.RELEASED, "the client was closed")
         return True
 
 
 async def step_down(link: Connector, terms: Terms) -> None:
-    """Closing releases everything. The next leader must not begin while one of ours still cleans up."""
+    """Interrupt the leaders of a closing client, and wait for them to finish.
+
+    Closing releases all locks, and the next leader must not start while one of these is still cleaning up.
+    """
 
     async def all_have_left() -> None:
         for end in ends:
@@ -161,7 +194,11 @@ async def step_down(link: Connector, terms: Terms) -> None:
 
 
 class Observing:
-    """What :meth:`Election.observe` returns. It ends, and survives a cancelled ``next``, as a watch does."""
+    """An asynchronous iterator over the leaders of an election. Create it with :meth:`holdfast.Election.observe`.
+
+    It runs until the client is closed, :meth:`aclose` is called, or the iterator is garbage collected. Cancelling a
+    pending ``anext`` loses no change.
+    """
 
     def __init__(self, watching: Watching) -> None:
         self._watching = watching
@@ -179,11 +216,16 @@ class Observing:
                 return leader
 
     async def aclose(self) -> None:
+        """Stop observing. A pending ``anext`` raises ``StopAsyncIteration``."""
         await self._watching.aclose()
 
 
 class Election:
-    """Made by :meth:`Client.election`."""
+    """A leader election. Create it with :meth:`holdfast.Client.election`.
+
+    Attributes:
+        name: The name of the election, which is also the name of its lock.
+    """
 
     def __init__(self, link: Connector, name: str, ttl_ms: int, terms: Terms) -> None:
         self._first_link = link
@@ -200,11 +242,24 @@ class Election:
     def campaign(
         self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True
     ) -> Leadership:
-        """``async with election.campaign(value):`` waits until this candidate leads, and resigns at the end.
+        """Create a candidacy. No request is sent until it is acquired.
 
-        ``value``: up to 1 KiB, such as the candidate's address. ``wait``: None waits for ever, also through outages.
-        ``handle_sigterm``: in a program without a handler of its own, SIGTERM raises ``SystemExit``, so the leader
-        resigns as soon as none of its threads can work. That takes a call from the main thread.
+        ``async with election.campaign(value):`` waits until this candidate is the leader, and resigns at the end of the
+        block.
+
+        Args:
+            value: Up to 1 KiB of data that identifies the candidate to observers, such as its address.
+            wait: The longest time to wait for the leadership, in seconds. With ``None`` the candidate waits forever,
+                even through outages.
+            handle_sigterm: Whether SIGTERM raises ``SystemExit``, so that the leader resigns as soon as its threads
+                have stopped. This applies only if the program has no handler of its own and calls this method from the
+                main thread.
+
+        Returns:
+            The candidacy, which is not held yet.
+
+        Raises:
+            InvalidArgument: If an argument is invalid.
         """
         return self._campaign(Leadership, value, wait, handle_sigterm)
 
@@ -217,16 +272,40 @@ class Election:
         return kind(self._link, self.name, self._ttl_ms, wait_ms, options, self._terms)
 
     async def leader(self) -> Leader | None:
-        """Who leads now."""
+        """Ask the service for the current leader.
+
+        Returns:
+            The leader, or ``None`` if there is none.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         _, _, view = accepted(await self._link.ask(Kind.GET, self.name), self.name)
         return _leader_in(lock_info(msgspec.convert(view, LockView)))
 
     async def candidates(self) -> list[bytes]:
-        """The values of the first 256 who wait, in the order in which they will lead."""
+        """Ask the service for the candidates that are waiting to lead.
+
+        Returns:
+            The values of the first 256 waiting candidates, in the order in which they will lead.
+
+        Raises:
+            Unavailable: If the service did not respond within the client's ``timeout``.
+        """
         [(_, _, views)] = await ask_each(self._link, Kind.WAITERS, [self.name])
         return [view.metadata for view in msgspec.convert(views, list[WaiterView])]
 
     def observe(self) -> Observing:
-        """The leader, or None, now and after every change of leader or value. A slow reader gets only the latest."""
+        """Follow the leader of the election.
+
+        The iterator first yields the current leader, and then yields again whenever the leader or its value changes. A
+        slow reader gets only the latest state.
+
+        Returns:
+            An asynchronous iterator that yields a :class:`~holdfast.Leader`, or ``None`` while there is no leader.
+
+        Raises:
+            ClientClosed: If the client is closed, either now or during the iteration.
+        """
         self._link.core.check_open()
         return Observing(Watching(self._link, self.name, prefix=False))

@@ -1,4 +1,4 @@
-"""A gate remembers the highest fencing token for a resource that cannot store one."""
+"""Gates, which remember the highest fencing token on behalf of a resource that cannot store it."""
 
 from __future__ import annotations
 

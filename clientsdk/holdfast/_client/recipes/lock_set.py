@@ -1,7 +1,8 @@
-"""All of several locks, without deadlock.
+"""Acquires all of several locks without deadlock.
 
-A caller waits for a name only while all that it holds sorts lower, so no circle of waiting callers can form. It waits
-in the name's queue and keeps the lower names meanwhile, so nobody starves. Tries never wait and may go in parallel.
+A caller waits for a name only while all the names that it holds sort lower, so waiting callers cannot form a cycle. It
+waits in the name's queue and keeps the lower names meanwhile, so no caller starves. Requests that do not queue (tries)
+cannot deadlock, and are sent in parallel.
 """
 
 from __future__ import annotations
@@ -25,26 +26,30 @@ from .parallel import Attempt, Parallel, Pending, accepted
 
 LOCK_SET_NAMES_MAX: Final = 1024
 TRIES_AFTER_WAIT: Final = 8
-"""After a wait only so many names are tried together: under contention most of a large set would be given back."""
+"""The number of names to try together after a wait. Under contention, most of a large set would be released again."""
 CONTENDED_MS: Final = 10_000.0
 CONTENDED_MAX: Final = 1024
 
 Contended = dict[str, float]
-"""Lowest names of sets that were found taken, and until when a client queues for them before it tries the rest.
+"""Maps the lowest name of each contended set to the time until which the client queues for it before trying the rest.
 
-Its tries would take the higher names from the caller that has just got the lowest, and so slow the whole queue.
+Trying the rest at once would take the higher names from the caller that has just acquired the lowest, and so slow down
+the whole queue.
 """
 
 
 def sorted_names(names: Iterable[str]) -> list[str]:
     found = sorted(names_of(names))
     if not 1 <= len(found) <= LOCK_SET_NAMES_MAX:
-        raise InvalidArgument(f"lock_all takes 1 to {LOCK_SET_NAMES_MAX} names, not {len(found)}")
+        raise InvalidArgument(f"names must contain between 1 and {LOCK_SET_NAMES_MAX} names, got {len(found)}")
     return found
 
 
 class LockSetSteps(RecipeSteps):
-    """The base class sees one of the holds: the one that was lost, or else any."""
+    """The logic of a lock set, for both asyncio and threads.
+
+    The base class knows only one of the holds, ``_hold``. After a loss it is the lost hold, and otherwise any of them.
+    """
 
     def __init__(
         self,
@@ -90,7 +95,7 @@ class LockSetSteps(RecipeSteps):
             self._adopt(hold)
 
     async def _acquire_all(self, parallel: Parallel, attempts: list[Attempt], limit: WaitLimit) -> None:
-        """``attempts`` are always for the first names, in their order."""
+        """Acquire all names. At all times, ``attempts`` has the attempts for the first names, in sorted order."""
         names = self._names
         contended = 0 if self._contended.get(names[0], -inf) > self._link.core.clock() else None
         while (held := next((at for at, each in enumerate(attempts) if not each.is_held), len(attempts))) < len(names):
@@ -116,7 +121,12 @@ class LockSetSteps(RecipeSteps):
 
     @property
     def tokens(self) -> dict[str, int]:
-        """The fencing token of each name. Raises :class:`LockLost` or :class:`NotHeld` unless all are held."""
+        """The fencing token of each lock, by name.
+
+        Raises:
+            LockLost: If one of the locks was lost.
+            NotHeld: If the set was released or never acquired.
+        """
         mine, now_ms = self._mine(), self._link.core.clock()
         holds = mine._holds
         if not holds or not mine._is_valid:
@@ -128,6 +138,11 @@ class LockSetSteps(RecipeSteps):
 
     @property
     def token(self) -> NoReturn:
+        """Not available, because each lock of the set has its own fencing token. Use :attr:`tokens`.
+
+        Raises:
+            AttributeError: Always.
+        """
         raise AttributeError("each name of lock_all has its own token: use .tokens[name]")
 
     def _remaining(self) -> float:
@@ -155,7 +170,7 @@ class LockSetSteps(RecipeSteps):
         await self._renew()
 
     async def _locked(self) -> bool:
-        """Whether anybody holds any of the names."""
+        """Return whether any client holds at least one of the names."""
         for name in self._names:
             if msgspec.convert(accepted(await self._link.ask(Kind.GET, name), name)[2], LockView).holders:
                 return True
@@ -172,7 +187,12 @@ class LockSetSteps(RecipeSteps):
             hold.check_clock()
 
     def hold_lost(self, reason: Reason, text: str) -> None:
-        """Only the first loss is told. The other names stay closed until the holder, who may still work, lets go."""
+        """Report the first loss only, with its ``reason`` and ``text``.
+
+        The other names stay held until the holder releases them, because it may still be working.
+
+        :meta private:
+        """
         lost = [hold for hold in self._holds if hold.state is not HELD]
         if len(lost) == 1:
             self._hold = lost[0]
@@ -181,7 +201,7 @@ class LockSetSteps(RecipeSteps):
     # Releasing.
 
     def _release_others(self) -> list[Pending]:
-        """All but the one that the base class sees."""
+        """Send the releases of all holds except ``_hold``, which the base class releases."""
         self._check_clock()
         holds, self._holds = self._holds, []
         parallel = Parallel(self._link)
@@ -215,18 +235,22 @@ class LockSetSteps(RecipeSteps):
 
 
 class LockSet(LockSetSteps, RecipeLock):
-    """Made by :meth:`Client.lock_all`. It is held while all of its locks are, and lost with the first of them."""
+    """A lock on several names at once. Create it with :meth:`holdfast.Client.lock_all`.
+
+    The set is held while all its locks are held, and is lost as soon as one of them is lost. It has the properties and
+    methods of a :class:`Lock`, with :attr:`tokens` in place of ``token``.
+    """
 
 
 def _width(held: int, contended: int | None) -> int:
-    """How many names to ask for next. It doubles with the distance from the last name that was taken."""
+    """Return how many names to request next. The number doubles with the distance from the last contended name."""
     if contended is None:
         return LOCK_SET_NAMES_MAX
     return 1 if held == contended else max(held - contended, TRIES_AFTER_WAIT)
 
 
 def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
-    """Raises unless the name, which was refused or has been lost since, is to be waited for."""
+    """Raise an error unless the caller should queue for this name, which was refused or has since been lost."""
     error, hold = attempt.error, attempt.hold
     has_time = not limit.is_over
     if error is None or isinstance(error, LockLost):

@@ -1,6 +1,7 @@
-"""Run a job once per window, however many hosts try.
+"""Runs a job once per time window, however many hosts try.
 
-The lock keeps runs from overlapping and gives the token. The name's window mark remembers the last window that ran.
+The lock keeps runs from overlapping and provides the fencing token. The name's window mark records the last window in
+which the job ran.
 """
 
 from __future__ import annotations
@@ -36,11 +37,13 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 CLOCK_ALLOWANCE_MS: Final = 300_000
-"""How far the callers' wall clocks may differ. A mark outlasts its window by this much."""
+"""The tolerated difference between the callers' wall clocks. A mark outlasts its window by this much."""
 RECORD_PAUSE_S: Final = 0.2
 
 
 class OnceSteps(RecipeSteps):
+    """The logic of a ``once`` job, for both asyncio and threads."""
+
     def __init__(
         self, link: Connector, name: str, ttl_ms: int, wait_ms: int, options: Options | None, windows: Windows,
         retry: bool,
@@ -52,11 +55,11 @@ class OnceSteps(RecipeSteps):
     def _reset(self) -> None:
         super()._reset()
         self._called_ms = 0
-        """The wall clock's time that decides this run's window."""
+        """The wall-clock time of the call, which determines the window of this run."""
         self._window_ms = 0
         self._succeeded = False
         self._must_record = False
-        """Whether a success has yet to use up the window."""
+        """Whether the window is still unused, and must be marked as used when the run succeeds."""
 
     def _copy(self) -> Self:
         return type(self)(
@@ -65,7 +68,7 @@ class OnceSteps(RecipeSteps):
 
     @property
     def retry(self) -> bool:
-        """Whether only a run that succeeds uses up the window."""
+        """Whether the job may run again in the same window after a run has failed."""
         return self._retry
 
     @property
@@ -79,14 +82,16 @@ class OnceSteps(RecipeSteps):
 
     @property
     def window(self) -> float:
-        """The Unix time at which this run's window begins. Within the ``tolerance`` it is still ahead."""
+        """The Unix time at which the window of this run starts. It is in the future if the call was early by
+        ``tolerance``."""
         mine = self._mine()
         mine._check_unambiguous()
         return mine._window_ms / 1000
 
     async def _obtain(self, limit: WaitLimit) -> None:
         self._succeeded, self._must_record = False, self._retry
-        # Look first: a host whose clock is still in the last window must not keep the lock from one that is due.
+        # Read the mark first. A host whose clock is still in the last window must not keep the lock from a host that is
+        # due.
         [(_, _, view)] = await ask_each(self._link, Kind.GET, [self._name])
         self._link.core.check_acquire(self._name, self._options)
         self._find_window()
@@ -99,7 +104,7 @@ class OnceSteps(RecipeSteps):
             raise NotDue(self._name, running=True) from None
         self._find_window()
         if self._retry or not self._windows.are_plain:
-            # A mark of 0 uses up no window. It reads the last one, and takes the quota that the real mark will need.
+            # A mark of 0 uses up no window. Setting it returns the last mark, and reserves the quota for the real one.
             await self._mark_if_due(0)
         if not self._retry:
             # All callers of a window send the same value here, so the service accepts it from only one of them.
@@ -134,7 +139,7 @@ class OnceSteps(RecipeSteps):
         return Record(MarkKind.WINDOW, self._windows.mark_for_call(self._called_ms), ttl_ms)
 
     async def _mark(self, window_ms: int) -> int | None:
-        """Raise the mark to ``window_ms``. Return None if that worked, else the window that the mark has."""
+        """Increase the mark to ``window_ms``. Return None if that succeeded, and otherwise the mark's current value."""
         [(status, last_ms, _)] = await ask_each(
             self._link, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW), ttl_ms=self._record.ttl_ms
         )
@@ -175,18 +180,28 @@ class OnceSteps(RecipeSteps):
         return None
 
     def _block_ends(self, error: type[BaseException] | None) -> None:
-        # SystemExit(0) is no success: many handlers of SIGTERM raise it in the middle of a job.
+        # SystemExit(0) does not count as a success, because many SIGTERM handlers raise it in the middle of a job.
         self._succeeded = error is None
 
 
 class Once(OnceSteps, RecipeLock):
-    """Made by :meth:`Client.once`. Acquiring or entering it raises :class:`NotDue` unless this caller is to run."""
+    """A guard that starts a job at most once in each time window. Create it with :meth:`holdfast.Client.once`.
+
+    Acquiring or entering it raises ``NotDue`` unless the caller is the one to run the job. It has the properties and
+    methods of a :class:`Lock`.
+    """
 
     async def done(self) -> None:
-        """Record the run as a success and release the lock. A block that raises nothing does this by itself.
+        """Record the run as a success and release the lock. A block that ends without an exception does this
+        automatically.
 
-        With ``retry`` it returns only if the service has recorded the success, and waits for that until the lease ends.
-        After :class:`LockLost` or ``OutcomeUnknown`` the job may run again in this window.
+        With ``retry=True``, the call returns only when the service has recorded the success. It keeps trying until the
+        lease expires.
+
+        Raises:
+            LockLost: If the lock had been lost. The job may run again in this window.
+            NotHeld: If the lock is not held.
+            OutcomeUnknown: If no response arrived in time. The job may run again in this window.
         """
         try:
             await self._mine()._done()
@@ -194,7 +209,13 @@ class Once(OnceSteps, RecipeLock):
             self._tidy()
 
     async def record_success(self) -> None:
-        """Record the run as a success, but keep the lock. Tries for one TTL, and raises as :meth:`done` does."""
+        """Record the run as a success, but keep the lock. The call keeps trying for the duration of one lease.
+
+        Raises:
+            LockLost: If the lock had been lost. The job may run again in this window.
+            NotHeld: If the lock is not held.
+            OutcomeUnknown: If no response arrived in time. The job may run again in this window.
+        """
         mine = self._mine()
         if self._retry and not mine._hold.token:
             raise mine._not_held()
@@ -203,9 +224,19 @@ class Once(OnceSteps, RecipeLock):
     def __call__(  # type: ignore[override]  # a skipped call has no result
         self, work: Callable[P, Coroutine[Any, Any, T]]
     ) -> Callable[P, Coroutine[Any, Any, T | None]]:
-        """As a decorator: a call that is not due does nothing and returns None."""
+        """Decorate a coroutine function, so that it runs only when the job is due.
+
+        Args:
+            work: The function to decorate.
+
+        Returns:
+            The decorated function. A call that is not due does nothing and returns ``None``.
+
+        Raises:
+            InvalidArgument: If ``work`` is not a coroutine function.
+        """
         if not inspect.iscoroutinefunction(work):
-            raise InvalidArgument("this decorates coroutine functions; holdfast.sync has once() for others")
+            raise InvalidArgument("an asyncio once() only decorates coroutine functions: use holdfast.sync for others")
 
         @wraps(work)
         async def if_due(*args: P.args, **kwargs: P.kwargs) -> T | None:

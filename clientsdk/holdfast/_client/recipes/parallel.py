@@ -1,4 +1,4 @@
-"""Several requests under way for one caller. Threads run this too, so it cannot use asyncio's tasks."""
+"""Runs several requests concurrently for one caller. Threads use this code too, so it cannot use asyncio tasks."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
 T = TypeVar("T")
 
 THROTTLED_MS_MAX: Final = 60_000.0
-"""How long a call for many names waits for the tenant's rate without getting any further."""
+"""The longest time for which a call on many names may be throttled without making progress."""
 
 
 class Parallel:
-    """Wakes the caller whenever one of its requests has ended."""
+    """A group of concurrent requests. It wakes the caller whenever one of them completes."""
 
     def __init__(self, link: Connector) -> None:
         self._link = link
@@ -39,7 +39,7 @@ class Parallel:
         return await running
 
     async def acquire(self, operation: str, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        """As :meth:`traced`. It counts as one acquire, however many requests it takes."""
+        """Run ``work`` as one span, and count it as one acquire however many requests it sends."""
         reporter = self._link.reporter
         if reporter is None:
             await work()
@@ -55,7 +55,7 @@ class Parallel:
         settle(self._waiter)
 
     async def change(self, limit_ms: float = inf) -> None:
-        """Wait until a request ends or a lock is lost, for ``limit_ms`` at most."""
+        """Wait until a request completes or a lock is lost, for at most ``limit_ms``."""
         waiter = self._waiter = self._link.waiter()
         if limit_ms != inf:
             self._link.core.after(limit_ms, partial(settle, waiter))
@@ -63,7 +63,7 @@ class Parallel:
 
 
 class Pending:
-    """A waiter that keeps its outcome. Unlike a future it need not be awaited."""
+    """A waiter that stores its result or error. Unlike a future, it does not have to be awaited."""
 
     def __init__(self, parallel: Parallel) -> None:
         self._parallel = parallel
@@ -91,7 +91,7 @@ class Pending:
 
 
 class Attempt(Pending):
-    """Acquires a hold that no lock object has yet. The caller passes it on to one, or gives it up."""
+    """The acquire of a hold that belongs to no lock object yet. The caller passes the hold to one, or releases it."""
 
     def __init__(self, parallel: Parallel, hold: Hold) -> None:
         super().__init__(parallel)
@@ -118,9 +118,10 @@ async def ask_each(
     ttl_ms: int = 0,
     options: Options | None = None,
 ) -> list[Answer]:
-    """The same operation of level 4 for each name, a batch at a time. Raises the first refusal.
+    """Send the same operation for each name, one batch at a time, and return the responses. Raise the first rejection.
 
-    Once some names are through, the others wait for the tenant's rate: to begin again would never get further.
+    The operations require a cluster at level 4. Once some names have succeeded, throttled operations are retried here,
+    because a caller that started over would be throttled at the same point again.
     """
     core, parallel = link.core, Parallel(link)
     if not core.ready:
@@ -140,7 +141,7 @@ async def ask_each(
         try:
             for name, call in calls:
                 CoordinatingCall(core, call, int(kind), name, token, options, None, ttl_ms, lease, parallel.trace)
-                parallel.trace = None  # one operation stands for all
+                parallel.trace = None  # only the first operation carries the trace context
             for name, call in calls:
                 try:
                     answers[name] = accepted(await call.outcome(), name)
@@ -151,8 +152,8 @@ async def ask_each(
                     exceeded = error
         finally:
             for _, call in calls:
-                settle(call)  # takes back the calls that have no answer
-        # The wait for the rate may have left no time for a quota share to arrive. So ask again while that helps.
+                settle(call)  # cancels the calls that have no response yet
+        # Throttling may have left no time for a quota share to arrive, so retry as long as there is progress.
         if exceeded is not None and len(answers) == before:
             raise exceeded
         if throttled is not None:
@@ -173,7 +174,7 @@ async def ask_each(
 
 
 def accepted(answer: Answer, name: str) -> Answer:
-    """Raises the error for an answer that is a refusal."""
+    """Return ``answer``, or raise the corresponding error if it is a rejection."""
     status, _, detail = answer
     if status >= Status.UNREGISTERED:
         raise refusal(status, detail, name, None)

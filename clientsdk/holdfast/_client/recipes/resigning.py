@@ -1,8 +1,8 @@
-"""Keeps a leader from resigning while its threads can still work.
+"""Delays a leader's resignation while threads of its process may still be working.
 
-A leader that leaves its block normally has waited for its threads. SIGTERM, Ctrl-C and ``sys.exit`` break that wait.
-After those, the lock stays held and renewed until no thread can work. If the client is closed or the process ends
-before that, the lock is not released and its lease expires.
+A leader that leaves its block normally has waited for its threads. SIGTERM, Ctrl-C and ``sys.exit`` interrupt that
+wait. In those cases the lock stays held and renewed until no thread can work. If the client is closed or the process
+ends before that, the lock is not released and its lease expires.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ POLL_S: Final = 0.05
 
 @dataclass
 class _Process:
-    """The leaders of this process."""
+    """The state of all elections that this process leads."""
 
     pid: int = field(default_factory=os.getpid)
     holds: dict[Hold, int | None] = field(default_factory=dict)
-    """Their locks, each with the thread that has left its block, if any."""
+    """The holds of the leaders. Each maps to the id of the thread that has left the leader's block, or to None."""
     got_sigterm: bool = False
     unrenewed_until_ms: float = inf
     """The earliest end of a lease that a closing client has left to expire after SIGTERM."""
@@ -75,7 +75,7 @@ class LateResignation:
 
     def __init__(self, leadership: object, hold: Hold, leaving_thread: int | None) -> None:
         self._leadership = leadership
-        """Keeps the client from being collected, which the program may have dropped with the block."""
+        """A reference that keeps the client from being garbage collected after the program has left the block."""
         self._hold = hold
         self._leaving_thread = _this_process().holds[hold] = leaving_thread
         self._until_ms = hold.core.clock() + hold.ttl_ms
@@ -120,10 +120,10 @@ async def wait_for_threads(link: Connector, seconds: float) -> None:
             if not process.got_sigterm and _threads_of(link).intersection(_awaited_at_exit()):
                 link.log(
                     logging.WARNING,
-                    "a leader's client is closed while threads still run. They can work beside the next leader once "
+                    "a leader's client was closed while threads still run. They may overlap with the next leader once "
                     "the lease has expired: stop them before you close the client",
                 )
-            link.core.stop("the client is closed while the threads of a leader can still work")
+            link.core.stop("the client was closed while a leader's threads were still running")
 
 
 def ms_until_succession() -> float:

@@ -31,9 +31,9 @@ from .resigning import POLL_S, ms_until_succession, note_sigterm
 
 EXIT_CODE: Final = 128 + signal.SIGTERM
 REPEAT_S: Final = 0.5
-"""How often the signal is sent to the main thread again until the handler has run."""
+"""The interval at which the signal is sent to the main thread again, until the handler has run."""
 LEASE_MARGIN_MS: Final = 200.0
-"""The process ends this long before a leader's lease does."""
+"""The time by which the process must end before a leader's lease expires."""
 
 _KILLER: Final = """
 trap '' HUP INT TERM
@@ -45,10 +45,11 @@ exec 3<&0
     kill -KILL "$1"
 } <&3 &
 """
-"""Arguments: a process id and seconds. It runs in the background, so that the program's ``os.wait`` never sees it.
+"""A shell script that kills the process if it is still running some seconds after SIGTERM.
 
-``echo`` fails once the program has closed the shell's output. So the shell kills neither a program that ``exec`` has
-started, nor a later process with the same id.
+The arguments are the process id and the seconds. The script runs in the background, so that the program's ``os.wait``
+never sees it. ``echo`` fails once the program has closed the shell's output. So the script kills neither a program that
+``exec`` has started, nor a later process with the same id.
 """
 
 _NEEDS: Final = (
@@ -67,7 +68,7 @@ class _Handler:
         self._pid = os.getpid()
         self._has_run = False
         self._running = threading.RLock()
-        """Keeps the signal from being repeated once the handler has restored the default action."""
+        """A mutex that keeps the signal from being repeated once the handler has restored the default action."""
         self._reader, self._writer = os.pipe()
         self._descriptors = [self._reader, self._writer]
         os.set_blocking(self._writer, False)
@@ -76,7 +77,7 @@ class _Handler:
 
     def install(self) -> None:
         if not self._has_run:
-            faulthandler.unregister(signal.SIGTERM)  # else it would take its replaced handler for installed
+            faulthandler.unregister(signal.SIGTERM)  # otherwise faulthandler assumes that it is still installed
             signal.signal(signal.SIGTERM, self)
             faulthandler.register(signal.SIGTERM, self._writer, all_threads=False, chain=True)
 
@@ -98,11 +99,12 @@ class _Handler:
             self._has_run = True
         signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
         note_sigterm()
-        # In case nobody reads the pipe. ``Thread.start`` would block, which gevent does not allow in a handler.
+        # Start a fallback in case no thread reads the pipe. ``Thread.start`` would block, which gevent does not allow
+        # in a handler.
         with contextlib.suppress(RuntimeError):
             _thread.start_new_thread(self._end_in_time, ())
         try:
-            # Between two callbacks, not in the middle of one of the client's.
+            # Exit between two callbacks of the event loop, so that none of the client's callbacks is interrupted.
             asyncio.get_running_loop().call_soon_threadsafe(sys.exit, EXIT_CODE)
         except RuntimeError:
             raise SystemExit(EXIT_CODE) from None
@@ -113,7 +115,7 @@ class _Handler:
         seconds = ceil(exit_handlers.SIGTERM_GRACE_S) + 1
         kept, given = os.pipe()
         self._descriptors.append(kept)
-        # Without a shell, there is only the thread.
+        # If the shell cannot be started, only the thread enforces the deadline.
         with open(given, "wb") as output, contextlib.suppress(OSError, subprocess.SubprocessError):
             subprocess.run(
                 ["/bin/sh", "-c", _KILLER, "holdfast-sigterm", str(self._pid), str(seconds)],
@@ -139,7 +141,8 @@ class _Handler:
                 repeated = time.monotonic()
                 self._repeat_signal()
         if os.getpid() == self._pid:  # gevent's threads survive a fork
-            # Not by the signal: only the main thread can restore its default action, and process 1 ignores that.
+            # Exit directly instead of raising the signal: only the main thread can restore its default action, and
+            # process 1 ignores that action.
             os._exit(EXIT_CODE)
 
     def _repeat_signal(self) -> None:

@@ -1,7 +1,7 @@
-"""The windows of ``once``: where they begin, and what a window mark says about them.
+"""Computes the time windows of ``once``, and interprets the mark that records the last run.
 
-A mark is a Unix time in milliseconds, and it only rises. Jobs with plain windows, which are multiples of ``every`` in
-Unix time, record the start of the window. Jobs with a time zone or an offset record the time of the run, and avoid
+A mark is a Unix time in milliseconds, and it only increases. Jobs with plain windows, which are multiples of ``every``
+in Unix time, record the start of the window. Jobs with a time zone or an offset record the time of the run, and avoid
 multiples of ``every``. So hosts with either kind of window can share a job while its arguments are being changed.
 """
 
@@ -19,12 +19,13 @@ from holdfast.errors import InvalidArgument
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 DAY_MS: Final = 86_400_000
 CLOCK_CHANGE_MS_MAX: Final = 3 * 3_600_000
-"""The most by which a time zone that sets its clocks back makes a window longer."""
+"""The maximum time by which a window grows when its time zone sets the clocks back."""
 
 
 @dataclass(frozen=True, slots=True)
 class Windows:
-    """A window begins whenever the zone's clock shows a multiple of ``every_ms`` plus ``offset_ms``."""
+    """The windows of one job. One starts whenever the zone's clock shows a multiple of ``every_ms`` plus
+    ``offset_ms``."""
 
     every_ms: int
     zone: tzinfo | None
@@ -45,7 +46,7 @@ class Windows:
         return self.start_at(now_ms + self.tolerance_ms)
 
     def start_at(self, time_ms: int) -> int:
-        """Return the start of the window that contains ``time_ms``. It never falls as ``time_ms`` rises."""
+        """Return the start of the window that contains ``time_ms``. The result never decreases as ``time_ms`` grows."""
         # After the clocks were set back, the latest start may be one that the clock showed before the change.
         readings = {time_ms + self._utc_offset_ms(at_ms) for at_ms in (time_ms, time_ms - DAY_MS)}
         edges = {reading - (reading - self.offset_ms) % self.every_ms for reading in readings}
@@ -62,7 +63,7 @@ class Windows:
         return mark_ms + 1 if looks_plain and self.start_at(mark_ms + 1) == start_ms else mark_ms
 
     def is_due(self, now_ms: int, mark_ms: int) -> bool:
-        """Return whether a call at ``now_ms`` is to run, if the last run has left ``mark_ms``."""
+        """Return whether a call at ``now_ms`` should run the job, given the mark ``mark_ms`` of the last run."""
         if mark_ms % self.every_ms == 0 and now_ms + self.tolerance_ms < mark_ms + self.every_ms:
             return False  # the mark of a plain window does not say when the job ran, so that window has to end first
         return mark_ms < self.start_for_call(now_ms)
@@ -72,7 +73,7 @@ class Windows:
         before, after = self._utc_offset_ms(edge_ms - DAY_MS), self._utc_offset_ms(edge_ms + DAY_MS)
         starts = [edge_ms - shift for shift in (before, after) if self._utc_offset_ms(edge_ms - shift) == shift]
         if not starts:
-            # The clock skips this reading. The window begins with the jump, which is when cron makes up for the job.
+            # The clock skips this reading. The window starts at the jump, which is when cron runs the missed job.
             times = range(edge_ms - after, edge_ms - before + 1)
             return [times[bisect_left(times, True, key=lambda time_ms: self._utc_offset_ms(time_ms) != before)]]
         # If the clock shows this reading twice, an hourly job runs both times and a daily job only the first time.
