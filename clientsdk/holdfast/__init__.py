@@ -20,15 +20,16 @@ from holdfast._util import extensions as _extensions  # noqa: F401 - imported fo
 from holdfast._util import renamed as _renamed
 
 # isort: split
-from holdfast._client.client import Client, connect
+from holdfast._client.client import Client, Connecting, connect
 from holdfast._client.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.recipes.claims import Claim
-from holdfast._client.recipes.election import Election, Leader, Leadership
+from holdfast._client.recipes.election import Election, Leader, Leadership, Observing
 from holdfast._client.recipes.lock_set import LockSet
 from holdfast._client.recipes.once import Once
 from holdfast._client.session import Session, SessionLoss
 from holdfast._client.signals import Signal
+from holdfast._client.watch import Watching
 from holdfast.errors import (
     AlreadyHeld,
     BadMessage,
@@ -77,6 +78,9 @@ __all__ = [
     "SessionInfo",
     "Reason",
     "Signal",
+    "Connecting",
+    "Watching",
+    "Observing",
     "HoldfastError",
     "Rejected",
     "OutcomeUnknown",

@@ -16,20 +16,34 @@ from collections.abc import AsyncIterator, Callable, Generator
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
+from ._client.reprs import client_repr
 from ._transport import confinement
 from ._transport.forgotten import warn_of_forgotten_client
 from ._transport.url import Address, key_of, parse_url, warn_of_unknown_variables
-from .protocol import administration as asked
+from .protocol import administration
 from .protocol.administration import (
+    AddressUse,
     AdminCall,
     AdminRequest,
     ClusterLevel,
+    ContendedList,
+    ContendedLock,
     Done,
+    HolderDetail,
+    KeyInfo,
     KeyMade,
+    KeyUsage,
     LockDetail,
+    LockHistory,
+    MarkDetail,
+    PastHoldDetail,
+    Percentiles,
+    QuotaUse,
     SessionDetail,
     TenantInfo,
     TenantMade,
+    TenantUsage,
+    WaiterDetail,
     decode_result,
 )
 from .protocol.changes import CHANGE_ID_BYTES, DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
@@ -40,6 +54,32 @@ from .protocol.messages import Hello, Msg, Role, decode_refusal
 from .protocol.stream import Connection, open_connection
 from .protocol.tenants import DEFAULT_PLAN, KeyRole
 from .protocol.tls import client_context
+
+__all__ = [
+    "connect",
+    "Admin",
+    "Connecting",
+    "KeyRole",
+    "AddressUse",
+    "ClusterLevel",
+    "ContendedList",
+    "ContendedLock",
+    "HolderDetail",
+    "KeyInfo",
+    "KeyMade",
+    "KeyUsage",
+    "LockDetail",
+    "LockHistory",
+    "MarkDetail",
+    "PastHoldDetail",
+    "Percentiles",
+    "QuotaUse",
+    "SessionDetail",
+    "TenantInfo",
+    "TenantMade",
+    "TenantUsage",
+    "WaiterDetail",
+]
 
 DIAL_S: Final = 2.0
 """The time limit for connecting to one router, after which the client tries the next."""
@@ -69,6 +109,10 @@ class Admin:
         self._next = 1
         self._opening = asyncio.Lock()
 
+    def __repr__(self) -> str:
+        is_connected = self._connection is not None and not self._connection.closed
+        return client_repr("holdfast.admin.Admin", self._address, "connected" if is_connected else "disconnected")
+
     # Tenants.
 
     async def create_tenant(
@@ -91,7 +135,7 @@ class Admin:
         Raises:
             Conflict: If a tenant with this id already exists.
         """
-        return await self._ask(asked.CreateTenant(tenant, display, plan, weight, quotas), TenantMade)
+        return await self._request(administration.CreateTenant(tenant, display, plan, weight, quotas), TenantMade)
 
     async def tenants(self) -> AsyncIterator[TenantInfo]:
         """Iterate over all tenants in the order of their ids. This requires the operator's key.
@@ -101,7 +145,7 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._ask(asked.ListTenants(cursor, PAGE), asked.TenantPage)
+            page = await self._request(administration.ListTenants(cursor, PAGE), administration.TenantPage)
             for tenant in page.tenants:
                 yield tenant
             if not (cursor := page.cursor):
@@ -119,7 +163,7 @@ class Admin:
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return await self._ask(asked.ShowTenant(tenant), TenantInfo)
+        return await self._request(administration.ShowTenant(tenant), TenantInfo)
 
     async def set_tenant(
         self,
@@ -149,7 +193,7 @@ class Admin:
             NotFound: If the tenant does not exist.
             Conflict: If the tenant no longer has the given ``version``.
         """
-        return await self._ask(asked.SetTenant(tenant, display, plan, weight, quotas, version), TenantInfo)
+        return await self._request(administration.SetTenant(tenant, display, plan, weight, quotas, version), TenantInfo)
 
     async def suspend_tenant(self, tenant: str) -> TenantInfo:
         """Suspend a tenant. Routers close its connections and reject its requests, so its leases expire.
@@ -163,7 +207,7 @@ class Admin:
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return await self._ask(SuspendTenant(tenant), TenantInfo)
+        return await self._request(SuspendTenant(tenant), TenantInfo)
 
     async def resume_tenant(self, tenant: str) -> TenantInfo:
         """Let a suspended tenant use the service again.
@@ -177,7 +221,7 @@ class Admin:
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return await self._ask(ResumeTenant(tenant), TenantInfo)
+        return await self._request(ResumeTenant(tenant), TenantInfo)
 
     async def delete_tenant(self, tenant: str) -> None:
         """Delete a tenant, which must have been suspended first.
@@ -189,7 +233,7 @@ class Admin:
             NotFound: If the tenant does not exist.
             Conflict: If the tenant is not suspended.
         """
-        await self._ask(DeleteTenant(tenant), Done)
+        await self._request(DeleteTenant(tenant), Done)
 
     # Keys.
 
@@ -211,7 +255,7 @@ class Admin:
             NotFound: If the tenant does not exist.
             ValueError: If ``role`` is not a known role.
         """
-        return await self._ask(asked.CreateKey(tenant, name, KeyRole(role), prefix), KeyMade)
+        return await self._request(administration.CreateKey(tenant, name, KeyRole(role), prefix), KeyMade)
 
     async def rotate_key(self, key: str) -> KeyMade:
         """Replace an API key with a new one that has the same name, role and prefix. The old key is revoked at once.
@@ -225,7 +269,7 @@ class Admin:
         Raises:
             NotFound: If the key does not exist.
         """
-        return await self._ask(asked.RotateKey(key), KeyMade)
+        return await self._request(administration.RotateKey(key), KeyMade)
 
     async def revoke_key(self, key: str) -> None:
         """Revoke an API key. Within a second, all routers reject it and close the connections that use it.
@@ -236,11 +280,11 @@ class Admin:
         Raises:
             NotFound: If the key does not exist.
         """
-        await self._ask(RevokeKey(key), Done)
+        await self._request(RevokeKey(key), Done)
 
     # Usage.
 
-    async def usage(self, tenant: str = "") -> AsyncIterator[asked.TenantUsage]:
+    async def usage(self, tenant: str = "") -> AsyncIterator[TenantUsage]:
         """Iterate over the usage counters of tenants.
 
         Args:
@@ -255,13 +299,13 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._ask_newer(asked.ListUsage(tenant, cursor, PAGE), asked.UsageList)
+            page = await self._request_newer(administration.ListUsage(tenant, cursor, PAGE), administration.UsageList)
             for each in page.tenants:
                 yield each
             if not (cursor := page.cursor):
                 return
 
-    async def key_usage(self, tenant: str = "") -> list[asked.KeyUsage]:
+    async def key_usage(self, tenant: str = "") -> list[KeyUsage]:
         """Return how often, when and from which addresses API keys were used.
 
         Args:
@@ -273,7 +317,7 @@ class Admin:
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return (await self._ask_newer(asked.ListKeyUsage(tenant), asked.KeyUsageList)).keys
+        return (await self._request_newer(administration.ListKeyUsage(tenant), administration.KeyUsageList)).keys
 
     # Locks and sessions.
 
@@ -292,7 +336,7 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._ask(asked.ListLocks(tenant, prefix, cursor, PAGE), asked.LockList)
+            page = await self._request(administration.ListLocks(tenant, prefix, cursor, PAGE), administration.LockList)
             for lock in page.locks:
                 yield lock
             if not (cursor := page.cursor):
@@ -311,9 +355,9 @@ class Admin:
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return await self._ask(asked.ShowLock(name, tenant), LockDetail)
+        return await self._request(administration.ShowLock(name, tenant), LockDetail)
 
-    async def history(self, name: str, tenant: str = "", *, limit: int = 20) -> asked.LockHistory:
+    async def history(self, name: str, tenant: str = "", *, limit: int = 20) -> LockHistory:
         """Return the current holders, the waiters and the recent holders of a lock.
 
         Args:
@@ -327,9 +371,9 @@ class Admin:
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return await self._ask_newer(asked.ShowHistory(name, tenant, limit), asked.LockHistory)
+        return await self._request_newer(administration.ShowHistory(name, tenant, limit), LockHistory)
 
-    async def contended(self, tenant: str = "", prefix: str = "", *, limit: int = 20) -> asked.ContendedList:
+    async def contended(self, tenant: str = "", prefix: str = "", *, limit: int = 20) -> ContendedList:
         """Return the locks that callers waited for most in the last minute. The figures are based on a sample.
 
         Args:
@@ -343,7 +387,7 @@ class Admin:
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return await self._ask_newer(asked.ListContended(tenant, prefix, limit), asked.ContendedList)
+        return await self._request_newer(administration.ListContended(tenant, prefix, limit), ContendedList)
 
     async def unmark(self, name: str, tenant: str = "", *, reason: str = "") -> None:
         """Remove the gate, window and offer marks of a name.
@@ -357,7 +401,7 @@ class Admin:
             NotFound: If the name has no marks.
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        await self._ask_newer(asked.UnmarkLock(name, tenant, reason), Done)
+        await self._request_newer(administration.UnmarkLock(name, tenant, reason), Done)
 
     async def break_lock(
         self, name: str, tenant: str = "", *, token: int = 0, reason: str = "", now: bool = False
@@ -375,7 +419,7 @@ class Admin:
         Raises:
             NotFound: If the lock is not held, or not under ``token``.
         """
-        await self._ask(asked.BreakLock(name, tenant, token, reason, now), Done)
+        await self._request(administration.BreakLock(name, tenant, token, reason, now), Done)
 
     async def sessions(self, tenant: str = "") -> AsyncIterator[SessionDetail]:
         """Iterate over the sessions of a tenant.
@@ -391,7 +435,7 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._ask(asked.ListSessions(tenant, cursor, PAGE), asked.SessionList)
+            page = await self._request(administration.ListSessions(tenant, cursor, PAGE), administration.SessionList)
             for session in page.sessions:
                 yield session
             if not (cursor := page.cursor):
@@ -408,7 +452,7 @@ class Admin:
         Raises:
             NotFound: If the session does not exist.
         """
-        await self._ask(asked.EndSession(session, tenant, reason), Done)
+        await self._request(administration.EndSession(session, tenant, reason), Done)
 
     async def audit(
         self,
@@ -441,8 +485,8 @@ class Admin:
         """
         cursor = 0
         while True:
-            request = asked.ListAudit(cursor, PAGE, tenant, action, target, key, since_ms, until_ms)
-            page = await self._ask(request, asked.AuditList)
+            request = administration.ListAudit(cursor, PAGE, tenant, action, target, key, since_ms, until_ms)
+            page = await self._request(request, administration.AuditList)
             for record in page.records:
                 yield record
             if not (cursor := page.cursor):
@@ -462,7 +506,7 @@ class Admin:
         Raises:
             Conflict: If a node or router runs a release that is too old.
         """
-        return await self._ask_newer(asked.UpgradeCluster(), ClusterLevel)
+        return await self._request_newer(administration.UpgradeCluster(), ClusterLevel)
 
     # The connection.
 
@@ -547,10 +591,10 @@ class Admin:
             if not waiting.done():
                 waiting.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))
 
-    async def _ask_newer(self, request: AdminRequest, kind: type[T]) -> T:
+    async def _request_newer(self, request: AdminRequest, kind: type[T]) -> T:
         """Send a request that routers of earlier releases do not know, and raise ``Conflict`` if the router is one."""
         try:
-            return await self._ask(request, kind)
+            return await self._request(request, kind)
         except BadMessage as error:
             if "$.request.type" not in str(error):
                 raise
@@ -569,7 +613,7 @@ class Admin:
         assert self._connection is not None
         return self._connection
 
-    async def _ask(self, request: AdminRequest, kind: type[T]) -> T:
+    async def _request(self, request: AdminRequest, kind: type[T]) -> T:
         connection = await self._connected()
         number, self._next = self._next, self._next % 0xFFFFFFFF + 1
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -605,6 +649,9 @@ class Connecting:
 
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
+
+    def __repr__(self) -> str:
+        return f"<holdfast.admin.Connecting for {self._admin!r}>"
 
     def __await__(self) -> Generator[Any, None, Admin]:
         return self._opened().__await__()

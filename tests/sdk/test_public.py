@@ -25,7 +25,7 @@ ERRORS = {
 }  # fmt: skip
 REST = {
     "Client", "HolderInfo", "Lock", "LockInfo", "Reason", "Semaphore", "Session", "SessionInfo", "SessionLoss",
-    "Signal", "__version__", "connect", "Leader", "MarkInfo",
+    "Signal", "__version__", "connect", "Leader", "MarkInfo", "Connecting", "Watching", "Observing",
 }  # fmt: skip
 RECIPES = {"Claim", "Election", "Leadership", "LockSet", "Once"}
 

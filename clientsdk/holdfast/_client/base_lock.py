@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeVar
 
 import msgspec
 
@@ -21,7 +21,7 @@ from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.runtime import Waiter
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, NotHeld, OutcomeUnknown, Rejected
-from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status
+from holdfast.protocol.frames import Kind, LockView, Mode, Options, Reason, Status
 from holdfast.protocol.lockid import LockID
 
 from .sharing import Shared, Taker
@@ -69,6 +69,9 @@ class BaseLock(Shared[Taker]):
         "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_named", "_link", "_lost", "_released_by_id",
         "_wait_ms",
     )  # fmt: skip
+
+    _public_module: ClassVar[str]
+    """The module from which programs import the class."""
 
     def __init__(
         self,
@@ -494,8 +497,15 @@ class BaseLock(Shared[Taker]):
             self._notify_release()
 
     def __repr__(self) -> str:
-        hold = next((place for place in self._places if place._is_granted), self)._hold
-        return f"<{type(self).__name__} {hold.name!r} {hold.state.name.lower()}>"
+        place = next((place for place in self._places if place._is_granted), self)
+        return f"<{self._public_module}.{type(self).__name__} {place._describe()} {place._hold.state.name.lower()}>"
+
+    def _describe(self) -> str:
+        """Return the part of the ``repr`` that identifies the lock."""
+        name, options = self._hold.name, self._hold.options
+        if options is not None and options.mode == Mode.PERMITS:
+            return f"{name!r} permits={options.permits}/{options.capacity}"
+        return repr(name)
 
 
 def without_steal(options: Options | None) -> Options | None:

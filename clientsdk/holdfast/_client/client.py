@@ -24,6 +24,7 @@ from holdfast._client.recipes.election import Election, Terms, step_down
 from holdfast._client.recipes.gate import GATE_KEPT, pass_gate
 from holdfast._client.recipes.lock_set import Contended, LockSet
 from holdfast._client.recipes.once import Once
+from holdfast._client.reprs import client_repr
 from holdfast._client.session import Session
 from holdfast._client.watch import Watching
 from holdfast._transport.aio import Link
@@ -75,6 +76,11 @@ class Client:
         self._claimed = claims.History()
         self._terms: Terms = {}
         self._contended: Contended = {}
+
+    def __repr__(self) -> str:
+        origin = self._link.origin
+        state = "closed" if self.closed else "connected" if self.connected else "disconnected"
+        return client_repr("holdfast.Client", origin.way[0] if origin else None, state)
 
     # Life cycle.
 
@@ -837,6 +843,9 @@ class Connecting:
         self._lazy = lazy
         self._client = Client(link)
         link.end_with(self._client)
+
+    def __repr__(self) -> str:
+        return f"<holdfast.Connecting for {self._client!r}>"
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they still report the mistake
 

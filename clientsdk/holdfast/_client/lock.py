@@ -67,6 +67,7 @@ class Lock(BaseLock[_Task]):
 
     __slots__ = ("_behind", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator", "_task")
 
+    _public_module = "holdfast"
     _link: Connector
     _lost: Signal[Reason] | None
 

@@ -59,6 +59,15 @@ class Session:
         self._core = SessionCore(link.core, self, self._id, ttl_ms, metadata)
         self._lost: Signal[SessionLoss] = Signal()
 
+    def __repr__(self) -> str:
+        return f"<holdfast.Session {self._describe()}>"
+
+    def _describe(self) -> str:
+        """Return the details for the ``repr``. The id is shortened, because it is meant to be hard to guess."""
+        core = self._core
+        state = "lost" if core.over else "ended" if core.closed or core.core.closed else "open"
+        return f"{self._id.hex()[:8]}... ttl={core.ttl_ms / 1000:g} {state}"
+
     def _follow_restart(self) -> None:
         """Become a new session if the test kit has restarted the client."""
         if (link := self._link.latest()) is not self._link:

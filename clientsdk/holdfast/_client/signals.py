@@ -22,6 +22,9 @@ class Signal(Generic[T]):
         self._value: T | None = None
         self._waiters: dict[asyncio.Future[T], None] = {}
 
+    def __repr__(self) -> str:
+        return "<holdfast.Signal unset>" if self._value is None else f"<holdfast.Signal set to {self._value!r}>"
+
     @property
     def value(self) -> T | None:
         """The value of the signal, or ``None`` if it is not set yet."""

@@ -21,6 +21,11 @@ class Watching:
         self._client = link.owner()
         self._watch = Watch(link.core, target, prefix=prefix)
 
+    def __repr__(self) -> str:
+        watch = self._watch
+        target = f"prefix={watch.target!r}" if watch.prefix else repr(watch.target)
+        return f"<holdfast.Watching {target} {'open' if watch.lives else 'closed'}>"
+
     def __aiter__(self) -> Self:
         return self
 

@@ -11,6 +11,7 @@ import holdfast
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
 from holdfast._client.info import LockInfo, SessionInfo
 from holdfast._client.recipes.gate import GATE_KEPT
+from holdfast._client.reprs import client_repr
 from holdfast._sync.process import ProcessClient
 from holdfast._util.arguments import Seconds, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched
@@ -42,6 +43,10 @@ class Client:
     @property
     def _client(self) -> holdfast.Client:
         return self._process.client
+
+    def __repr__(self) -> str:
+        origin, state = self._holder.origin, "closed" if self._holder.is_closed else "open"
+        return client_repr("holdfast.sync.Client", origin.way[0] if origin else None, state)
 
     # Life cycle.
 

@@ -38,6 +38,7 @@ class Lock(BaseLock[threading.Thread]):
     thread's own grant.
     """
 
+    _public_module = "holdfast.sync"
     _link: ThreadLink
     _lost: threading.Event | None
     _block: Block | None = None

@@ -20,6 +20,7 @@ from holdfast._transport.base import Connector
 from holdfast._transport.blocking import BlockingCall
 from holdfast._transport.exit_handlers import at_end
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
+from holdfast._transport.origins import Origin
 from holdfast._util.clock import boottime_ms
 from holdfast._util.fork import after_fork_in_child
 from holdfast.core.backend import Backend, BackendHold
@@ -77,6 +78,9 @@ def client_of(link: ThreadLink) -> Client:
 class ProcessClient:
     """Provides each process with its own client and connection, which are created on first use in that process."""
 
+    origin: Origin | None = None
+    """The ``connect`` call that created this object."""
+
     def __init__(self, make: Callable[[], ThreadLink]) -> None:
         self._make = make
         self._substitute: Callable[[ProcessClient], ThreadLink] | None = None
@@ -98,6 +102,11 @@ class ProcessClient:
                 found = self._link
                 assert found is not None
         return found
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the client of this process has been closed. Unlike ``link``, this never creates a link."""
+        return self._link is not None and self._link.core.closing
 
     def _new_link(self) -> ThreadLink:
         return self._make() if self._substitute is None else self._substitute(self)

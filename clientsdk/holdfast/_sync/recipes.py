@@ -168,6 +168,9 @@ class Election:
         """The function that returns the election on the current link, also in a forked child."""
         self.name = make().name
 
+    def __repr__(self) -> str:
+        return f"<holdfast.sync.Election {self.name!r}>"
+
     def campaign(
         self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True
     ) -> Leadership:

@@ -39,6 +39,9 @@ class Session:
         self._block: Block | None = None
         self._begin()
 
+    def __repr__(self) -> str:
+        return f"<holdfast.sync.Session {self._session._describe()}>"
+
     def _begin(self) -> None:
         self._session = self._make()
         self._link = self._process.link

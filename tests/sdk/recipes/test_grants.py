@@ -219,7 +219,7 @@ async def test_shielded_release_of_a_shared_semaphore_releases_the_permit_of_its
 async def test_block_that_a_helper_task_leaves_records_the_run(client, helper):
     job, stack = client.once("job", every=3600, retry=True), contextlib.AsyncExitStack()
     await stack.enter_async_context(job)
-    assert repr(job) == "<Once 'job' held>"
+    assert repr(job) == "<holdfast.Once 'job' held>"
     await helper(stack.aclose())
     assert await in_use(client) == []
     with pytest.raises(holdfast.NotDue):

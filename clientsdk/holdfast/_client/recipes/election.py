@@ -205,6 +205,9 @@ class Observing:
         self._has_begun = False
         self._leader: Leader | None = None
 
+    def __repr__(self) -> str:
+        return f"<holdfast.Observing via {self._watching!r}>"
+
     def __aiter__(self) -> Self:
         return self
 
@@ -233,6 +236,9 @@ class Election:
         self._terms = terms
         self._ttl_ms = ttl_ms
         self.name = name
+
+    def __repr__(self) -> str:
+        return f"<holdfast.Election {self.name!r}>"
 
     @property
     def _link(self) -> Connector:

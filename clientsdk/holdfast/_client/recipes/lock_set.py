@@ -8,6 +8,7 @@ cannot deadlock, and are sent in parallel.
 from __future__ import annotations
 
 import contextlib
+import reprlib
 from collections.abc import Iterable
 from functools import partial
 from math import inf
@@ -75,6 +76,9 @@ class LockSetSteps(RecipeSteps):
         for hold in getattr(self, "_holds", ()):
             hold.listen(self)
         super().__del__()
+
+    def _describe(self) -> str:
+        return reprlib.repr(self._names)
 
     # Acquiring.
 
