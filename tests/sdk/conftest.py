@@ -1,4 +1,4 @@
-"""Fixtures: a service in this process, and clients of it."""
+"""Fixtures for an in-process service and its clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""An application's OpenTelemetry providers and a service, which keep what they get."""
+"""Helpers for telemetry tests: OpenTelemetry providers that keep their data, and a service that records trace
+contexts."""
 
 from __future__ import annotations
 
@@ -45,7 +46,7 @@ class Observed:
         return [span for span in finished if span.name.startswith(name)]
 
     def points(self, name: str) -> dict[str, Any]:
-        """By the values of their labels."""
+        """Return the data points of a metric, keyed by their label values."""
         data = self._reader.get_metrics_data()
         assert data is not None
         return {

@@ -1,4 +1,4 @@
-"""Runs a program against the test's service."""
+"""Runs a Python program in a subprocess against the test's service."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def until(condition):
         assert _time.monotonic() < deadline, "the condition did not come true"
         _time.sleep(0.002)
 """
-"""Source that programs can begin with."""
+"""Source code that defines ``until(condition)``, to be prepended to a program."""
 
 
 async def output_at(url: str, program: str, key: str = KEY) -> str:
-    """Run it in a process of its own, where signals reach the main thread and a hang can be ended."""
+    """Run a program and return its output. In a subprocess, signals reach the main thread and a hang can be ended."""
     environment = {**os.environ, "HOLDFAST_URL": url, "HOLDFAST_API_KEY": key}
     done = await asyncio.to_thread(
         subprocess.run, [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=100

@@ -1,7 +1,7 @@
-"""A whole service in the test's own process: the real lock machines behind real sockets, without consensus.
+"""An in-process lock service: the real state machines behind real sockets, but without consensus.
 
-It stands in for router and leaders, so that tests can lose answers and events, hold messages back, change leaders and
-let the group clock run at will.
+It replaces the router and the leaders, so that tests can drop responses and events, delay messages, change leaders and
+advance the group clock.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def monotonic_ms() -> float:
 
 
 class Leader:
-    """One group with one replica and no log: entries are applied as they come."""
+    """A shard group with one replica and no log. Entries are applied as they arrive."""
 
     def __init__(self, group: int, clock_ms: Callable[[], float]) -> None:
         slots = tuple(range(GROUPS.index(group), SLOTS, len(GROUPS)))
@@ -70,7 +70,7 @@ class Leader:
         self.elect()
 
     def elect(self) -> None:
-        """A new leader, with a stopwatch of its own."""
+        """Start a new term, in which the leader's elapsed time starts again at zero."""
         self.term += 1
         self._office_ms = self._clock_ms()
         self.machine.apply(self.machine.applied_index + 1, self.term, None)
@@ -78,7 +78,7 @@ class Leader:
             self.watches.ask(connection, request, asked, self.term)
 
     def watch(self, connection: Connection, request: int, asked: WatchRequest) -> None:
-        """As the router asks, anew after every election."""
+        """Start or stop a watch. Like a router, :meth:`elect` registers it again after every election."""
         self.asked.pop((connection, request), None)
         if asked.on:
             self.asked[connection, request] = asked
@@ -114,32 +114,32 @@ class Leader:
 
 
 class Service:
-    """``hold`` keeps what clients send; ``deaf`` drops it; ``mute`` drops what would be sent to them."""
+    """The service. :meth:`hold` delays client messages, ``deaf`` drops them, and ``mute`` drops messages to clients."""
 
     def __init__(self) -> None:
         self.skipped_ms = 0.0
-        """Added to the groups' clocks: time that passes for the service alone."""
+        """The time added to the group clocks, which passes for the service but not for its clients."""
         self.leaders = {group: Leader(group, lambda: monotonic_ms() + self.skipped_ms) for group in GROUPS}
         self.table = TABLE
         self.connections: list[Connection] = []
         self.welcomed: list[Connection] = []
         self.heard: dict[tuple[int, int], Connection] = {}
-        """(group, client) -> the connection from which it was last heard."""
+        """The connection on which each client last sent a request, by group and client number."""
         self.ports: list[int] = []
         self.deaf = False
         self.mute = False
         self.lose_events = False
         self.lose_answers = 0
-        """Answers to the next so many requests are lost, after they were applied."""
+        """The number of upcoming requests that are applied but whose responses are dropped."""
         self.refuse: Callable[[int, list[int]], Refusal | None] = lambda group, kinds: None
         self.operations: list[tuple[int, int, str]] = []
-        """(group, kind, name) of everything that was applied or read, in order."""
+        """The (group, kind, name) of every operation that was applied or read, in order."""
         self.sections = 0
         self._held: list[Callable[[], None]] | None = None
         self._servers: list[asyncio.Server] = []
         self._timers: dict[int, asyncio.TimerHandle] = {}
 
-    # Life.
+    # Life cycle.
 
     async def start(self, routers: int = 1, *, tls: ssl.SSLContext | None = None) -> None:
         loop = asyncio.get_running_loop()
@@ -164,7 +164,7 @@ class Service:
             await server.wait_closed()
 
     async def stop_router(self, number: int) -> None:
-        """Its listener and all connections go; the other routers take over."""
+        """Close the listener of one router and all connections, so that clients move to the other routers."""
         self._servers[number].close()
         self.cut()
         await self._servers[number].wait_closed()
@@ -174,7 +174,7 @@ class Service:
         return f"{self._scheme}://" + ",".join(f"127.0.0.1:{port}" for port in self.ports)
 
     def cut(self) -> None:
-        """Every connection breaks."""
+        """Abort all connections."""
         for connection in list(self.connections):
             connection.abort()
 
@@ -186,7 +186,7 @@ class Service:
         self._tell_watchers(leader)
 
     def hold(self) -> None:
-        """Keep what clients send, until :meth:`deliver`."""
+        """Queue the requests of clients until :meth:`deliver` is called."""
         self._held = []
 
     def deliver(self) -> None:
@@ -290,7 +290,7 @@ class Service:
     # Time.
 
     def run(self, leader: Leader) -> None:
-        """The empty entries of a leader: whatever is due happens."""
+        """Apply empty entries, as a leader does, until no timer is due."""
         while True:
             self._settle(leader, leader.apply().events)
             if not leader.machine.backlog:
@@ -318,14 +318,14 @@ class Service:
 
 
 async def until(condition: Callable[[], Any], seconds: float = 5.0) -> None:
-    """Wait for a condition that other tasks bring about."""
+    """Wait until other tasks have made the condition true."""
     async with asyncio.timeout(seconds):
         while not condition():
             await asyncio.sleep(0.002)
 
 
 def name_in(group: int, stem: str = "name") -> str:
-    """A name whose slot belongs to ``group``."""
+    """Return a lock name whose slot belongs to ``group``."""
     return next(
         name for name in (f"{stem}-{n}" for n in range(1000)) if GROUPS[slot_of(TENANT, name) % len(GROUPS)] == group
     )

@@ -1,4 +1,4 @@
-"""Durations and names as people pass them."""
+"""Validation of durations, names and integers that callers pass."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.sdk.service import KEY, Service
 
 
 class Two:
-    """As numpy's integers."""
+    """An object that converts to an integer, like numpy's integer types."""
 
     def __index__(self) -> int:
         return 2
 
 
-async def test_durations_may_be_timedeltas(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_durations_accept_timedelta(client: holdfast.Client, other: holdfast.Client) -> None:
     second: Any = timedelta(seconds=1)
     async with client.lock("a", ttl=60 * second, lock_delay=second / 10) as lock:
         assert 50 < lock.remaining() <= 60
@@ -41,7 +41,9 @@ async def test_durations_may_be_timedeltas(client: holdfast.Client, other: holdf
 
 @pytest.mark.parametrize("argument", ["ttl", "wait", "lock_delay"])
 @pytest.mark.parametrize("value", ["30s", "30", b"30", None, [30], Decimal("nan"), 10**400, timedelta(days=2), -1])
-async def test_what_is_no_duration_is_told_what_is_right(client: holdfast.Client, argument: str, value: Any) -> None:
+async def test_invalid_duration_error_names_argument_and_unit(
+    client: holdfast.Client, argument: str, value: Any
+) -> None:
     if argument == "wait" and value is None:
         return
     with pytest.raises(InvalidArgument, match=rf"^{argument} must be .*seconds") as caught:
@@ -50,7 +52,7 @@ async def test_what_is_no_duration_is_told_what_is_right(client: holdfast.Client
 
 
 @pytest.mark.parametrize("ttl", [30_000, 5000.0, 60_000, Decimal(10_000)])
-async def test_a_ttl_in_milliseconds_is_warned_of_at_each_place(client: holdfast.Client, ttl: Any) -> None:
+async def test_ttl_that_looks_like_milliseconds_warns_once_per_call_site(client: holdfast.Client, ttl: Any) -> None:
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("default")
         for _ in range(3):
@@ -62,12 +64,12 @@ async def test_a_ttl_in_milliseconds_is_warned_of_at_each_place(client: holdfast
 
 
 @pytest.mark.parametrize("ttl", [600, 1800, 2500, 3600, 36_000, 86_400, timedelta(seconds=30_000)])
-async def test_a_long_ttl_is_not_taken_for_milliseconds(client: holdfast.Client, ttl: Any) -> None:
-    """A warning is an error in tests."""
+async def test_long_ttl_in_seconds_does_not_warn(client: holdfast.Client, ttl: Any) -> None:
+    """The test configuration turns any warning into an error."""
     client.lock("a", ttl=ttl)
 
 
-async def test_names_and_tokens_of_another_type_are_told_so(client: holdfast.Client) -> None:
+async def test_name_or_token_of_wrong_type_is_rejected(client: holdfast.Client) -> None:
     name: Any = b"orders/7"
     asked: tuple[Callable[[], Any], ...] = (
         lambda: client.lock(name),
@@ -85,7 +87,7 @@ async def test_names_and_tokens_of_another_type_are_told_so(client: holdfast.Cli
         await client.check("a", token)
 
 
-async def test_what_stands_for_a_whole_number_or_a_flag_is_taken_as_that(client: holdfast.Client) -> None:
+async def test_integer_like_and_truthy_arguments_are_accepted(client: holdfast.Client) -> None:
     yes: Any = 1
     two: Any = Two()
     async with client.semaphore("s", two, two), client.lock("a", shared=yes, renew=yes):
@@ -97,7 +99,7 @@ async def test_what_stands_for_a_whole_number_or_a_flag_is_taken_as_that(client:
         assert [info.name async for info in client.list("r", page=two)] == ["r"]
 
 
-async def test_what_is_no_whole_number_is_told_so(client: holdfast.Client) -> None:
+async def test_non_integer_capacity_permits_or_page_is_rejected(client: holdfast.Client) -> None:
     wrong: Any
     for wrong in ("3", 2.0, None):
         with pytest.raises(InvalidArgument, match="capacity must be an integer"):
@@ -108,7 +110,7 @@ async def test_what_is_no_whole_number_is_told_so(client: holdfast.Client) -> No
             await anext(client.list(page=wrong))
 
 
-async def test_a_lock_in_place_of_its_id_is_told_so(client: holdfast.Client) -> None:
+async def test_lock_object_passed_instead_of_lock_id_is_rejected(client: holdfast.Client) -> None:
     lock: Any = client.lock("a")
     for ask in (client.release, client.check):
         with pytest.raises(holdfast.InvalidLockID, match=r"lock\.id, got Lock"):
@@ -116,11 +118,11 @@ async def test_a_lock_in_place_of_its_id_is_told_so(client: holdfast.Client) -> 
 
 
 @pytest.mark.parametrize("timeout", [None, "5", 0, 0.0001, 10**6, float("nan")])
-def test_a_timeout_that_is_none_is_told_what_is_right(timeout: Any) -> None:
+def test_invalid_timeout_error_names_argument_and_unit(timeout: Any) -> None:
     with pytest.raises(InvalidArgument, match=r"^timeout must be .*seconds"):
         holdfast.connect("holdfast://127.0.0.1:1", KEY, timeout=timeout)
 
 
-async def test_a_timeout_may_be_a_timedelta(service: Service) -> None:
+async def test_timeout_accepts_timedelta(service: Service) -> None:
     async with holdfast.connect(service.url, KEY, timeout=timedelta(seconds=2)) as client:
         assert not (await client.get("a")).held

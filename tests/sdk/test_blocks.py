@@ -1,4 +1,4 @@
-"""Where a block begins and ends: cancellation, errors of the body, losses that its own calls find out."""
+"""Entering and leaving ``async with`` blocks with cancellations, errors and lost locks."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.sdk.service import KEY, Service, name_in
 
 
 def stand_still(seconds: float) -> None:
-    """As SIGSTOP does: no task and no timer runs meanwhile."""
+    """Block the event loop, so that no task or timer runs, as if the process had received SIGSTOP."""
     time.sleep(seconds)
 
 
-async def test_one_lock_object_is_in_one_block_at_a_time(client: holdfast.Client) -> None:
+async def test_nested_block_on_same_lock_object_raises_already_held(client: holdfast.Client) -> None:
     lock = client.lock("a")
     async with lock:
         with pytest.raises(AlreadyHeld, match="already in a block"):
@@ -29,9 +29,7 @@ async def test_one_lock_object_is_in_one_block_at_a_time(client: holdfast.Client
 
 
 @pytest.mark.parametrize("call", ["renew", "release"])
-async def test_a_loss_that_the_body_finds_out_cancels_nothing_behind_the_block(
-    client: holdfast.Client, call: str
-) -> None:
+async def test_loss_detected_inside_block_does_not_cancel_task_after_block(client: holdfast.Client, call: str) -> None:
     with pytest.raises(LockLost):
         async with client.lock("a", ttl=0.2) as lock:
             stand_still(0.25)
@@ -42,7 +40,7 @@ async def test_a_loss_that_the_body_finds_out_cancels_nothing_behind_the_block(
     await asyncio.sleep(0)
 
 
-async def test_a_session_ended_elsewhere_is_a_lost_lock_and_no_cancellation(client: holdfast.Client) -> None:
+async def test_ending_session_from_another_task_raises_lock_lost_in_block(client: holdfast.Client) -> None:
     session = client.session()
     entered = asyncio.Event()
 
@@ -59,7 +57,7 @@ async def test_a_session_ended_elsewhere_is_a_lost_lock_and_no_cancellation(clie
     assert raised.value.reason == Reason.SESSION_ENDED
 
 
-async def test_lost_ends_also_for_who_looks_late_and_for_who_looked_early(
+async def test_lost_signal_works_when_awaited_before_acquire_or_after_release(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     lock = client.lock("a")
@@ -75,14 +73,14 @@ async def test_lost_ends_also_for_who_looks_late_and_for_who_looked_early(
     assert await released.lost == Reason.RELEASED
 
 
-async def test_what_ran_out_unnoticed_can_be_acquired_anew(client: holdfast.Client) -> None:
+async def test_lock_that_expired_unnoticed_can_be_acquired_again(client: holdfast.Client) -> None:
     lock = await client.lock("a", ttl=0.2, renew=False).acquire()
     stand_still(0.25)
     assert await lock.acquire() is lock
     await lock.release()
 
 
-async def test_leaving_a_session_that_cannot_be_ended_has_a_deadline_and_hides_no_error(service: Service) -> None:
+async def test_session_block_exits_on_timeout_and_keeps_body_error(service: Service) -> None:
     async with holdfast.connect(service.url, KEY, timeout=0.3) as client:
         with pytest.raises(ZeroDivisionError):
             async with client.session() as session:
@@ -95,7 +93,7 @@ async def test_leaving_a_session_that_cannot_be_ended_has_a_deadline_and_hides_n
         service.deliver()
 
 
-async def test_a_second_end_has_a_deadline_too(service: Service) -> None:
+async def test_repeated_session_end_also_times_out(service: Service) -> None:
     async with holdfast.connect(service.url, KEY, timeout=0.3) as client:
         session = client.session()
         await session.lock("a").acquire()
@@ -106,7 +104,7 @@ async def test_a_second_end_has_a_deadline_too(service: Service) -> None:
         service.deliver()
 
 
-async def test_a_cancelled_close_closes(service: Service) -> None:
+async def test_cancelled_close_still_closes_client(service: Service) -> None:
     client = await holdfast.connect(service.url, KEY)
     await client.lock("a").acquire()
     service.hold()
@@ -119,7 +117,7 @@ async def test_a_cancelled_close_closes(service: Service) -> None:
     service.deliver()
 
 
-async def test_closing_while_a_session_is_being_opened_leaves_nothing_held(service: Service) -> None:
+async def test_close_while_session_is_opening_leaves_nothing_held(service: Service) -> None:
     client = await holdfast.connect(service.url, KEY)
     async with client.lock(name_in(1)):
         pass
@@ -146,29 +144,31 @@ async def test_closing_while_a_session_is_being_opened_leaves_nothing_held(servi
         {"wait": float("nan")},
     ],
 )
-async def test_numbers_and_texts_that_are_none(client: holdfast.Client, arguments: dict[str, object]) -> None:
+async def test_non_finite_duration_or_invalid_metadata_is_rejected(
+    client: holdfast.Client, arguments: dict[str, object]
+) -> None:
     with pytest.raises(InvalidArgument):
         client.lock("a", **arguments)  # type: ignore[arg-type]
 
 
-async def test_a_prefix_that_cannot_be_written(client: holdfast.Client) -> None:
+async def test_unencodable_or_too_long_prefix_is_rejected(client: holdfast.Client) -> None:
     for prefix in ("\ud800", "x" * 600):
         with pytest.raises(InvalidArgument):
             async for _ in client.list(prefix):
                 pass
 
 
-async def test_a_host_that_cannot_be_one_is_named() -> None:
+async def test_invalid_host_name_error_states_the_cause() -> None:
     with pytest.raises(HoldfastError, match="label"):
         await holdfast.connect("holdfast://" + "a" * 70 + ":8420", KEY, timeout=0.3)
 
 
-def test_a_context_for_tls_is_not_ignored() -> None:
+def test_tls_context_with_plaintext_url_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match="holdfasts://"):
         holdfast.connect("holdfast://127.0.0.1:1", KEY, tls=ssl.create_default_context())
 
 
-async def test_a_generator_left_within_a_block_does_not_cancel_who_closes_the_client(
+async def test_generator_abandoned_inside_block_does_not_cancel_task_that_closes_client(
     service: Service,
 ) -> None:
     async def under_the_lock(client: holdfast.Client) -> AsyncIterator[int]:

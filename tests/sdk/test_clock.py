@@ -1,4 +1,4 @@
-"""The clock of belief."""
+"""The clock by which a client decides whether its leases are still valid."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from holdfast._util import clock
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have other clocks")
-def test_it_runs_on_through_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_clock_includes_suspended_time(monkeypatch: pytest.MonkeyPatch) -> None:
     asleep_s = 60.0
     clocks = {time.CLOCK_MONOTONIC: 100.0, time.CLOCK_BOOTTIME: 100.0 + asleep_s}
     monkeypatch.setattr(time, "clock_gettime", clocks.__getitem__)
     assert clock.boottime_ms() == (100.0 + asleep_s) * 1000
 
 
-async def test_what_was_told_before_a_virtual_machine_stood_still_is_not_believed(
+async def test_lease_is_not_relied_on_after_virtual_machine_pause(
     client: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """None of its clocks ran on; that of the wall is put right afterwards."""
+    """All clocks of the machine stop during the pause, and only the wall clock is corrected afterwards."""
     stood_still_s = 0.0
     read = time.clock_gettime
     monkeypatch.setattr(
@@ -37,10 +37,10 @@ async def test_what_was_told_before_a_virtual_machine_stood_still_is_not_believe
         async with asyncio.timeout(10):
             while not kept.held:
                 await asyncio.sleep(0.001)
-        assert kept.remaining() > 50, "it was renewed"
+        assert kept.remaining() > 50, "the lease was renewed"
         assert left.remaining() < 15
         stood_still_s = 0.0
-        assert kept.held, "a clock that is put back says nothing"
+        assert kept.held, "setting the wall clock back does not affect the lease"
     stood_still_s = 3600.0
     async with asyncio.timeout(10):
         while left.held or not left.loss:

@@ -1,4 +1,4 @@
-"""Connections that break without a word, tasks that are cancelled by others, and names that stand for several hosts."""
+"""Connections that fail silently, cancelled background tasks, lazy connecting and host names with several addresses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.sdk.service import KEY, Service
 
 
 class Relay:
-    """Passes bytes on to a service, and may forget its connections as a NAT does."""
+    """A TCP proxy in front of a service. Like a NAT, it can silently drop the traffic of existing connections."""
 
     def __init__(self, service: Service) -> None:
         self._port = int(service.url.rpartition(":")[2])
@@ -74,9 +74,7 @@ async def relay(service: Service) -> AsyncIterator[Relay]:
     await relay.stop()
 
 
-async def test_a_waiter_hears_of_its_grant_though_its_connection_was_forgotten(
-    client: holdfast.Client, relay: Relay
-) -> None:
+async def test_waiter_gets_its_grant_after_connection_silently_drops(client: holdfast.Client, relay: Relay) -> None:
     async with holdfast.connect(relay.url, KEY) as behind:
         held = await client.lock("a").acquire()
         waiting = asyncio.create_task(behind.lock("a", ttl=600).acquire())
@@ -88,7 +86,7 @@ async def test_a_waiter_hears_of_its_grant_though_its_connection_was_forgotten(
             assert (await waiting).held
 
 
-async def test_a_client_whose_tasks_were_cancelled_connects_again(relay: Relay) -> None:
+async def test_client_reconnects_after_its_tasks_are_cancelled(relay: Relay) -> None:
     before = asyncio.all_tasks()
     async with holdfast.connect(relay.url, KEY) as client:
         for task in asyncio.all_tasks() - before:
@@ -100,7 +98,7 @@ async def test_a_client_whose_tasks_were_cancelled_connects_again(relay: Relay) 
             pass
 
 
-async def test_every_address_of_a_name_is_tried(service: Service) -> None:
+async def test_client_tries_every_address_of_a_host_name(service: Service) -> None:
     deaf, alive = Relay(service), Relay(service)
     deaf.deaf = True
     await deaf.start("127.0.0.2")
@@ -119,7 +117,7 @@ async def test_every_address_of_a_name_is_tried(service: Service) -> None:
         await alive.stop()
 
 
-async def test_a_name_is_looked_up_though_the_pool_of_the_loop_is_busy(service: Service) -> None:
+async def test_dns_lookup_works_while_default_executor_is_full(service: Service) -> None:
     loop = asyncio.get_running_loop()
     held = asyncio.Event()
     blocked = [
@@ -135,7 +133,7 @@ async def test_a_name_is_looked_up_though_the_pool_of_the_loop_is_busy(service: 
         await asyncio.gather(*blocked)
 
 
-async def test_a_program_starts_without_the_service_and_is_told_at_its_first_call(relay: Relay) -> None:
+async def test_lazy_client_raises_unavailable_until_service_starts(relay: Relay) -> None:
     await relay.stop()
     states: asyncio.Queue[bool] = asyncio.Queue()
     async with holdfast.connect(relay.url, KEY, timeout=0.3, lazy=True) as client:
@@ -151,7 +149,7 @@ async def test_a_program_starts_without_the_service_and_is_told_at_its_first_cal
                 assert await client.check(lock.id)
 
 
-async def test_tasks_that_share_a_lock_wait_for_the_service_together(service: Service) -> None:
+async def test_tasks_sharing_a_lock_on_lazy_client_all_acquire_it(service: Service) -> None:
     async with holdfast.connect(service.url, KEY, lazy=True) as client:
         lock = client.lock("a")
 
@@ -162,7 +160,7 @@ async def test_tasks_that_share_a_lock_wait_for_the_service_together(service: Se
         assert len(set(await asyncio.gather(*(work() for _ in range(4))))) == 4
 
 
-async def test_any_call_may_be_the_first(service: Service) -> None:
+async def test_cached_get_or_watch_can_be_first_call_of_lazy_client(service: Service) -> None:
     async with holdfast.connect(service.url, KEY, lazy=True) as client:
         assert not (await client.get("a", cache=True)).held
     async with holdfast.connect(service.url, KEY, lazy=True) as client, asyncio.timeout(10):
@@ -173,21 +171,21 @@ async def test_any_call_may_be_the_first(service: Service) -> None:
             assert (await anext(watch)).name == "a/1"
 
 
-async def test_a_watch_is_told_that_there_is_no_service(relay: Relay) -> None:
+async def test_watch_on_lazy_client_raises_unavailable_without_service(relay: Relay) -> None:
     await relay.stop()
     async with holdfast.connect(relay.url, KEY, timeout=0.3, lazy=True) as client, asyncio.timeout(10):
         with pytest.raises(holdfast.Unavailable):
             await anext(client.watch("a"))
 
 
-async def test_a_wrong_key_is_told_at_the_first_call_and_at_the_next(service: Service) -> None:
+async def test_lazy_client_with_wrong_key_raises_on_every_call(service: Service) -> None:
     async with holdfast.connect(service.url, "hf_wrong_key", lazy=True) as client:
         for _ in range(2):
             with pytest.raises(holdfast.Unauthenticated):
                 await client.get("a")
 
 
-async def test_an_outage_takes_no_longer_than_a_caller_wants_to_wait(
+async def test_acquire_during_outage_fails_after_wait_instead_of_timeout(
     relay: Relay, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with holdfast.connect(relay.url, KEY, timeout=20) as client:

@@ -1,4 +1,4 @@
-"""What locks of other libraries have, under their names."""
+"""Lock methods that follow the conventions of other lock libraries."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ from holdfast import InvalidArgument
 from tests.sdk.service import KEY, Service
 
 
-async def test_an_acquire_that_says_how_long_returns_whether_it_was_had(
-    client: holdfast.Client, other: holdfast.Client
-) -> None:
+async def test_acquire_with_blocking_or_timeout_returns_bool(client: holdfast.Client, other: holdfast.Client) -> None:
     lock = client.lock("a")
     async with other.lock("a"):
         assert await lock.acquire(blocking=False) is False
@@ -26,13 +24,13 @@ async def test_an_acquire_that_says_how_long_returns_whether_it_was_had(
     assert await lock.acquire(timeout=5) is True
     assert lock.held
     await lock.release()
-    assert await lock.acquire() is lock, "the lock's own wait counts again"
+    assert await lock.acquire() is lock, "the lock's own wait applies again"
     await lock.release()
     with pytest.raises(InvalidArgument, match="no timeout"):
         await lock.acquire(blocking=False, timeout=1)
 
 
-async def test_the_service_is_asked_who_has_it(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_locked_and_owned_report_state_from_service(client: holdfast.Client, other: holdfast.Client) -> None:
     lock = client.lock("a")
     assert not await lock.locked()
     async with other.lock("a"):
@@ -42,14 +40,14 @@ async def test_the_service_is_asked_who_has_it(client: holdfast.Client, other: h
         assert await lock.owned()
 
 
-async def test_a_lease_is_extended(client: holdfast.Client) -> None:
+async def test_extend_sets_new_lease_duration(client: holdfast.Client) -> None:
     async with client.lock("a", ttl=1, renew=False) as lock:
         await lock.extend(600)
         assert 500 < lock.remaining() <= 600
     async with client.lock("b", ttl=1, renew=False) as lock:
         renewal = asyncio.create_task(lock.renew())
         await asyncio.sleep(0)
-        await lock.extend(600)  # while that is under way
+        await lock.extend(600)  # while the renewal is in flight
         assert 500 < lock.remaining() <= 600
         await renewal
     async with client.session() as session, session.lock("a") as lock:
@@ -57,7 +55,7 @@ async def test_a_lease_is_extended(client: holdfast.Client) -> None:
             await lock.extend(600)
 
 
-async def test_a_decorated_function_runs_under_the_lock(client: holdfast.Client) -> None:
+async def test_decorated_function_runs_under_lock(client: holdfast.Client) -> None:
     inside = most = 0
 
     @client.lock("a")
@@ -75,7 +73,7 @@ async def test_a_decorated_function_runs_under_the_lock(client: holdfast.Client)
         client.lock("a")(lambda: None)  # type: ignore[arg-type, return-value]
 
 
-async def test_what_would_run_without_the_lock_is_not_decorated(service: Service) -> None:
+async def test_sync_lock_refuses_to_decorate_generator_or_coroutine_function(service: Service) -> None:
     async def coroutine() -> None: ...
 
     async def asynchronous() -> AsyncIterator[int]:
@@ -90,7 +88,7 @@ async def test_what_would_run_without_the_lock_is_not_decorated(service: Service
                 client.lock("a")(work)
 
 
-async def test_a_client_that_was_not_awaited_says_so(service: Service) -> None:
+async def test_using_connect_result_without_await_explains_the_fix(service: Service) -> None:
     connecting: Any = holdfast.connect(service.url, KEY)
     with pytest.raises(AttributeError, match=r"await holdfast\.connect"):
         connecting.lock("a")

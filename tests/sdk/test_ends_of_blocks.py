@@ -93,7 +93,7 @@ until(lambda: not tokens())
     assert await output_at(service.url, PROLOGUE + program) == "1"
 
 
-async def test_lock_that_is_entered_by_hand_and_dropped_stays_held_until_its_thread_ends(service: Service) -> None:
+async def test_manually_entered_and_dropped_lock_stays_held_until_its_thread_ends(service: Service) -> None:
     program = """
 def work():
     client.lock("a").__enter__()
@@ -138,7 +138,7 @@ except holdfast.NotHeld:
     assert await output_at(service.url, PROLOGUE + program) == "True True"
 
 
-async def test_forked_child_that_leaves_a_recipes_block_leaves_its_parents_client_alone(service: Service) -> None:
+async def test_forked_child_leaving_recipe_block_does_not_release_parents_lock(service: Service) -> None:
     program = """
 with client.lock_all(["a"]):
     if child := os.fork():

@@ -1,4 +1,4 @@
-"""Errors cross processes whole, and all that a caller can meet are names of ``holdfast``."""
+"""Errors keep their attributes when pickled, and ``holdfast`` exports every error that a caller can get."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from holdfast_router.operations import error_statuses
 
 BETWEEN_SERVERS = {Moved, NoSuchGroup, NotLeader, WrongCluster}
 OF_AGENTS = {ConnectionLost, NotHeard}
-"""To callers they are OutcomeUnknown."""
+"""Errors that callers only see as ``OutcomeUnknown``."""
 
 
 def kinds(root: type[HoldfastError] = HoldfastError) -> Iterator[type[HoldfastError]]:
@@ -42,7 +42,7 @@ def kinds(root: type[HoldfastError] = HoldfastError) -> Iterator[type[HoldfastEr
 
 
 def as_made() -> list[HoldfastError]:
-    """At least one of every kind, in the ways in which clients and servers make them."""
+    """Return at least one instance of every error class, created in the same way as in clients and servers."""
     made = [
         LockLost("orders/7", 5, Reason.STOLEN, "maintenance"),
         SessionLost(Reason.FORCED, ("orders/7", "orders/8"), "left over"),
@@ -65,7 +65,7 @@ def content(error: BaseException) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("error", as_made(), ids=lambda error: type(error).__name__)
-def test_an_error_is_copied_whole(error: HoldfastError) -> None:
+def test_pickled_or_copied_error_keeps_all_attributes(error: HoldfastError) -> None:
     error.definite = False
     error.add_note("seen by a caller")
     for protocol in range(pickle.HIGHEST_PROTOCOL + 1):
@@ -77,21 +77,21 @@ def fail_with(error: HoldfastError) -> None:
     raise error
 
 
-def test_errors_pass_through_a_pool_of_processes_in_both_directions() -> None:
+def test_errors_pass_through_process_pool_in_both_directions() -> None:
     with ProcessPoolExecutor(1) as pool:
         sent = as_made()
         for error, future in [(error, pool.submit(fail_with, error)) for error in sent]:
             assert content(future.exception(30) or AssertionError("nothing was raised")) == content(error)
 
 
-def test_an_error_after_a_change_still_says_what_happened() -> None:
+def test_error_after_partial_change_keeps_message_and_is_not_definite() -> None:
     error = LockTimeout("orders/7", 1.0)
     with pytest.raises(LockTimeout, match="orders/7") as caught, after_a_change():
         raise error
     assert (caught.value.definite, error.definite) == (False, True)
 
 
-def test_every_error_that_a_caller_can_meet_is_a_name_of_the_package() -> None:
-    """The errors of stores are the exception: they are names of ``holdfast.fencing`` and its modules."""
+def test_package_exports_every_error_that_callers_can_get() -> None:
+    """The errors of fenced stores are the exception, because ``holdfast.fencing`` and its modules export them."""
     offered = {getattr(holdfast, name) for name in holdfast.__all__} | {TokenTooOld, GuardTimeout}
     assert set(kinds()) - offered == BETWEEN_SERVERS | OF_AGENTS | {error_statuses.IdempotencyConflict}

@@ -1,4 +1,4 @@
-"""asyncio clients whose tasks are cancelled, whose event loop ends, or that the program forgets."""
+"""Behaviour of asyncio clients whose tasks are cancelled, whose event loop ends, or that are never closed."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_lock_object_is_acquired_again_after_its_release_was_cancelled(cli
         assert lock.token > token
 
 
-async def test_lock_object_is_acquired_again_while_its_release_is_under_way(client: holdfast.Client) -> None:
+async def test_lock_object_can_be_acquired_again_while_its_release_is_in_flight(client: holdfast.Client) -> None:
     lock = await client.lock("a").acquire()
     token, release = lock.token, asyncio.create_task(lock.release())
     await asyncio.sleep(0)
@@ -76,7 +76,7 @@ async def test_lock_object_is_acquired_again_while_its_release_is_under_way(clie
     assert await lock.owned()
 
 
-async def test_block_whose_end_a_signal_handler_interrupts_holds_nothing(service: Service) -> None:
+async def test_lock_is_released_when_signal_handler_interrupts_block_exit(service: Service) -> None:
     program = """
 import asyncio, sys
 import holdfast
@@ -144,7 +144,7 @@ os._exit(0)
 
 
 @pytest.mark.long
-async def test_program_exits_although_the_timer_of_its_ended_event_loop_is_overdue(service: Service) -> None:
+async def test_program_exits_and_releases_lock_when_timer_of_closed_loop_is_overdue(service: Service) -> None:
     program = """
 import asyncio, time
 import holdfast
@@ -160,7 +160,7 @@ time.sleep(1.2)  # the client's timer is set for one second at most
         assert not (await other.get("a")).held
 
 
-# Forgotten clients.
+# Clients that are dropped without being closed.
 
 
 async def forget(objects: list[Any], service: Service, connections_left: int = 0) -> None:
@@ -171,7 +171,7 @@ async def forget(objects: list[Any], service: Service, connections_left: int = 0
             await asyncio.sleep(0.3)  # a collection is costly
 
 
-async def test_forgotten_client_warns_and_leaves_no_connection_or_task(service: Service) -> None:
+async def test_unclosed_client_warns_and_leaves_no_connection_or_task(service: Service) -> None:
     before = asyncio.all_tasks()
     clients = [await holdfast.connect(service.url, KEY)]
     async with clients[0].lock("a"):

@@ -1,4 +1,4 @@
-"""Locks through the public surface, over real sockets."""
+"""Locks through the public API, over real sockets."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from holdfast.protocol.stream import Connection
 from tests.sdk.service import KEY, Service, name_in, until
 
 
-async def test_a_lock_excludes_and_its_tokens_rise(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_lock_is_exclusive_and_tokens_increase(client: holdfast.Client, other: holdfast.Client) -> None:
     first = client.lock("a")
     async with first:
         assert 29 < first.remaining() <= 29.7
@@ -45,8 +45,10 @@ async def test_a_lock_excludes_and_its_tokens_rise(client: holdfast.Client, othe
         assert not await client.check("a", token)
 
 
-async def test_what_waited_leaves_with_what_the_answered_issue_next(client: holdfast.Client, service: Service) -> None:
-    """Else two halves of the callers take turns, in sections of half the size."""
+async def test_queued_operations_share_batch_with_those_issued_after_response(
+    client: holdfast.Client, service: Service
+) -> None:
+    """Otherwise the callers would split into two alternating halves, and batches would be half as large."""
     locks = [client.lock(name_in(1, f"lock{n}")) for n in range(10)]
     async with locks[0]:
         pass
@@ -82,7 +84,7 @@ async def test_explicit_acquire_and_release(client: holdfast.Client) -> None:
     await lock.release()
 
 
-async def test_a_waiter_is_granted_by_the_release(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_waiters_are_granted_in_order_after_release(client: holdfast.Client, other: holdfast.Client) -> None:
     order: list[int] = []
 
     async def wait(number: int) -> None:
@@ -100,7 +102,9 @@ async def test_a_waiter_is_granted_by_the_release(client: holdfast.Client, other
     assert order == [0, 1, 2, 3, 4]
 
 
-async def test_a_lock_not_had_in_time(client: holdfast.Client, other: holdfast.Client, service: Service) -> None:
+async def test_acquire_that_exceeds_wait_raises_lock_timeout_and_leaves_queue(
+    client: holdfast.Client, other: holdfast.Client, service: Service
+) -> None:
     async with client.lock("a"):
         began = time.monotonic()
         with pytest.raises(LockTimeout) as raised:
@@ -111,7 +115,7 @@ async def test_a_lock_not_had_in_time(client: holdfast.Client, other: holdfast.C
 
 
 @pytest.mark.parametrize("moment", ["unsent", "asked", "waiting"])
-async def test_a_cancelled_acquire_leaves_nothing(
+async def test_cancelled_acquire_leaves_nothing_held(
     client: holdfast.Client, other: holdfast.Client, service: Service, moment: str
 ) -> None:
     await (await client.lock("a").acquire()).release()
@@ -136,7 +140,7 @@ async def test_a_cancelled_acquire_leaves_nothing(
     await until(lambda: service.counts()["held"] == 0)
 
 
-async def test_a_cancelled_release_is_carried_out(
+async def test_cancelled_release_still_releases_lock(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     lock = await client.lock("a").acquire()
@@ -152,7 +156,7 @@ async def test_a_cancelled_release_is_carried_out(
         pass
 
 
-async def test_a_release_is_not_cancelled_with_the_block(
+async def test_cancelling_task_in_block_releases_lock(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     entered = asyncio.Event()
@@ -174,7 +178,7 @@ async def test_a_release_is_not_cancelled_with_the_block(
 # Loss.
 
 
-async def test_losing_a_lock_cancels_the_body_and_raises(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_lost_lock_cancels_block_and_raises_lock_lost(client: holdfast.Client, other: holdfast.Client) -> None:
     told: list[Reason] = []
     cleaned = False
     with pytest.raises(LockLost) as raised:
@@ -188,7 +192,7 @@ async def test_losing_a_lock_cancels_the_body_and_raises(client: holdfast.Client
                 assert not lock.held
                 with pytest.raises(LockLost):
                     _ = lock.token
-                assert not thief.done(), "the name passes on when the victim has let go"
+                assert not thief.done(), "the thief waits until the holder has released the lock"
     assert raised.value.reason == Reason.STOLEN
     assert raised.value.text == "maintenance"
     assert told == [Reason.STOLEN]
@@ -198,7 +202,7 @@ async def test_losing_a_lock_cancels_the_body_and_raises(client: holdfast.Client
     await stolen.release()
 
 
-async def test_the_task_is_not_left_cancelled(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_task_is_not_left_cancelled_after_lock_loss(client: holdfast.Client, other: holdfast.Client) -> None:
     task = asyncio.current_task()
     assert task is not None
     with pytest.raises(LockLost):
@@ -210,7 +214,9 @@ async def test_the_task_is_not_left_cancelled(client: holdfast.Client, other: ho
     await (await thief).release()
 
 
-async def test_a_cancellation_from_outside_wins_over_a_loss(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_external_cancellation_takes_precedence_over_lock_loss(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     entered = asyncio.Event()
 
     async def work() -> None:
@@ -227,7 +233,7 @@ async def test_a_cancellation_from_outside_wins_over_a_loss(client: holdfast.Cli
     await stolen.release()
 
 
-async def test_a_timeout_inside_and_outside_keeps_its_meaning(client: holdfast.Client) -> None:
+async def test_asyncio_timeout_around_or_inside_block_raises_timeout_error(client: holdfast.Client) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.02):
             async with client.lock("a"):
@@ -238,7 +244,9 @@ async def test_a_timeout_inside_and_outside_keeps_its_meaning(client: holdfast.C
                 await asyncio.sleep(60)
 
 
-async def test_an_error_of_the_body_is_the_one_that_is_raised(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_error_raised_by_block_takes_precedence_over_lock_loss(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     with pytest.raises(ZeroDivisionError):
         async with client.lock("a"):
             thief = asyncio.create_task(other.steal("a"))
@@ -249,7 +257,9 @@ async def test_an_error_of_the_body_is_the_one_that_is_raised(client: holdfast.C
     await (await thief).release()
 
 
-async def test_two_locks_lost_together_raise_once_each(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_losing_two_nested_locks_raises_for_outer_lock_and_clears_cancellation(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     thieves: list[asyncio.Task[holdfast.Lock]] = []
     with pytest.raises(LockLost) as raised:
         async with client.lock("a"), client.lock("b"):
@@ -263,7 +273,7 @@ async def test_two_locks_lost_together_raise_once_each(client: holdfast.Client, 
         await (await thief).release()
 
 
-async def test_lost_may_be_awaited_by_many(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_several_tasks_can_await_lost(client: holdfast.Client, other: holdfast.Client) -> None:
     lock = await client.lock("a").acquire()
     watchers = [asyncio.create_task(lock.lost.wait()) for _ in range(3)]
     await asyncio.sleep(0)
@@ -275,7 +285,7 @@ async def test_lost_may_be_awaited_by_many(client: holdfast.Client, other: holdf
     await (await thief).release()
 
 
-async def test_lost_ends_with_a_release_too(client: holdfast.Client) -> None:
+async def test_lost_signal_is_set_by_normal_release(client: holdfast.Client) -> None:
     lock = await client.lock("a").acquire()
     watcher = asyncio.create_task(lock.lost.wait())
     await asyncio.sleep(0)
@@ -283,7 +293,7 @@ async def test_lost_ends_with_a_release_too(client: holdfast.Client) -> None:
     assert await watcher == Reason.RELEASED
 
 
-async def test_a_steal_not_had_in_time_says_that_it_took_the_lock(
+async def test_steal_that_times_out_is_not_definite_and_holder_loses_lock(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     lock = await client.lock("a").acquire()
@@ -300,7 +310,7 @@ async def test_a_steal_not_had_in_time_says_that_it_took_the_lock(
     assert not lost.value.definite
 
 
-async def test_belief_ends_before_another_can_have_the_lock(
+async def test_holder_that_cannot_renew_loses_lock_before_next_grant(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     lock = client.lock("a", ttl=0.3)
@@ -319,12 +329,12 @@ async def test_belief_ends_before_another_can_have_the_lock(
     assert (await waiting).token > token
 
 
-async def test_a_process_that_was_stopped_believes_nothing_on_waking(client: holdfast.Client) -> None:
-    """As SIGSTOP does, the whole loop stands still past the TTL; the next statement of the body runs first."""
+async def test_process_paused_past_ttl_sees_lock_as_lost_at_once(client: holdfast.Client) -> None:
+    """As with SIGSTOP, the event loop is blocked past the TTL, and the block continues before any timer runs."""
     reached = False
     with pytest.raises(LockLost):
         async with client.lock("a", ttl=0.2) as lock:
-            time.sleep(0.25)  # noqa: ASYNC251 - the point is that the loop stands still
+            time.sleep(0.25)  # noqa: ASYNC251 - blocks the event loop on purpose
             assert lock.remaining() == 0
             assert not lock.held
             with pytest.raises(LockLost):
@@ -335,20 +345,20 @@ async def test_a_process_that_was_stopped_believes_nothing_on_waking(client: hol
     assert not reached
 
 
-async def test_a_body_that_never_awaits_after_its_lease_ended_is_told_at_its_end(client: holdfast.Client) -> None:
+async def test_block_that_never_awaits_after_expiry_raises_on_exit(client: holdfast.Client) -> None:
     with pytest.raises(LockLost):
         async with client.lock("a", ttl=0.1):
             time.sleep(0.15)  # noqa: ASYNC251
 
 
-async def test_a_lock_is_renewed_while_it_is_held(client: holdfast.Client) -> None:
+async def test_held_lock_is_renewed_automatically(client: holdfast.Client) -> None:
     async with client.lock("a", ttl=1) as lock:
         await asyncio.sleep(1.5)
         assert lock.held
         assert await client.check(lock.id)
 
 
-async def test_without_renewal_renew_extends(client: holdfast.Client) -> None:
+async def test_lock_without_auto_renewal_is_extended_by_renew_and_then_expires(client: holdfast.Client) -> None:
     lock = await client.lock("a", ttl=5, renew=False).acquire()
     await asyncio.sleep(0.05)
     before = lock.remaining()
@@ -359,11 +369,11 @@ async def test_without_renewal_renew_extends(client: holdfast.Client) -> None:
         await lock.renew()
 
 
-# Trouble on the way.
+# Network and server failures.
 
 
 @pytest.mark.parametrize("now", [False, True])
-async def test_a_steal_that_got_no_answer_says_that_it_may_have_taken_the_lock(service: Service, now: bool) -> None:
+async def test_steal_without_response_is_not_definite(service: Service, now: bool) -> None:
     async with holdfast.connect(service.url, KEY, timeout=0.2) as thief, thief.lock(name_in(1, "registered")):
         service.hold()
         with pytest.raises(Unavailable) as raised:
@@ -375,7 +385,7 @@ async def test_a_steal_that_got_no_answer_says_that_it_may_have_taken_the_lock(s
         service.deliver()
 
 
-async def test_a_cut_connection_goes_unnoticed(
+async def test_locks_and_waiters_survive_broken_connection(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     async with client.lock("a", ttl=2) as lock:
@@ -388,7 +398,7 @@ async def test_a_cut_connection_goes_unnoticed(
     await (await waiting).release()
 
 
-async def test_a_grant_lost_with_the_connection_is_learned_of(
+async def test_grant_event_lost_with_connection_is_recovered_after_reconnect(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     lock = await client.lock("a").acquire()
@@ -400,7 +410,9 @@ async def test_a_grant_lost_with_the_connection_is_learned_of(
     assert (await waiting).held
 
 
-async def test_an_answer_lost_with_the_connection_is_given_again(client: holdfast.Client, service: Service) -> None:
+async def test_response_lost_with_connection_is_recovered_after_reconnect(
+    client: holdfast.Client, service: Service
+) -> None:
     async with client.lock(name_in(1, "registered")):
         pass
     service.lose_answers = 1
@@ -413,7 +425,7 @@ async def test_an_answer_lost_with_the_connection_is_given_again(client: holdfas
     assert service.counts()["held"] == 0
 
 
-async def test_another_router_takes_over() -> None:
+async def test_client_fails_over_to_another_router() -> None:
     service = Service()
     await service.start(routers=2)
     try:
@@ -425,7 +437,7 @@ async def test_another_router_takes_over() -> None:
         await service.stop()
 
 
-async def test_no_quorum_is_an_error_in_time_and_leaves_no_ghost(service: Service) -> None:
+async def test_acquire_without_quorum_times_out_and_leaves_nothing_held(service: Service) -> None:
     async with (
         holdfast.connect(service.url, KEY, timeout=0.3) as client,
         holdfast.connect(service.url, KEY, timeout=2) as other,
@@ -442,22 +454,20 @@ async def test_no_quorum_is_an_error_in_time_and_leaves_no_ghost(service: Servic
             pass
 
 
-async def test_a_full_queue_is_waited_for(client: holdfast.Client, service: Service) -> None:
+async def test_acquire_is_retried_after_overloaded_and_not_leader(client: holdfast.Client, service: Service) -> None:
     refusals = iter([Refusal(Code.OVERLOADED, "full", 10), Refusal(Code.NOT_LEADER, "not here")])
     service.refuse = lambda group, kinds: next(refusals, None)
     async with client.lock("a"):
         pass
 
 
-async def test_a_wrong_key_is_refused_at_once(service: Service) -> None:
+async def test_connect_with_wrong_key_raises_unauthenticated(service: Service) -> None:
     with pytest.raises(Unauthenticated):
         await holdfast.connect(service.url, "hf_wrong")
 
 
-async def test_a_key_that_is_not_taken_any_more_is_not_shown_again_and_again(
-    service: Service, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A router limits wrong keys by address, and others may have the same address."""
+async def test_client_backs_off_after_its_key_is_rejected(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A router limits wrong keys per address, and other clients may share the address."""
     client = await holdfast.connect(service.url, KEY)
     monkeypatch.setattr("tests.sdk.service.KEY", "hf_another")
     greeted: list[int] = []
@@ -477,14 +487,14 @@ async def test_a_key_that_is_not_taken_any_more_is_not_shown_again_and_again(
     await client.close()
 
 
-async def test_nobody_there() -> None:
+async def test_connect_to_closed_port_raises_unavailable_within_timeout() -> None:
     began = time.monotonic()
     with pytest.raises(Unavailable):
         await holdfast.connect("holdfast://127.0.0.1:1", KEY, timeout=0.2)
     assert time.monotonic() - began < 5
 
 
-async def test_settings_come_from_the_environment(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connect_reads_url_and_key_from_environment(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_URL", service.url)
     monkeypatch.setenv("HOLDFAST_API_KEY", KEY)
     async with holdfast.connect() as client, client.lock("a"):
@@ -497,7 +507,9 @@ async def test_settings_come_from_the_environment(service: Service, monkeypatch:
 # Closing.
 
 
-async def test_closing_gives_back_what_is_held(client: holdfast.Client, service: Service) -> None:
+async def test_close_releases_locks_and_fails_pending_and_later_calls(
+    client: holdfast.Client, service: Service
+) -> None:
     mine = await holdfast.connect(service.url, KEY)
     lock = await mine.lock("a", ttl=60).acquire()
     async with client.lock("b"):
@@ -516,7 +528,7 @@ async def test_closing_gives_back_what_is_held(client: holdfast.Client, service:
         await mine.get("c")
 
 
-async def test_a_forked_child_holds_nothing(client: holdfast.Client) -> None:
+async def test_forked_child_does_not_hold_parents_lock(client: holdfast.Client) -> None:
     async with client.lock("a") as lock:
         reading, writing = os.pipe()
         child = os.fork()
@@ -526,7 +538,7 @@ async def test_a_forked_child_holds_nothing(client: holdfast.Client) -> None:
         os.close(writing)
         told = os.read(reading, 100)
         os.close(reading)
-        os.waitpid(child, 0)  # noqa: ASYNC222 - it has told us, and ends
+        os.waitpid(child, 0)  # noqa: ASYNC222 - the child has written its result and is exiting
         assert told == b"(False, 0.0, True)"
         assert lock.held
         assert await client.check(lock.id)
@@ -535,14 +547,16 @@ async def test_a_forked_child_holds_nothing(client: holdfast.Client) -> None:
 # Kinds of locks.
 
 
-async def test_shared_holders_share_and_exclude_writers(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_shared_holders_coexist_and_exclude_exclusive_holders(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     async with client.lock("a", shared=True), other.lock("a", shared=True):
         assert await other.try_lock("a") is None
     async with client.lock("a"):
         assert await other.try_lock("a", shared=True) is None
 
 
-async def test_a_semaphore_counts_permits(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_semaphore_enforces_its_capacity(client: holdfast.Client, other: holdfast.Client) -> None:
     async with client.semaphore("s", 3, 2) as two:
         assert (two.permits, two.capacity) == (2, 3)
         async with other.semaphore("s", 3):
@@ -553,7 +567,7 @@ async def test_a_semaphore_counts_permits(client: holdfast.Client, other: holdfa
         assert (raised.value.capacity, raised.value.asked) == (3, 4)
 
 
-async def test_a_lock_delay_keeps_the_name_closed(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_lock_delay_keeps_name_closed_after_expiry(client: holdfast.Client, other: holdfast.Client) -> None:
     lock = await client.lock("a", ttl=0.1, renew=False, lock_delay=0.3).acquire()
     await lock.lost
     assert await other.try_lock("a") is None
@@ -578,21 +592,21 @@ async def test_a_lock_delay_keeps_the_name_closed(client: holdfast.Client, other
         ({"name": "a", "reentrant": True}, InvalidArgument),
     ],
 )
-async def test_arguments_out_of_range_are_refused_before_anything_is_sent(
+async def test_out_of_range_arguments_are_rejected_before_sending(
     client: holdfast.Client, arguments: dict[str, object], error: type[Exception]
 ) -> None:
     with pytest.raises(error):
         client.lock(**arguments)  # type: ignore[arg-type]
 
 
-async def test_arguments_at_the_limit_are_taken(client: holdfast.Client) -> None:
+async def test_arguments_at_their_limits_are_accepted(client: holdfast.Client) -> None:
     for arguments in ({"ttl": 0.1}, {"ttl": 86_400}, {"wait": 86_400}, {"metadata": b"x" * 1024}, {"lock_delay": 60}):
         lock = client.lock("é" * 256, **arguments)
         async with lock:
             pass
 
 
-async def test_many_at_once(client: holdfast.Client, service: Service) -> None:
+async def test_concurrent_lock_cycles_are_batched(client: holdfast.Client, service: Service) -> None:
     async def cycle(number: int) -> None:
         for turn in range(5):
             async with client.lock(f"{number}-{turn}"):
@@ -600,17 +614,17 @@ async def test_many_at_once(client: holdfast.Client, service: Service) -> None:
 
     await asyncio.gather(*(cycle(number) for number in range(300)))
     assert service.counts()["held"] == 0
-    assert service.sections < 300, "operations of one turn leave together"
+    assert service.sections < 300, "operations of one event loop iteration share a batch"
 
 
-def test_rejections_are_told_from_unknown_outcomes() -> None:
+def test_rejections_derive_from_rejected_but_unknown_outcomes_do_not() -> None:
     for error in (LockTimeout, NotHeld, AlreadyHeld, CapacityMismatch, ClientClosed, Unavailable):
         assert issubclass(error, Rejected)
     assert not issubclass(holdfast.OutcomeUnknown, Rejected)
     assert not issubclass(LockLost, Rejected)
 
 
-async def test_reads_that_a_frame_has_no_room_for_are_asked_again(
+async def test_reads_that_exceed_row_limit_of_request_are_retried(
     client: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast_shard.machine.base.READ_ROWS_PER_GROUP_REQUEST_MAX", 5)
@@ -621,7 +635,9 @@ async def test_reads_that_a_frame_has_no_room_for_are_asked_again(
 
 
 @pytest.mark.parametrize("token", [-1, 2**53, 2**64])
-async def test_a_token_that_cannot_be_spoils_nothing_for_others(client: holdfast.Client, token: int) -> None:
+async def test_out_of_range_token_is_rejected_without_affecting_other_locks(
+    client: holdfast.Client, token: int
+) -> None:
     async with client.lock("b"):
         with pytest.raises(InvalidArgument):
             await client.force_release("a", token=token)
@@ -629,14 +645,14 @@ async def test_a_token_that_cannot_be_spoils_nothing_for_others(client: holdfast
             await client.check("a", token)
 
 
-async def test_a_lock_that_was_let_go_is_freed_without_the_garbage_collector(client: holdfast.Client) -> None:
+async def test_released_lock_object_is_freed_without_garbage_collector(client: holdfast.Client) -> None:
     def alive() -> list[object]:
         # isinstance() would raise for a weak proxy whose object is gone.
         return [thing for thing in gc.get_objects() if issubclass(type(thing), holdfast.Lock | Hold | PlainLease)]
 
     gc.collect()
     gc.disable()
-    before = len(alive())  # of other tests, in what their failures or fixtures remember
+    before = len(alive())  # objects that failures or fixtures of other tests keep alive
     try:
         async with client.lock("a"):
             assert len(alive()) > before
@@ -644,7 +660,7 @@ async def test_a_lock_that_was_let_go_is_freed_without_the_garbage_collector(cli
         await lock.acquire()
         await lock.release()
         del lock
-        assert await client.check("c", 1) is False  # its answer comes behind theirs
+        assert await client.check("c", 1) is False  # this response arrives after those of the releases
         assert len(alive()) == before
     finally:
         gc.enable()

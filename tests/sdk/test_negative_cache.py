@@ -1,4 +1,4 @@
-"""Cached "not held"."""
+"""The negative cache, which remembers names that are not held."""
 
 from __future__ import annotations
 
@@ -7,16 +7,14 @@ from holdfast.protocol.frames import Kind
 from tests.sdk.service import Service
 
 
-async def test_what_is_cached_is_not_asked_for_again(client: holdfast.Client, service: Service) -> None:
+async def test_cached_result_sends_no_second_request(client: holdfast.Client, service: Service) -> None:
     assert (await client.get("a", cache=True)).holders == ()
     asked = len(service.operations)
     assert (await client.get("a", cache=True)).holders == ()
     assert len(service.operations) == asked
 
 
-async def test_nothing_cached_contradicts_an_acquire_that_was_answered(
-    client: holdfast.Client, other: holdfast.Client
-) -> None:
+async def test_cache_never_hides_completed_acquire(client: holdfast.Client, other: holdfast.Client) -> None:
     assert (await client.get("a", cache=True)).holders == ()
     async with other.lock("a") as lock:
         (holder,) = (await client.get("a", cache=True)).holders
@@ -24,7 +22,7 @@ async def test_nothing_cached_contradicts_an_acquire_that_was_answered(
     assert (await client.get("a", cache=True)).holders == ()
 
 
-async def test_what_is_held_is_not_cached(client: holdfast.Client, other: holdfast.Client, service: Service) -> None:
+async def test_held_lock_is_not_cached(client: holdfast.Client, other: holdfast.Client, service: Service) -> None:
     async with other.lock("a"):
         for _ in range(2):
             assert len((await client.get("a", cache=True)).holders) == 1

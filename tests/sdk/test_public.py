@@ -1,4 +1,4 @@
-"""What ``holdfast`` and ``holdfast.sync`` offer, as names and as types (mypy reads this file too)."""
+"""The public names and types of ``holdfast`` and ``holdfast.sync``. mypy checks this file too."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ REST = {
 RECIPES = {"Claim", "Election", "Leadership", "LockSet", "Once"}
 
 
-def test_the_names_are_these() -> None:
+def test_packages_export_exactly_the_expected_names() -> None:
     assert set(holdfast.__all__) == ERRORS | REST | RECIPES
     assert set(holdfast.sync.__all__) == {"Client", "Lock", "Session", "connect"} | RECIPES
     for name in ERRORS:
         assert issubclass(getattr(holdfast, name), holdfast.HoldfastError)
 
 
-def test_the_version_is_that_of_the_installed_package() -> None:
+def test_version_matches_installed_package() -> None:
     assert holdfast.__version__ == version("holdfast-locks")
     with pytest.raises(AttributeError, match="no attribute 'lokc'"):
-        holdfast.lokc  # type: ignore[attr-defined]  # noqa: B018 - looked up, not used
+        holdfast.lokc  # type: ignore[attr-defined]  # noqa: B018 - the lookup itself is under test
 
 
-def test_importing_does_not_look_for_the_version() -> None:
+def test_import_does_not_load_package_metadata() -> None:
     look = "import sys, holdfast; sys.exit('importlib.metadata' in sys.modules)"
-    # Without the hooks of site packages, which may import it themselves.
+    # Run without the site hooks of installed packages, which may import importlib.metadata themselves.
     places = [str(Path(holdfast.__file__).parents[1]), *filter(None, sys.path)]
     paths = {"PYTHONPATH": os.pathsep.join(places)}
     subprocess.run([sys.executable, "-S", "-c", look], check=True, env=paths, timeout=60)
@@ -68,13 +68,13 @@ def public(kind: type) -> set[str]:
         (holdfast.Election, holdfast.sync.Election, set()),
     ],
 )
-def test_threads_have_what_coroutines_have(kind: type, threads: type, missing: set[str]) -> None:
-    """What an object has from its making (``lost``) is not seen on the class."""
+def test_sync_classes_have_the_members_of_asyncio_classes(kind: type, threads: type, missing: set[str]) -> None:
+    """Attributes that are only set on instances are not visible here, because the test inspects classes."""
     assert public(kind) - public(threads) <= missing
 
 
 async def types(client: holdfast.Client) -> None:
-    """Never called: mypy checks it."""
+    """State the types of the asyncio API for mypy. This function is never called."""
     lock = client.lock("a", ttl=1.5, wait=0, shared=True, metadata="x")
     assert_type(lock, holdfast.Lock)
     async with lock as entered:
@@ -93,7 +93,7 @@ async def types(client: holdfast.Client) -> None:
 
 
 def types_of_threads(client: holdfast.sync.Client) -> None:
-    """Never called: mypy checks it."""
+    """State the types of the API for threads for mypy. This function is never called."""
     with client.lock("a", ttl=1.5, wait=0, shared=True, session=client.session(ttl=5)) as lock:
         assert_type(lock, holdfast.sync.Lock)
         assert_type(lock.token, int)
@@ -105,7 +105,7 @@ def types_of_threads(client: holdfast.sync.Client) -> None:
 
 
 @pytest.mark.parametrize("name", ["Client", "Session", "Election", "Lock", "Claim"])
-def test_methods_for_threads_have_the_parameters_and_defaults_of_asyncio(name: str) -> None:
+def test_sync_methods_have_same_parameters_and_defaults_as_asyncio_methods(name: str) -> None:
     def parameters(method: object) -> list[tuple[object, ...]]:
         found = inspect.signature(method).parameters.values()  # type: ignore[arg-type]
         return [(each.name, each.kind, each.default) for each in found if each.name != "max_hold"]

@@ -1,5 +1,4 @@
-"""A lock is released, broken or ended otherwise than through its own object: whoever believes stops before another has
-it."""
+"""Locks that are released, broken or ended from outside. The holder stops relying on a lock before it passes on."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from holdfast.protocol.messages import Refusal
 from tests.sdk.service import KEY, Service, name_in, until
 
 SOON_S = 20
-"""Much less than the leases of these tests."""
+"""A timeout that is much shorter than the leases of these tests."""
 
 Make = Callable[[holdfast.Client], holdfast.Lock]
 
@@ -32,7 +31,7 @@ KINDS: list[Make] = [
 
 
 @pytest.mark.parametrize("make", KINDS)
-async def test_by_its_id_through_the_client_that_holds_it(
+async def test_release_by_id_through_holding_client_notifies_lock_object_first(
     client: holdfast.Client, other: holdfast.Client, make: Make
 ) -> None:
     lock = await make(client).acquire()
@@ -41,18 +40,18 @@ async def test_by_its_id_through_the_client_that_holds_it(
     lock.on_lost(told.append)
     releasing = asyncio.create_task(client.release(lock.id))
     await asyncio.sleep(0)
-    assert not lock.held, "before anything is sent"
+    assert not lock.held, "the lock is given up before any request is sent"
     await releasing
     async with make(other):
         assert await watcher == Reason.RELEASED
         assert told == [Reason.RELEASED]
-    await lock.release()  # as programs do that do not know who else released it
+    await lock.release()  # like a program that is unaware of the release by id
     with pytest.raises(NotHeld):
         await lock.release()
     await (await lock.acquire()).release()
 
 
-async def test_a_release_ends_with_the_one_by_id_that_came_first(client: holdfast.Client, service: Service) -> None:
+async def test_release_waits_for_pending_release_by_id(client: holdfast.Client, service: Service) -> None:
     lock = await client.lock("a", ttl=60).acquire()
     releasing = asyncio.create_task(client.release(lock.id))
     await asyncio.sleep(0)
@@ -61,14 +60,18 @@ async def test_a_release_ends_with_the_one_by_id_that_came_first(client: holdfas
     await releasing
 
 
-async def test_a_block_goes_on_after_a_release_by_id_within_it(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_block_continues_after_its_own_client_releases_by_id(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     async with client.lock("a", ttl=60) as lock:
         await client.release(lock.id)
         async with other.lock("a", wait=0):
             assert not lock.held
 
 
-async def test_all_objects_of_a_reentrant_hold_end_with_it(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_release_by_id_ends_all_lock_objects_of_reentrant_hold(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     session = client.session(ttl=60)
     locks = [await session.lock("a", reentrant=True).acquire() for _ in range(3)]
     await client.release(locks[1].id)
@@ -77,7 +80,7 @@ async def test_all_objects_of_a_reentrant_hold_end_with_it(client: holdfast.Clie
 
 
 @pytest.mark.parametrize("make", KINDS)
-async def test_by_another_client_it_passes_on_when_the_holder_has_heard(
+async def test_release_by_another_client_takes_effect_after_holder_is_notified(
     client: holdfast.Client, other: holdfast.Client, service: Service, make: Make
 ) -> None:
     lock = await make(client).acquire()
@@ -104,20 +107,20 @@ async def release_and_take(client: holdfast.Client, lock_id: str) -> holdfast.Lo
 
 
 @pytest.mark.parametrize("code", [Code.THROTTLED, Code.FORBIDDEN])
-async def test_a_release_is_done_also_when_its_holder_cannot_be_waited_for(
+async def test_release_by_id_succeeds_when_check_for_holder_is_rejected(
     client: holdfast.Client, other: holdfast.Client, service: Service, code: Code
 ) -> None:
     lock = await client.lock("a", ttl=60).acquire()
-    refusal = Refusal(code, "no looks for now", 5000)
+    refusal = Refusal(code, "reads are rejected", 5000)
     service.refuse = lambda group, kinds: refusal if Kind.CHECK in kinds else None
     await other.release(lock.id)
     assert await lock.lost == Reason.RELEASED
 
 
-async def test_locks_of_holders_that_do_not_answer_are_released_one_after_the_other(
+async def test_release_by_id_does_not_wait_long_for_unresponsive_holder(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
-    """As by a program that clears away what a crashed one left behind."""
+    """This is what a program does that cleans up the locks of a crashed process."""
     ids = [(await client.lock(f"a{number}", ttl=60).acquire()).id for number in range(3)]
     service.lose_events = True
     async with asyncio.timeout(2):
@@ -125,7 +128,7 @@ async def test_locks_of_holders_that_do_not_answer_are_released_one_after_the_ot
             await other.release(lock_id)
 
 
-async def test_a_block_is_over_before_the_name_passes_on(
+async def test_lock_released_by_another_client_passes_on_only_after_block_ends(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     with pytest.raises(LockLost) as raised:
@@ -143,7 +146,9 @@ async def test_a_block_is_over_before_the_name_passes_on(
         await (await taking).release()
 
 
-async def test_a_thread_in_a_block_ends_it_before_the_name_passes_on(other: holdfast.Client, service: Service) -> None:
+async def test_sync_lock_released_by_another_client_passes_on_only_after_block_ends(
+    other: holdfast.Client, service: Service
+) -> None:
     ids: list[str] = []
     finish = threading.Event()
 
@@ -167,20 +172,20 @@ async def test_a_thread_in_a_block_ends_it_before_the_name_passes_on(other: hold
 
 
 @pytest.mark.parametrize("by_token", [False, True])
-async def test_a_lock_broken_now_through_the_client_that_holds_it(
+async def test_force_release_now_through_holding_client_notifies_lock_object_first(
     client: holdfast.Client, other: holdfast.Client, by_token: bool
 ) -> None:
     lock = await client.lock("a", ttl=60).acquire()
     breaking = asyncio.create_task(client.force_release("a", token=lock.token if by_token else 0, now=True))
     await asyncio.sleep(0)
-    assert not lock.held, "before anything is sent"
+    assert not lock.held, "the lock is given up before any request is sent"
     await breaking
     assert await lock.lost == Reason.FORCED
     async with other.lock("a", wait=0):
         pass
 
 
-async def test_a_lock_stolen_now_from_another_object_of_the_same_client(
+async def test_steal_now_from_same_client_notifies_previous_lock_object(
     client: holdfast.Client, service: Service
 ) -> None:
     lock = await client.lock("a", ttl=60).acquire()
@@ -190,11 +195,9 @@ async def test_a_lock_stolen_now_from_another_object_of_the_same_client(
     await stolen.release()
 
 
-async def test_a_late_answer_to_a_steal_takes_nothing_from_a_later_one(
-    client: holdfast.Client, service: Service
-) -> None:
+async def test_late_response_to_steal_does_not_affect_later_steal(client: holdfast.Client, service: Service) -> None:
     async with client.lock("a"):
-        pass  # the client is registered by then
+        pass  # this registers the client
     service.lose_answers = 1
     first = asyncio.create_task(client.steal("a", now=True, ttl=60))
     await until(lambda: service.counts()["held"] == 1)
@@ -205,14 +208,14 @@ async def test_a_late_answer_to_a_steal_takes_nothing_from_a_later_one(
     assert second.held
 
 
-async def test_a_session_ended_by_its_id_through_its_own_client(
+async def test_end_session_through_own_client_notifies_its_locks_first(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     session = client.session(ttl=60)
     locks = [await session.lock(name_in(group)).acquire() for group in (1, 2)]
     ending = asyncio.create_task(client.end_session(session.id, reason="drill"))
     await asyncio.sleep(0)
-    assert not any(lock.held for lock in locks), "before anything is sent"
+    assert not any(lock.held for lock in locks), "the locks are given up before any request is sent"
     await ending
     loss = await session.lost
     assert (loss.reason, loss.text) == (Reason.SESSION_ENDED, "drill")
@@ -222,7 +225,7 @@ async def test_a_session_ended_by_its_id_through_its_own_client(
 
 
 @pytest.mark.parametrize("what", ["session", "lock"])
-async def test_what_could_not_be_ended_at_once_is_ended_when_the_group_answers_again(
+async def test_failed_end_session_or_force_release_completes_when_group_recovers(
     other: holdfast.Client, service: Service, what: str
 ) -> None:
     async with holdfast.connect(service.url, KEY, timeout=0.2) as client:
@@ -243,7 +246,7 @@ async def test_what_could_not_be_ended_at_once_is_ended_when_the_group_answers_a
                 pass
 
 
-async def test_a_session_that_was_ended_in_some_groups_only(
+async def test_end_session_that_fails_in_one_group_is_not_definite(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     session = client.session(ttl=60)
@@ -256,7 +259,7 @@ async def test_a_session_that_was_ended_in_some_groups_only(
     assert not raised.value.definite
 
 
-async def test_closing_says_the_end_of_each_lease_once(service: Service) -> None:
+async def test_close_ends_each_lease_exactly_once(service: Service) -> None:
     client = await holdfast.connect(service.url, KEY)
     for number in range(5):
         await client.lock(f"a{number}").acquire()

@@ -1,4 +1,4 @@
-"""Keys and URLs as people save and type them."""
+"""Parsing of API keys and URLs in the forms in which people type and store them."""
 
 from __future__ import annotations
 
@@ -40,12 +40,14 @@ TYPED = [
 def _no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOLDFAST_URL", "HOLDFAST_API_KEY", "HOLDFAST_API_KEY_FILE", "HOLDFAST_CA"):
         monkeypatch.delenv(name, raising=False)
-    # Where 'holdfast up' of other terminals says that it runs.
+    # Hide the clusters that 'holdfast up' has announced from other terminals.
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
 @pytest.mark.parametrize("typed", TYPED, ids=ascii)
-def test_a_key_is_found_in_what_was_typed(typed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_is_extracted_from_whitespace_quotes_and_bearer_prefix(
+    typed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert key_of(typed) == FULL_KEY
     file = tmp_path / "key"
     file.write_bytes(typed.encode())
@@ -66,7 +68,7 @@ def test_a_key_is_found_in_what_was_typed(typed: str, tmp_path: Path, monkeypatc
         (b"", "utf-16-be"),
     ],
 )
-def test_a_key_file_may_be_in_any_encoding_of_unicode(
+def test_key_file_may_be_utf8_or_utf16(
     mark: bytes, encoding: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "key"
@@ -87,7 +89,7 @@ def test_a_key_file_may_be_in_any_encoding_of_unicode(
     ],
     ids=ascii,
 )
-def test_what_cannot_be_a_key_is_refused_without_being_shown(
+def test_malformed_key_is_rejected_without_appearing_in_error(
     typed: str, flaw: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refusal(api_key: str | None) -> str:
@@ -108,7 +110,7 @@ def test_what_cannot_be_a_key_is_refused_without_being_shown(
         assert SECRET[:8] not in text
 
 
-def test_a_key_in_the_place_of_another_setting_is_not_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_passed_as_url_or_file_name_does_not_appear_in_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidArgument, match="swapped") as swapped:
         parse_url(FULL_KEY)
     monkeypatch.setenv("HOLDFAST_API_KEY_FILE", FULL_KEY)
@@ -117,7 +119,7 @@ def test_a_key_in_the_place_of_another_setting_is_not_shown(monkeypatch: pytest.
     assert SECRET not in str(swapped.value) + str(no_file.value)
 
 
-def test_an_empty_key_file_and_bytes_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_arguments_and_empty_key_file_are_rejected_with_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidArgument, match="api_key must be a string, got bytes"):
         key_of(FULL_KEY.encode())  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match="url must be a string, got bytes"):
@@ -129,7 +131,7 @@ def test_an_empty_key_file_and_bytes_are_named(tmp_path: Path, monkeypatch: pyte
         key_of(None)
 
 
-async def test_a_client_connects_with_settings_as_echo_and_env_files_leave_them(
+async def test_client_connects_with_quotes_and_newlines_in_environment(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOLDFAST_URL", f'"{service.url}"\n')
@@ -153,7 +155,7 @@ async def test_a_client_connects_with_settings_as_echo_and_env_files_leave_them(
         ("holdfast://1:2:3:4:5:6:7:8420", [("1:2:3:4:5:6:7:8420", 8420)]),
     ],
 )
-def test_hosts_of_a_url(typed: str, hosts: list[tuple[str, int]]) -> None:
+def test_url_is_parsed_into_hosts_and_ports(typed: str, hosts: list[tuple[str, int]]) -> None:
     assert list(parse_url(typed).hosts) == hosts
 
 
@@ -174,12 +176,12 @@ def test_hosts_of_a_url(typed: str, hosts: list[tuple[str, int]]) -> None:
     ],
     ids=lambda text: text[:30],
 )
-def test_a_url_that_is_none_is_told_what_it_should_be(typed: str, told: str) -> None:
+def test_invalid_url_error_explains_expected_format(typed: str, told: str) -> None:
     with pytest.raises(InvalidArgument, match=told):
         parse_url(typed)
 
 
-def test_a_variable_that_nothing_reads_is_warned_of_once_at_the_callers_line(
+def test_unknown_environment_variable_warns_once_at_callers_line(
     monkeypatch: pytest.MonkeyPatch, recwarn: pytest.WarningsRecorder
 ) -> None:
     monkeypatch.setenv("HOLDFAST_API_KY", KEY)
@@ -197,8 +199,8 @@ def test_a_variable_that_nothing_reads_is_warned_of_once_at_the_callers_line(
     assert len(recwarn) == 2
 
 
-def test_variables_of_others_and_of_holdfast_are_not_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A warning is an error in tests."""
+def test_known_and_kubernetes_environment_variables_do_not_warn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test configuration turns any warning into an error."""
     named = {
         name
         for part in ("clientsdk", "router", "shard")
@@ -217,13 +219,11 @@ def test_variables_of_others_and_of_holdfast_are_not_warned_of(monkeypatch: pyte
 
 
 def announced(service: Service, authority: str = "") -> None:
-    """As ``holdfast up`` does it."""
+    """Announce the service as a local cluster, like ``holdfast up``."""
     announce(Credentials(service.url, KEY, os.getpid(), authority=authority), str(service.ports[0]))
 
 
-async def test_the_cluster_of_this_machine_is_found_without_settings(
-    service: Service, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_local_cluster_is_discovered_without_settings(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidArgument, match=r"HOLDFAST_URL.*holdfast up"):
         holdfast.connect()
     announced(service)
@@ -236,7 +236,7 @@ async def test_the_cluster_of_this_machine_is_found_without_settings(
         assert not (await client.get("a")).held
 
 
-async def test_settings_come_before_the_cluster_of_this_machine(
+async def test_explicit_settings_take_precedence_over_local_cluster(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     announced(service)
@@ -253,7 +253,7 @@ async def test_settings_come_before_the_cluster_of_this_machine(
             holdfast.connect(url, key)
 
 
-async def test_one_of_several_clusters_of_this_machine_has_to_be_named(service: Service) -> None:
+async def test_url_is_required_when_several_local_clusters_run(service: Service) -> None:
     another = Service()
     await another.start()
     try:
@@ -267,7 +267,7 @@ async def test_one_of_several_clusters_of_this_machine_has_to_be_named(service: 
         await another.stop()
 
 
-async def test_the_authority_of_the_cluster_of_this_machine_is_trusted_for_it_alone(
+async def test_ca_of_local_cluster_is_trusted_unless_environment_overrides_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_certificates(tmp_path / "tls", "c1", ())
@@ -287,7 +287,7 @@ async def test_the_authority_of_the_cluster_of_this_machine_is_trusted_for_it_al
         await service.stop()
 
 
-def test_without_a_home_there_is_no_cluster_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_home_directory_disables_local_discovery(monkeypatch: pytest.MonkeyPatch) -> None:
     def no_home() -> Path:
         raise RuntimeError("Could not determine home directory.")
 
@@ -301,7 +301,7 @@ def test_without_a_home_there_is_no_cluster_of_this_machine(monkeypatch: pytest.
     ("greeting", "protocol"),
     [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "HTTP"), (b"\0\0\x12\4\0\0\0\0\0" + bytes(18), "gRPC")],
 )
-async def test_another_port_of_the_router_is_recognised(greeting: bytes, protocol: str) -> None:
+async def test_connecting_to_http_or_grpc_port_explains_the_mistake(greeting: bytes, protocol: str) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(greeting)

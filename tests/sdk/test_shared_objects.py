@@ -1,4 +1,4 @@
-"""Tasks that share one lock object: each has its turn, and nobody has another's."""
+"""Tasks that share one lock object. Each waits for its turn and gets its own grant."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import holdfast
 from holdfast import AlreadyHeld, LockLost, LockTimeout, Reason
 
 
-async def test_tasks_wait_for_their_turn_in_the_order_in_which_they_came(client: holdfast.Client) -> None:
+async def test_tasks_sharing_lock_object_acquire_in_arrival_order(client: holdfast.Client) -> None:
     lock = client.lock("a")
     came: list[int] = []
     tokens: list[int] = []
@@ -21,7 +21,7 @@ async def test_tasks_wait_for_their_turn_in_the_order_in_which_they_came(client:
             came.append(number)
             tokens.append(lock.token)
             await asyncio.sleep(0.001)
-            assert came[-1] == number, "nobody else came in meanwhile"
+            assert came[-1] == number, "no other task has entered meanwhile"
 
     await asyncio.gather(*(work(number) for number in range(8)))
     assert came == list(range(8))
@@ -29,7 +29,7 @@ async def test_tasks_wait_for_their_turn_in_the_order_in_which_they_came(client:
     assert not lock.held
 
 
-async def test_a_task_waits_no_longer_than_it_would_for_any_lock(client: holdfast.Client) -> None:
+async def test_task_sharing_lock_object_times_out_after_wait(client: holdfast.Client) -> None:
     lock = client.lock("a", wait=0.05)
     async with lock:
         other = asyncio.create_task(lock.acquire())
@@ -38,7 +38,7 @@ async def test_a_task_waits_no_longer_than_it_would_for_any_lock(client: holdfas
         assert lock.held
 
 
-async def test_permits_of_one_object_are_held_together(client: holdfast.Client) -> None:
+async def test_tasks_sharing_semaphore_object_hold_permits_concurrently(client: holdfast.Client) -> None:
     pool = client.semaphore("pool", 3)
     inside = most = 0
 
@@ -54,7 +54,7 @@ async def test_permits_of_one_object_are_held_together(client: holdfast.Client) 
     assert most == 3
 
 
-async def test_who_holds_it_enters_without_asking_anew(client: holdfast.Client) -> None:
+async def test_holding_task_enters_block_without_new_acquire(client: holdfast.Client) -> None:
     lock = client.lock("a", wait=0)
     async with await lock.acquire():
         with pytest.raises(AlreadyHeld):
@@ -68,7 +68,7 @@ async def test_who_holds_it_enters_without_asking_anew(client: holdfast.Client) 
 
 
 @pytest.mark.parametrize("how", ["try_lock", "steal", "a task that has ended"])
-async def test_what_was_acquired_for_another_is_entered_once(client: holdfast.Client, how: str) -> None:
+async def test_lock_acquired_for_another_task_can_be_entered_once(client: holdfast.Client, how: str) -> None:
     if how == "a task that has ended":
         lock = await asyncio.create_task(client.lock("a", wait=0.05).acquire())
     else:
@@ -94,7 +94,7 @@ async def test_what_was_acquired_for_another_is_entered_once(client: holdfast.Cl
     assert not (await client.get("a")).held
 
 
-async def test_tasks_wait_also_for_what_a_task_has_left_held(client: holdfast.Client) -> None:
+async def test_acquire_waits_for_lock_that_ended_task_left_held(client: holdfast.Client) -> None:
     lock = client.lock("a", wait=0.05)
     await asyncio.wait([asyncio.create_task(lock.acquire())])
     other = asyncio.create_task(lock.acquire())
@@ -103,7 +103,7 @@ async def test_tasks_wait_also_for_what_a_task_has_left_held(client: holdfast.Cl
     await lock.release()
 
 
-async def test_a_session_s_loss_is_told_to_whoever_comes_later(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_session_callback_added_after_loss_is_called(client: holdfast.Client, other: holdfast.Client) -> None:
     told: asyncio.Queue[Reason] = asyncio.Queue()
     session = client.session()
     await session.lock("a").acquire()
@@ -114,14 +114,14 @@ async def test_a_session_s_loss_is_told_to_whoever_comes_later(client: holdfast.
         assert await told.get() == Reason.SESSION_ENDED
 
 
-async def test_any_task_may_release_what_another_has_acquired(client: holdfast.Client) -> None:
+async def test_task_can_release_lock_that_another_task_acquired(client: holdfast.Client) -> None:
     lock = client.lock("a")
     await lock.acquire()
     await asyncio.create_task(lock.release())
     assert not (await client.get("a")).held
 
 
-async def test_a_late_release_lets_go_of_nothing_that_another_task_has_got_since(client: holdfast.Client) -> None:
+async def test_late_release_does_not_release_grant_of_another_task(client: holdfast.Client) -> None:
     lock = client.lock("a", ttl=0.2, renew=False)
     await lock.acquire()
     async with asyncio.timeout(10):
@@ -143,7 +143,7 @@ async def test_a_late_release_lets_go_of_nothing_that_another_task_has_got_since
     await worker
 
 
-async def test_a_body_is_cancelled_also_when_wait_for_has_entered_it(
+async def test_loss_cancels_block_that_was_entered_through_wait_for(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     with pytest.raises(LockLost):
@@ -153,7 +153,7 @@ async def test_a_body_is_cancelled_also_when_wait_for_has_entered_it(
             await asyncio.sleep(60)
 
 
-async def test_callbacks_hear_of_a_loss_whenever_they_come_and_may_be_coroutines(
+async def test_on_lost_accepts_coroutines_and_callbacks_added_after_loss(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     told: asyncio.Queue[tuple[str, Reason]] = asyncio.Queue()
@@ -171,9 +171,7 @@ async def test_callbacks_hear_of_a_loss_whenever_they_come_and_may_be_coroutines
         assert await told.get() == ("late", Reason.FORCED)
 
 
-async def test_a_loss_in_a_block_that_wait_for_runs_is_raised_there(
-    client: holdfast.Client, other: holdfast.Client
-) -> None:
+async def test_loss_in_block_under_wait_for_raises_lock_lost(client: holdfast.Client, other: holdfast.Client) -> None:
     async def work() -> None:
         async with client.lock("a"):
             await other.force_release("a")
@@ -183,7 +181,7 @@ async def test_a_loss_in_a_block_that_wait_for_runs_is_raised_there(
         await asyncio.wait_for(work(), 10)
 
 
-async def test_what_a_task_leaves_behind_is_let_go_when_nobody_can_release_it(
+async def test_dropped_lock_is_released_when_its_task_ends_unless_its_id_was_read(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     heard: list[Reason] = []
@@ -195,7 +193,7 @@ async def test_what_a_task_leaves_behind_is_let_go_when_nobody_can_release_it(
         ids.append((await client.lock("named").acquire()).id)
         await other.force_release("forced")
         await asyncio.sleep(0.05)
-        assert (await other.get("dropped")).held, "its task may still count on it"
+        assert (await other.get("dropped")).held, "its task may still rely on it"
 
     async def forget_and_wait() -> None:
         await asyncio.create_task(forget())
@@ -208,10 +206,10 @@ async def test_what_a_task_leaves_behind_is_let_go_when_nobody_can_release_it(
     assert (await other.get("named")).held
     await asyncio.wait_for(client.lock("mine").acquire(), 5)
     await asyncio.sleep(0.05)
-    assert (await other.get("mine")).held, "who awaited the acquire goes on"
+    assert (await other.get("mine")).held, "the task that awaited the acquire still runs"
 
 
-async def test_a_lock_is_acquired_in_the_event_loop_of_its_client(client: holdfast.Client) -> None:
+async def test_acquire_from_another_event_loop_is_rejected(client: holdfast.Client) -> None:
     lock = client.lock("a", wait=0)
     with pytest.raises(RuntimeError, match="belongs to another event loop"):
         await asyncio.to_thread(asyncio.run, lock.acquire())
@@ -219,7 +217,7 @@ async def test_a_lock_is_acquired_in_the_event_loop_of_its_client(client: holdfa
     await lock.release()
 
 
-async def test_who_awaited_the_acquire_has_the_lock(client: holdfast.Client) -> None:
+async def test_task_that_awaited_acquire_in_helper_task_owns_lock(client: holdfast.Client) -> None:
     lock = client.lock("a")
     for acquired in (asyncio.create_task(lock.acquire()), asyncio.wait_for(lock.acquire(), 5)):
         await acquired

@@ -1,4 +1,4 @@
-"""What the SDK reports through an application's providers, and which contexts it sends."""
+"""The spans and metrics that the SDK reports, and the trace contexts that it sends to the service."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def service() -> AsyncIterator[Tracing]:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Of rates and spans. It stands still until ``ns`` is changed."""
+    """Replace the clock for rate limits and spans with one that only moves when ``ns`` is changed."""
     clock = SimpleNamespace(ns=time.time_ns())
     monkeypatch.setattr(otel, "time_ns", lambda: clock.ns)
     monkeypatch.setattr(sampling, "monotonic", lambda: clock.ns / 1e9)
@@ -80,7 +80,7 @@ async def test_unsampled_calls_are_only_counted(service: Tracing) -> None:
     assert seen.totals("acquires") == {"ok": 2}
 
 
-async def test_outcomes_and_losses(service: Tracing, other: holdfast.Client) -> None:
+async def test_acquire_outcomes_and_losses_are_counted(service: Tracing, other: holdfast.Client) -> None:
     seen = Observed()
     async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
         lock = await client.semaphore("a", 1).acquire()
@@ -113,7 +113,7 @@ async def test_contexts_stay_with_their_operations_when_a_refused_batch_is_split
     assert seen.totals("retries") == {"refused": 1}
 
 
-async def test_new_traces_and_records_are_sampled_and_totals_are_exact(service: Tracing) -> None:
+async def test_root_spans_and_durations_are_sampled_but_counters_are_exact(service: Tracing) -> None:
     seen = Observed(roots_per_second=5, records_per_second=5)
     async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
         locks = [client.lock(f"n{number}") for number in range(500)]
@@ -136,8 +136,8 @@ async def test_calls_below_a_sampled_span_are_traced_up_to_a_rate(
     assert seen.totals("acquires") == {"ok": 200}
 
 
-async def test_beyond_the_rate_slow_and_failed_calls_still_get_a_span(service: Tracing, clock: SimpleNamespace) -> None:
-    seen = Observed(children_per_second=0.025)  # one at once, and three that are slow or fail
+async def test_slow_and_failed_calls_get_spans_beyond_rate_limit(service: Tracing, clock: SimpleNamespace) -> None:
+    seen = Observed(children_per_second=0.025)  # a burst of one span, plus three for slow or failed calls
     async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
         with under_a_parent(sampled=True):
             first, second = await client.semaphore("a", 1).acquire(), client.semaphore("a", 1)
@@ -159,7 +159,7 @@ async def test_beyond_the_rate_slow_and_failed_calls_still_get_a_span(service: T
     assert len(service.contexts) == 1
 
 
-async def test_a_busy_client_keeps_to_its_rates_and_reports_all_again_when_it_is_quiet(
+async def test_busy_client_obeys_rate_limits_and_reports_everything_again_when_quiet(
     service: Tracing, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sampling, "_random", Random(1).random)
@@ -183,7 +183,7 @@ async def test_a_busy_client_keeps_to_its_rates_and_reports_all_again_when_it_is
 
 
 @pytest.mark.parametrize("where", ["on_start", "on_end", "get_tracer"])
-async def test_a_failing_provider_breaks_no_lock(
+async def test_failing_provider_does_not_affect_locks(
     service: Tracing, caplog: pytest.LogCaptureFixture, where: str
 ) -> None:
     def fail(*arguments: object, **options: object) -> None:
@@ -199,7 +199,7 @@ async def test_a_failing_provider_breaks_no_lock(
     assert caplog.text.count("out of order") == 1
 
 
-async def test_an_exporter_that_blocks_one_thread_holds_up_no_other(service: Tracing) -> None:
+async def test_exporter_that_blocks_one_thread_does_not_block_others(service: Tracing) -> None:
     seen, blocked, go_on = Observed(), threading.Event(), threading.Event()
 
     class Blocking(SpanProcessor):
@@ -226,7 +226,7 @@ async def test_an_exporter_that_blocks_one_thread_holds_up_no_other(service: Tra
     assert all(span.parent == seen.spans(span.attributes["holdfast.lock.name"])[0].context for span in seen.spans())
 
 
-async def test_what_waits_for_the_next_call_is_bounded(
+async def test_queue_of_pending_records_is_bounded(
     service: Tracing, other: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(otel, "PENDING_MAX", 2)
@@ -258,13 +258,13 @@ assert [span.parent for span in seen.spans()] == [request.context] * 2
 """
 
 
-async def test_a_forked_worker_reports_through_the_global_provider_that_it_sets(service: Tracing) -> None:
+async def test_forked_worker_reports_through_its_own_global_provider(service: Tracing) -> None:
     program = await asyncio.create_subprocess_exec(sys.executable, "-c", FORKING, service.url, KEY)
     assert await program.wait() == 0
     assert len(service.contexts) == 2
 
 
-def test_wrong_arguments_are_refused() -> None:
+def test_invalid_telemetry_arguments_are_rejected() -> None:
     wrong: Any = "yes"
     for name in ("tracer_provider", "meter_provider", "roots_per_second", "records_per_second", "children_per_second"):
         with pytest.raises(holdfast.InvalidArgument, match=name):

@@ -1,4 +1,4 @@
-"""Programs that use the client from threads, in what is rare: signals, forks, callbacks that stay, closed clients."""
+"""Edge cases of the client for threads: signals, forks, blocking callbacks and closed clients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def output_of(service: Service, program: str) -> str:
     return done.stdout.strip()
 
 
-async def test_a_closed_client_says_so_in_a_program_of_many_threads(service: Service) -> None:
+async def test_closed_client_raises_client_closed_in_multithreaded_program(service: Service) -> None:
     program = """
 import threading
 import holdfast.sync
@@ -45,7 +45,7 @@ except holdfast.ClientClosed:
     assert await output_of(service, program) == "closed"
 
 
-async def test_signals_that_the_program_has_blocked_stay_blocked(service: Service) -> None:
+async def test_client_preserves_signal_mask_of_program(service: Service) -> None:
     program = """
 import signal
 import holdfast.sync
@@ -63,7 +63,7 @@ print(undone)
     assert await output_of(service, program) == "0"
 
 
-async def test_signals_still_come_where_gevent_stands_in_for_threads(service: Service) -> None:
+async def test_client_under_gevent_renews_lock_and_leaves_signals_unblocked(service: Service) -> None:
     pytest.importorskip("gevent")
     program = """
 from gevent import monkey
@@ -80,8 +80,8 @@ with holdfast.sync.connect() as client, client.lock("a", ttl=0.5) as lock:
     assert await output_of(service, program) == "True set()"
 
 
-async def test_an_acquire_interrupted_when_its_answer_is_there_leaves_nothing_held(service: Service) -> None:
-    """Nobody calls afterwards, and it was the first: there was no thread to let go of it."""
+async def test_acquire_interrupted_just_after_grant_leaves_nothing_held(service: Service) -> None:
+    """The acquire is the client's first and last call, so no background thread exists yet to release the lock."""
     program = """
 import os, signal, time
 import holdfast.sync
@@ -112,7 +112,7 @@ print(operator.get("a").held)
     assert await output_of(service, program) == "False"
 
 
-async def test_a_closed_client_has_no_files_open(service: Service) -> None:
+async def test_closed_client_leaves_no_open_file_descriptors(service: Service) -> None:
     program = """
 import gc, os
 import holdfast.sync
@@ -127,8 +127,8 @@ print(len(os.listdir("/proc/self/fd")) - len(before))
     assert await output_of(service, program) == "0"
 
 
-async def test_a_call_that_ends_while_it_is_handed_to_another_thread_returns(service: Service) -> None:
-    """The thread that connects ends it, after the main one has found that it cannot go on itself."""
+async def test_call_that_completes_during_handover_to_another_thread_returns(service: Service) -> None:
+    """The connecting thread completes the call just after the main thread has decided to wait for it."""
     program = """
 import time
 import holdfast.sync
@@ -151,7 +151,7 @@ with client:
     assert await output_of(service, program) == "True"
 
 
-async def test_a_close_that_is_interrupted_closes_all_the_same(service: Service) -> None:
+async def test_interrupted_close_still_closes_client(service: Service) -> None:
     program = """
 import signal, threading, time, traceback
 import holdfast.sync
@@ -182,7 +182,7 @@ print(threading.active_count())
     assert await output_of(service, program) == "1"
 
 
-async def test_a_loss_is_told_though_a_callback_stays(service: Service) -> None:
+async def test_lost_event_is_set_while_another_callback_blocks(service: Service) -> None:
     program = """
 import threading
 import holdfast.sync
@@ -200,7 +200,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as operator:
     assert await output_of(service, program) == "True"
 
 
-async def test_a_forked_child_is_told_that_a_watch_is_its_parents(service: Service) -> None:
+async def test_watch_of_parent_raises_client_closed_in_forked_child(service: Service) -> None:
     program = """
 import os
 import holdfast.sync
@@ -219,7 +219,7 @@ client.close()
     assert await output_of(service, program) == "0"
 
 
-async def test_a_greeting_that_cannot_be_read_is_named(service: Service) -> None:
+async def test_invalid_welcome_message_is_reported_as_cause(service: Service) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(pack(Msg.WELCOME, 0, 1, b"?"))
         await reader.read()
@@ -239,8 +239,8 @@ except holdfast.Unavailable as error:
         assert "invalid message" in await output_of(service, program)
 
 
-async def test_locks_that_a_broken_call_of_another_thread_costs_are_told_lost(service: Service) -> None:
-    """Something raised in the middle of it, as time limits for threads do."""
+async def test_locks_are_reported_lost_when_exception_breaks_call_in_another_thread(service: Service) -> None:
+    """An exception is raised in the middle of the client's own code, as asynchronous thread timeouts do."""
     program = """
 import threading
 import holdfast.sync
@@ -278,8 +278,8 @@ with holdfast.sync.connect() as client:
     assert (await output_of(service, program)).split("\n") == ["limited", "False True True", "lost", "True False"]
 
 
-async def test_a_late_release_of_a_client_that_began_anew_lets_go_of_nothing(service: Service) -> None:
-    """Another thread has acquired the lock since, through the same object."""
+async def test_late_release_after_client_restart_does_not_release_newer_grant(service: Service) -> None:
+    """Another thread has acquired the lock through the same object in the meantime."""
     program = """
 import threading
 import holdfast.sync
@@ -316,7 +316,7 @@ with holdfast.sync.connect() as client:
     assert (await output_of(service, program)).split("\n") == ["lost", "True True", "True"] * 2
 
 
-async def test_a_block_interrupted_before_the_first_step_of_its_end_leaves_nothing_held(service: Service) -> None:
+async def test_interruption_at_start_of_block_exit_leaves_nothing_held(service: Service) -> None:
     program = """
 import sys, time
 import holdfast.sync
@@ -343,7 +343,7 @@ print(operator.get("a").held)
     assert (await output_of(service, program)).split("\n") == ["interrupted", "False"]
 
 
-async def test_short_leases_are_renewed_while_a_signal_handler_keeps_the_thread_that_listens(service: Service) -> None:
+async def test_short_lease_is_renewed_while_signal_handler_blocks_reading_thread(service: Service) -> None:
     program = """
 import signal, time
 import holdfast.sync
@@ -363,8 +363,8 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other, other.
     assert await output_of(service, program) == "False {True}"
 
 
-async def test_calls_go_on_while_the_handler_of_a_log_is_in_use(service: Service) -> None:
-    """As where a signal handler calls the client in the middle of writing a log."""
+async def test_calls_proceed_while_log_handler_is_locked(service: Service) -> None:
+    """This happens when a signal handler calls the client while the program is writing a log record."""
     program = """
 import logging, sys, threading
 import holdfast.sync
@@ -395,7 +395,7 @@ context = billiard.context.ForkContext()
 
 
 @pytest.mark.parametrize("children", CHILDREN.values(), ids=CHILDREN)
-async def test_a_child_process_lets_go_of_what_it_holds_when_it_ends(service: Service, children: str) -> None:
+async def test_child_process_releases_its_locks_on_exit(service: Service, children: str) -> None:
     program = f"""{children}
 import asyncio
 import holdfast.sync
@@ -445,7 +445,7 @@ child.join()
     assert await output_of(service, program) == "True"
 
 
-async def test_an_event_loop_in_a_daemon_thread_lets_go_at_the_end_of_the_program(service: Service) -> None:
+async def test_event_loop_in_daemon_thread_releases_locks_on_exit(service: Service) -> None:
     program = """
 import asyncio, threading
 import holdfast
@@ -465,7 +465,7 @@ has_begun.wait()
         assert not (await client.get("a")).held
 
 
-async def test_a_lock_object_is_asked_again_after_it_was_not_had_or_was_lost(service: Service) -> None:
+async def test_lock_object_can_be_acquired_again_after_timeout_or_loss(service: Service) -> None:
     program = """
 import holdfast.sync
 
@@ -488,7 +488,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other:
 
 
 @pytest.mark.parametrize("error", ["TimeoutError", "ValueError"])
-async def test_what_a_signal_handler_raises_ends_the_wait_for_a_lock(service: Service, error: str) -> None:
+async def test_exception_from_signal_handler_cancels_waiting_acquire(service: Service, error: str) -> None:
     program = f"""
 import signal
 import holdfast.sync
@@ -508,7 +508,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other, other.
 
 
 async def test_first_acquire_that_times_out_is_cancelled_without_a_further_call(service: Service) -> None:
-    """The cancel is lost with its connection. Only the keeper thread can send it again."""
+    """The cancellation is lost with its connection, and only the client's background thread can resend it."""
 
     def acquire() -> holdfast.sync.Client:
         client = holdfast.sync.connect(service.url, KEY, timeout=1)

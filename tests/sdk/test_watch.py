@@ -1,4 +1,4 @@
-"""Watching: the first look, every lasting change, and nothing missed when connections and leaders come and go."""
+"""Watches yield the initial state and every lasting change, even across reconnects and leader changes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.sdk.service import GROUPS, KEY, Service, name_in, until
 
 
 async def until_shows(watch: AsyncIterator[holdfast.LockInfo], **fields: object) -> holdfast.LockInfo:
-    """The first that looks so; what comes before is let pass."""
+    """Return the first state that has the given field values, and skip the earlier ones."""
     async with asyncio.timeout(10):
         async for info in watch:
             if all(getattr(info, field) == value for field, value in fields.items()):
@@ -27,7 +27,7 @@ async def until_shows(watch: AsyncIterator[holdfast.LockInfo], **fields: object)
     raise AssertionError("the watch ended")
 
 
-async def test_a_name_is_shown_at_once_and_after_every_change(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_watch_yields_initial_state_and_every_change(client: holdfast.Client, other: holdfast.Client) -> None:
     watch = client.watch("a")
     assert not (await anext(watch)).held
     lock = await other.lock("a", metadata="mine").acquire()
@@ -46,12 +46,12 @@ async def test_a_name_is_shown_at_once_and_after_every_change(client: holdfast.C
     assert not (await until_shows(watch, held=False)).held
 
 
-async def test_what_is_held_already_is_shown_first(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_watch_of_held_lock_yields_holder_first(client: holdfast.Client, other: holdfast.Client) -> None:
     lock = await other.lock("a").acquire()
     assert (await anext(client.watch("a"))).holders[0].token == lock.token
 
 
-async def test_a_prefix_shows_what_there_is_and_what_changes_in_every_group(
+async def test_prefix_watch_yields_existing_names_and_changes_in_every_group(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     names = [name_in(group, "jobs/") for group in GROUPS]
@@ -66,7 +66,7 @@ async def test_a_prefix_shows_what_there_is_and_what_changes_in_every_group(
     assert (gone.name, gone.held, gone.waiters) == (names[0], False, 0)
 
 
-async def test_what_watches_keep_in_mind_is_bounded_and_forgotten_with_them(
+async def test_watched_names_are_limited_and_freed_when_watches_close(
     client: holdfast.Client, other: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(core_watch, "WATCHED_NAMES_MAX", 3)
@@ -86,7 +86,7 @@ async def test_what_watches_keep_in_mind_is_bounded_and_forgotten_with_them(
     assert client._link.core.watched_names == 0
 
 
-async def test_renewals_are_no_change_and_a_slow_watcher_sees_the_latest(
+async def test_watch_ignores_renewals_and_slow_reader_gets_latest_state(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     watch = client.watch("a")
@@ -111,10 +111,10 @@ async def shown_within(watch: AsyncIterator[holdfast.LockInfo], seconds: float) 
 
 
 @pytest.mark.parametrize("trouble", ["cut", "elect"])
-async def test_what_changed_while_nobody_could_tell_is_shown_afterwards(
+async def test_watch_yields_changes_missed_during_disconnect_or_election(
     service: Service, client: holdfast.Client, other: holdfast.Client, trouble: str
 ) -> None:
-    """Leader and connections of the watcher go; the names under a prefix that became free meanwhile are told, too."""
+    """A prefix watch must also yield the names that became free during the interruption."""
     name = name_in(1, "jobs/")
     lock = await other.lock(name).acquire()
     one, all_of_them = client.watch(name), client.watch(prefix="jobs/")
@@ -136,7 +136,7 @@ async def test_what_changed_while_nobody_could_tell_is_shown_afterwards(
     await release
 
 
-async def test_ending_the_iteration_ends_the_watch_at_the_service(service: Service, client: holdfast.Client) -> None:
+async def test_leaving_loop_ends_watch_in_service(service: Service, client: holdfast.Client) -> None:
     leader = service.leaders[1]
     async for _ in client.watch(name_in(1)):
         assert leader.watches.busy
@@ -144,7 +144,7 @@ async def test_ending_the_iteration_ends_the_watch_at_the_service(service: Servi
     await until(lambda: not leader.watches.busy)
 
 
-async def test_a_next_that_timed_out_has_taken_nothing(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_timed_out_anext_loses_no_change(client: holdfast.Client, other: holdfast.Client) -> None:
     watch = client.watch("a")
     await anext(watch)
     with pytest.raises(TimeoutError):
@@ -158,7 +158,7 @@ async def test_a_next_that_timed_out_has_taken_nothing(client: holdfast.Client, 
         await following
 
 
-async def test_a_closed_client_ends_its_watches(service: Service, client: holdfast.Client) -> None:
+async def test_closing_client_ends_its_watches(service: Service, client: holdfast.Client) -> None:
     watch = client.watch("a")
     await anext(watch)
     following = asyncio.ensure_future(anext(watch))
@@ -170,7 +170,7 @@ async def test_a_closed_client_ends_its_watches(service: Service, client: holdfa
         client.watch("a")
 
 
-async def test_bad_arguments_are_refused(client: holdfast.Client) -> None:
+async def test_invalid_watch_arguments_are_rejected(client: holdfast.Client) -> None:
     with pytest.raises(holdfast.InvalidName):
         client.watch("")
     with pytest.raises(holdfast.InvalidArgument):
@@ -179,7 +179,7 @@ async def test_bad_arguments_are_refused(client: holdfast.Client) -> None:
         client.watch(prefix="x" * 513)
 
 
-async def test_a_refusal_for_good_ends_the_watch_and_another_is_waited_out(
+async def test_watch_retries_temporary_rejection_and_ends_on_permanent_one(
     service: Service, client: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refusals = [Refusal(Code.OVERLOADED, "later", 10), Refusal(Code.FORBIDDEN, "not yours")]
@@ -198,7 +198,7 @@ async def test_a_refusal_for_good_ends_the_watch_and_another_is_waited_out(
     assert not refusals
 
 
-async def test_threads_watch_too(service: Service) -> None:
+async def test_sync_watch_yields_changes(service: Service) -> None:
     def shown() -> list[bool]:
         with holdfast.sync.connect(service.url, KEY) as client:
             watch = client.watch("a")

@@ -1,4 +1,4 @@
-"""The SDK in a Python from which everything that Windows lacks was removed. Windows itself is not run."""
+"""The SDK in a Python without the features that Windows lacks. The tests do not run on Windows itself."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ for name in "fcntl resource pwd grp termios uvloop".split():
 """
 
 
-async def test_public_modules_import(service: Service) -> None:
+async def test_public_modules_import_without_unix_features(service: Service) -> None:
     program = """
 import holdfast, holdfast.sync, holdfast.admin, holdfast.errors, holdfast.testing
 import holdfast.fencing.web, holdfast.fencing.postgresql, holdfast.fencing.redis, holdfast.fencing.s3
@@ -60,7 +60,7 @@ with holdfast.testing.SyncSimulation(), holdfast.sync.connect() as client, clien
     assert await output_at(service.url, AS_ON_WINDOWS + program) == "True"
 
 
-async def test_asyncio_client_holds_locks_and_recipes(service: Service) -> None:
+async def test_asyncio_client_holds_locks_and_recipes_without_unix_features(service: Service) -> None:
     program = """
 import holdfast
 
@@ -76,7 +76,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("agent", ["", "holdfast+unix:///nonexistent/agent.sock,"], ids=["router", "agent and router"])
-async def test_thread_client_holds_locks_and_recipes_and_reports_losses(service: Service, agent: str) -> None:
+async def test_sync_client_holds_locks_and_reports_losses_without_unix_features(service: Service, agent: str) -> None:
     program = """
 import holdfast.sync
 
@@ -92,7 +92,7 @@ until(lambda: not any(thread.name == "holdfast" for thread in threading.enumerat
     assert (await output_at(agent + service.url, UNTIL + AS_ON_WINDOWS + program)).split() == ["True", "True"]
 
 
-async def test_url_with_only_an_agent_is_refused_with_the_cause() -> None:
+async def test_agent_only_url_is_rejected_without_unix_sockets() -> None:
     program = """
 import holdfast.sync
 

@@ -1,7 +1,9 @@
-"""Cores of several clients and real lock machines on a clock and a network that the test drives. No asyncio, no sleeps.
+"""Client cores and real state machines, with a clock and a network that the test controls. Nothing sleeps or uses
+asyncio.
 
-Messages stand in one queue per connection and direction until they are delivered; a cut loses both queues. Group clocks
-may run fast by ``drift``. ``check`` holds every client's beliefs against what the machines hold.
+Messages wait in one queue per connection and direction until the test delivers them. Cutting a connection drops both
+queues. Group clocks may run fast by ``drift``. ``check`` compares the locks that clients rely on with those that the
+machines have granted.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ Message = tuple[int, int, int, bytes]
 
 
 class Promise:
-    """A waiter of the core."""
+    """A waiter that stores the result or error that the core gives it."""
 
     def __init__(self) -> None:
         self.result: Any = None
@@ -61,12 +63,12 @@ class Promise:
         self.error, self._done = exception, True
 
     def drop(self) -> None:
-        """Its task is gone."""
+        """Mark the waiter as cancelled, as if its task had ended."""
         self._done = True
 
 
 class Peer:
-    """One client: its core, and its connection."""
+    """One client, consisting of its core and its connection."""
 
     def __init__(self, world: World, seed: int, timeout_ms: float) -> None:
         self.world = world
@@ -78,7 +80,7 @@ class Peer:
         self.locks: list[Lock] = []
         self.core = ClientCore(self, lambda: world.now_ms, timeout_ms, Random(seed))
 
-    # The driver of the core.
+    # Callbacks from the core.
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
         assert self.core.connected, "nothing is sent without a connection"
@@ -93,7 +95,7 @@ class Peer:
     def drop(self, why: str) -> None:
         self.drops.append(why)
 
-    # The vocabulary of the tests.
+    # Operations for tests.
 
     def connect(self) -> None:
         if not self.core.connected:
@@ -114,7 +116,7 @@ class Peer:
         return Session(self, ttl_ms)
 
     def register(self) -> Peer:
-        """Have a number in every group, so that what is issued leaves at once."""
+        """Register with every group, so that later operations are sent at once."""
         for group in GROUPS:
             lock = self.lock(name_in(group, "register"))
             lock.acquire()
@@ -128,7 +130,7 @@ class Peer:
 
     @property
     def sent(self) -> list[OperationBatch]:
-        """Sections on their way up."""
+        """The batches that the client has sent and the service has not received yet."""
         return [decoded for kind, _, _, body in self.up if (decoded := section_of(kind, body)) is not None]
 
 
@@ -183,7 +185,7 @@ class Lock:
 
 
 def held(lock: Lock) -> Lock:
-    """Acquire it, and let all that is under way arrive."""
+    """Acquire the lock and deliver all pending messages."""
     lock.acquire()
     lock.peer.world.settle()
     assert lock.state() == State.HELD
@@ -210,9 +212,9 @@ class World:
     lose_event: Callable[[Event], bool] = lambda event: False
     refuse: Callable[[int, list[int]], Refusal | None] = lambda group, kinds: None
     log: list[tuple[int, int, str]] = field(default_factory=list)
-    """(group, kind, name) of everything that was applied or read."""
+    """The (group, kind, name) of every operation that was applied or read."""
     copies: list[tuple[int, bytes]] = field(default_factory=list)
-    """(group, section) of every write that ever left, for late copies."""
+    """The (group, encoded batch) of every write that was delivered, so that tests can replay it later."""
 
     def __post_init__(self) -> None:
         self.rng = Random(self.seed)
@@ -229,7 +231,7 @@ class World:
         self.settle()
         return peer
 
-    # Moving things.
+    # Delivering messages and advancing time.
 
     def flush(self) -> None:
         for peer in self.peers:
@@ -238,7 +240,7 @@ class World:
                 peer.core.flush()
 
     def settle(self) -> None:
-        """Deliver everything that is on its way, and what it causes."""
+        """Deliver all pending messages, including those that they cause."""
         self.flush()
         while any(peer.up or peer.down for peer in self.peers):
             for peer in self.peers:
@@ -296,7 +298,7 @@ class World:
         peer.core.message(kind, group, request, body)
 
     def run(self, group: int) -> None:
-        """What the leader does by itself: empty entries, until nothing is due."""
+        """Apply empty entries, as a leader does, until no timer is due."""
         leader = self.leaders[group]
         while True:
             self.tell(group, leader.apply().events)
@@ -311,7 +313,7 @@ class World:
                 peer.down.append((Msg.ROLES, 0, 0, encode([leader.role])))
 
     def step(self, ms: float) -> None:
-        """Time passes for everybody, without anything being delivered."""
+        """Advance the time for all clients and groups without delivering any message."""
         self.now_ms += ms
         for group in self.leaders:
             self.run(group)
@@ -321,20 +323,20 @@ class World:
                 peer.core.advance()
 
     def pass_time(self, ms: float, grain_ms: float = 20.0) -> None:
-        """Time passes in small steps, and everything is delivered at once."""
+        """Advance the time in small steps, and deliver all messages after each step."""
         until_ms = self.now_ms + ms
         while self.now_ms < until_ms:
             self.step(min(grain_ms, until_ms - self.now_ms))
             self.settle()
 
-    # Judging.
+    # Checks.
 
     def held(self, group: int, name: str, token: int) -> bool:
-        """Whether the machine, as of now, holds the name under the token, or has delegated it with that token."""
+        """Return whether the machine now holds the name under the token, or has delegated it with that token."""
         return self._look(group, [name], [token])[0] in (Status.OK, Status.MOVED)
 
     def check(self) -> None:
-        """Whatever anybody believes to hold, it holds."""
+        """Assert that every lock that a client relies on is held by that client in the service."""
         believed: dict[int, list[Lock]] = {}
         for peer in self.peers:
             for lock in peer.locks:
@@ -350,13 +352,13 @@ class World:
             assert len(exclusive) == len({name for name, _ in exclusive}), f"a name has two holders: {exclusive}"
 
     def _look(self, group: int, names: list[str], tokens: list[int]) -> bytes:
-        """What the machine, as of now, says of each name and token."""
+        """Return the machine's current CHECK status for each name and token."""
         self.run(group)
         zeros = [0] * len(names)
         batch = OperationBatch(0, 0, bytes([Kind.CHECK] * len(names)), zeros, names, zeros, tokens, zeros, zeros, {})
         frame = encode([Stamped(TENANT, _slots(names), batch)])
         (answers,) = decode_answer_list(self.leaders[group].machine.read(frame))
-        self.leaders[group].machine.take_recalls()  # nobody of the clients looked
+        self.leaders[group].machine.take_recalls()  # no client made these reads, so discard their recalls
         return bytes(answers.statuses)
 
     def counts(self) -> dict[str, int]:

@@ -1,4 +1,4 @@
-"""Runs a Python program in a process of its own."""
+"""Runs a Python program in a subprocess."""
 
 import contextlib
 import subprocess

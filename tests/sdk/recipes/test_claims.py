@@ -1,4 +1,4 @@
-"""Any one of many."""
+"""Claims, which lock any one of several names."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def finish_one(client: Client, prefix: str = "orders/") -> str:
         return order.name
 
 
-async def test_an_order_costs_one_claim_and_one_batch_to_finish(client: Client, other: Client, wire: Wire) -> None:
+async def test_each_order_costs_one_claim_and_one_finish_batch(client: Client, other: Client, wire: Wire) -> None:
     names = [f"orders/{number}" for number in range(60)]
     assert await other.offer(*names) == 60
     assert sorted([await finish_one(client) for _ in names]) == sorted(names)
@@ -48,7 +48,7 @@ async def test_done_without_waiting_shares_its_batch_with_the_next_claim(
     assert [info async for info in other.list()] == []
 
 
-async def test_done_without_waiting_logs_that_the_order_comes_back(
+async def test_failed_done_without_waiting_is_logged_and_order_stays_offered(
     sim: Simulation, client: Client, other: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     await other.offer("orders/1")
@@ -60,7 +60,7 @@ async def test_done_without_waiting_logs_that_the_order_comes_back(
     assert await finish_one(other) == "orders/1"
 
 
-def test_a_thread_that_closes_after_done_without_waiting_leaves_no_offer(holdfast_tenant: object) -> None:
+def test_sync_close_after_done_without_waiting_withdraws_offer(holdfast_tenant: object) -> None:
     with holdfast.sync.connect() as client:
         client.offer("orders/1")
         with client.claim_any(prefix="orders/") as order:
@@ -70,7 +70,7 @@ def test_a_thread_that_closes_after_done_without_waiting_leaves_no_offer(holdfas
 
 
 @pytest.mark.parametrize(("prefix", "claims"), [("orders/", 6), ("{orders}/", 1)])
-async def test_an_idle_worker_does_not_poll_and_keeps_one_name(
+async def test_idle_worker_does_not_poll_and_keeps_only_one_name(
     sim: Simulation, client: Client, other: Client, wire: Wire, prefix: str, claims: int
 ) -> None:
     claim = client.claim_any(prefix=prefix)
@@ -84,7 +84,7 @@ async def test_an_idle_worker_does_not_poll_and_keeps_one_name(
     assert await in_use(other) == [claim.name]
 
 
-async def test_a_grant_whose_event_was_lost_has_its_name(sim: Simulation, client: Client, other: Client) -> None:
+async def test_claim_learns_its_name_after_grant_event_is_lost(sim: Simulation, client: Client, other: Client) -> None:
     waiting = asyncio.create_task(finish_one(client))
     await sim.cut_off(client)
     await other.offer("orders/1")
@@ -92,7 +92,7 @@ async def test_a_grant_whose_event_was_lost_has_its_name(sim: Simulation, client
     assert await waiting == "orders/1"
 
 
-async def test_a_busy_group_starves_no_other(sim: Simulation, client: Client, wire: Wire) -> None:
+async def test_group_with_many_offers_does_not_starve_other_groups(sim: Simulation, client: Client, wire: Wire) -> None:
     await client.offer(*wire.names_in(1, 50))
     for _ in range(10):
         await finish_one(client)
@@ -102,7 +102,9 @@ async def test_a_busy_group_starves_no_other(sim: Simulation, client: Client, wi
     assert set(late) < {await finish_one(client) for _ in range(15)}
 
 
-async def test_workers_go_on_while_a_group_is_down(sim: Simulation, client: Client, other: Client, wire: Wire) -> None:
+async def test_workers_continue_while_one_group_is_down(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
     wire.loses = lambda group, _: group == 1
     waiting = asyncio.create_task(finish_one(client))
     await sim.advance(20)
@@ -114,7 +116,7 @@ async def test_workers_go_on_while_a_group_is_down(sim: Simulation, client: Clie
             await client.try_any(prefix="orders/")
 
 
-async def test_work_comes_back_until_it_is_done(sim: Simulation, client: Client) -> None:
+async def test_offer_can_be_claimed_again_until_done(sim: Simulation, client: Client) -> None:
     await client.offer("orders/1")
     async with client.claim_any(prefix="orders/", wait=0):
         assert await client.try_any(prefix="orders/") is None
@@ -130,7 +132,7 @@ async def test_work_comes_back_until_it_is_done(sim: Simulation, client: Client)
 
 
 @pytest.mark.parametrize(("count", "width"), [(CLAIM_NAMES_MAX, 4), (CLAIM_NAMES_MAX + 1, 4), (70, 500)])
-async def test_a_list_may_exceed_one_claim(
+async def test_claim_accepts_more_names_than_fit_in_one_request(
     sim: Simulation, client: Client, other: Client, count: int, width: int
 ) -> None:
     names = [f"{{t}}{number:0{width}}" for number in range(count)]
@@ -145,14 +147,14 @@ async def test_a_list_may_exceed_one_claim(
             assert claim.name == names[-1]
 
 
-async def test_a_try_gets_a_name_that_only_a_cache_has(client: Client, other: Client) -> None:
+async def test_try_any_acquires_name_that_is_only_in_negative_cache(client: Client, other: Client) -> None:
     await other.get("a", cache=True)
     claim = await client.try_any(["a"])
     assert claim is not None
     assert claim.name == "a"
 
 
-async def test_tasks_that_share_a_claim_get_a_name_each(client: Client) -> None:
+async def test_tasks_sharing_claim_each_get_different_name(client: Client) -> None:
     claim, all_hold = client.claim_any(["a", "b", "c"]), asyncio.Barrier(3)
 
     async def work() -> str:
@@ -166,13 +168,13 @@ async def test_tasks_that_share_a_claim_get_a_name_each(client: Client) -> None:
         assert sorted(await asyncio.gather(work(), work(), work())) == ["a", "b", "c"]
 
 
-async def test_offers_may_exceed_one_batch(client: Client) -> None:
+async def test_offer_accepts_more_names_than_fit_in_one_batch(client: Client) -> None:
     names = [f"orders/{number}" for number in range(OPERATIONS_PER_BATCH_MAX + 1)]
     assert await client.offer(*names, names[0]) == len(names)
     assert await client.withdraw(names[-1], "orders/never") == 1
 
 
-async def test_a_watch_shows_offers_come_and_go(client: Client) -> None:
+async def test_watch_yields_added_and_withdrawn_offers(client: Client) -> None:
     watch = client.watch(prefix="orders/")
     await client.offer("orders/1")
     info = await anext(watch)
@@ -181,7 +183,7 @@ async def test_a_watch_shows_offers_come_and_go(client: Client) -> None:
     assert (await anext(watch)).marks == ()
 
 
-async def test_bad_arguments_send_nothing(client: Client, wire: Wire) -> None:
+async def test_invalid_claim_or_offer_arguments_send_no_request(client: Client, wire: Wire) -> None:
     for names, prefix in ((None, None), (["a"], "a/"), ("abc", None), (None, "orders"), ([], None)):
         with pytest.raises(holdfast.InvalidArgument):
             await client.claim_any(names, prefix=prefix).acquire()
@@ -194,7 +196,7 @@ async def test_bad_arguments_send_nothing(client: Client, wire: Wire) -> None:
     assert wire.batches == []
 
 
-async def test_a_helper_task_finishes_the_order_of_its_own_block(client: Client) -> None:
+async def test_helper_task_finishes_order_of_its_own_block(client: Client) -> None:
     await client.offer("orders/1", "orders/2")
     claim = client.claim_any(prefix="orders/")
 
@@ -208,7 +210,9 @@ async def test_a_helper_task_finishes_the_order_of_its_own_block(client: Client)
 
 
 @pytest.mark.parametrize("beyond", [False, True])
-async def test_many_offers_wait_for_the_rate(sim: Simulation, client: Client, wire: Wire, beyond: bool) -> None:
+async def test_throttled_offer_of_many_names_retries_up_to_time_limit(
+    sim: Simulation, client: Client, wire: Wire, beyond: bool
+) -> None:
     names, core, send = wire.names_in(1, 1) + wire.names_in(2, 1), wire.link.core, wire.link.send
     await client.withdraw(*names)  # registers in both groups
     free_ms = core.clock() + THROTTLED_MS_MAX + (6000 if beyond else -2000)
@@ -226,7 +230,7 @@ async def test_many_offers_wait_for_the_rate(sim: Simulation, client: Client, wi
     assert isinstance(offering.exception(), holdfast.Throttled) if beyond else offering.result() == 2
 
 
-async def test_work_that_is_never_done_backs_off_and_holds_up_no_other(
+async def test_unfinished_work_backs_off_without_delaying_other_work(
     sim: Simulation, client: Client, other: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     start, times, claim = sim.now, [], client.claim_any(prefix="orders/")

@@ -1,4 +1,4 @@
-"""The recipes with real processes: the page, signals, the command line, an agent, keys and quotas."""
+"""The recipes against a real cluster: the examples in the docs, signals, the CLI, an agent, API keys and quotas."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ print(claim.acquire().name)
 
 
 @pytest.mark.parametrize("title", PROGRAMS)
-def test_a_program_of_the_page_prints_what_it_says(title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_in_recipes_guide_prints_documented_output(
+    title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert len(PROGRAMS) == PAGE.count("```python")
     monkeypatch.chdir(tmp_path)
     with python(PROGRAMS[title]) as process:
@@ -59,30 +61,32 @@ def test_a_program_of_the_page_prints_what_it_says(title: str, tmp_path: Path, m
     assert output.decode().splitlines() == re.findall(r"print\(.*\)  # (.*)", PROGRAMS[title])
 
 
-def test_ctrl_c_leaves_nothing_in_a_process_that_lives_on() -> None:
+def test_ctrl_c_during_acquire_leaves_nothing_held_or_queued() -> None:
     with holdfast.sync.connect() as client, client.lock("b"), python(INTERRUPTED) as process:
         assert process.stdin is not None
         for _ in range(3):
-            wait_until(lambda: client.get("b").waiters == 1, "it waits")
+            wait_until(lambda: client.get("b").waiters == 1, "the program waits for the lock")
             process.send_signal(signal.SIGINT)
-            wait_until(lambda: [(info.name, info.waiters) for info in client.list()] == [("b", 0)], "it has left")
+            wait_until(
+                lambda: [(info.name, info.waiters) for info in client.list()] == [("b", 0)], "the queue is empty"
+            )
             process.stdin.write(b"\n")
         assert process.wait(30) == 0
 
 
-def test_ctrl_c_ends_a_claim_in_every_group(holdfast_tenant: Tenant, holdfast_cluster: LocalCluster) -> None:
+def test_ctrl_c_cancels_waiting_claim_in_every_group(holdfast_tenant: Tenant, holdfast_cluster: LocalCluster) -> None:
     async def waiters() -> int:
         async with holdfast.admin.connect(holdfast_tenant.url, holdfast_tenant.api_key) as admin:
             return sum([usage.quotas["waiters"].used async for usage in admin.usage()])
 
     with python(INTERRUPTED_WORKER) as process:
-        wait_until(lambda: asyncio.run(waiters()) == holdfast_cluster.shape.groups, "it waits")
+        wait_until(lambda: asyncio.run(waiters()) == holdfast_cluster.shape.groups, "the claim waits")
         process.send_signal(signal.SIGINT)
-        wait_until(lambda: asyncio.run(waiters()) == 0, "it has left")
+        wait_until(lambda: asyncio.run(waiters()) == 0, "the claim has left all queues")
         assert process.communicate(b"\n", timeout=30) == (b"o/1\n", b"")
 
 
-def test_the_command_line() -> None:
+def test_lock_command_supports_once_per_retry_and_tree() -> None:
     def lock(arguments: str, code: int = 0) -> tuple[int, str]:
         command = [HOLDFAST, "lock", *arguments.split(), "--", "sh", "-c", f"printf ran; exit {code}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -95,7 +99,7 @@ def test_the_command_line() -> None:
         assert lock("{t}/a --tree --wait 0")[0] == 75
 
 
-def test_names_that_an_agent_keeps_are_recalled(holdfast_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_recipes_acquire_names_that_are_delegated_to_agent(holdfast_cluster: LocalCluster, tmp_path: Path) -> None:
     with (
         RunningAgent(holdfast_cluster, tmp_path / "agent.sock") as agent,
         holdfast.sync.connect(f"holdfast+unix://{agent.path}") as client,
@@ -121,7 +125,7 @@ def test_names_that_an_agent_keeps_are_recalled(holdfast_cluster: LocalCluster, 
             assert client.try_lock("{t}/a", tree=True) is None
 
 
-async def test_a_key_with_a_prefix_is_refused_before_it_harms_its_batch(holdfast_tenant: Tenant) -> None:
+async def test_name_outside_key_prefix_is_rejected_without_failing_its_batch(holdfast_tenant: Tenant) -> None:
     async with holdfast.admin.connect(holdfast_tenant.url) as admin:
         key = (await admin.create_key(prefix="mine/")).api_key
     async with holdfast.connect(api_key=key) as client:
@@ -143,7 +147,7 @@ async def test_a_key_with_a_prefix_is_refused_before_it_harms_its_batch(holdfast
         assert not await client.claim_any(prefix="mine/none/", ttl=0.3).acquire(timeout=0.2)
 
 
-def test_tenants_share_no_marks(holdfast_cluster: LocalCluster) -> None:
+def test_marks_are_isolated_between_tenants(holdfast_cluster: LocalCluster) -> None:
     with holdfast.sync.connect() as one, fresh_tenant(holdfast_cluster), holdfast.sync.connect() as two:
         for client, token in ((one, 9), (two, 1)):
             assert client.try_any(prefix="o/") is None
@@ -152,7 +156,7 @@ def test_tenants_share_no_marks(holdfast_cluster: LocalCluster) -> None:
             client.once("job", every=3600).acquire().done()
 
 
-def test_offers_fill_a_quota_and_can_still_be_worked_off(holdfast_cluster: LocalCluster) -> None:
+def test_offers_that_fill_quota_can_still_be_claimed_and_finished(holdfast_cluster: LocalCluster) -> None:
     with fresh_tenant(holdfast_cluster, held=8), holdfast.sync.connect() as client:
         with pytest.raises(holdfast.QuotaExceeded) as refused:
             client.offer(*(f"{{o}}/{number}" for number in range(9)))
@@ -165,15 +169,15 @@ def test_offers_fill_a_quota_and_can_still_be_worked_off(holdfast_cluster: Local
 
 
 @pytest.mark.long
-def test_one_call_nearly_fills_the_free_plan(holdfast_cluster: LocalCluster) -> None:
+def test_single_offer_call_can_nearly_fill_free_plan(holdfast_cluster: LocalCluster) -> None:
     with fresh_tenant(holdfast_cluster, plan="free"), holdfast.sync.connect() as client:
         assert client.offer(*(f"o/{number}" for number in range(900))) == 900
 
 
-async def test_a_claim_that_is_given_up_before_it_leaves_harms_nothing_in_its_batch() -> None:
+async def test_claim_cancelled_before_sending_does_not_fail_its_batch() -> None:
     async with holdfast.connect() as client:
         held = await client.lock_all(f"held/{number}" for number in range(20)).acquire()
-        # Each goes to some group: about half of them to one that does not own the prefix as a name.
+        # Each claim goes to a random group, so about half go to a group that does not own the prefix as a name.
         claims = [client.try_any(prefix="o/") for _ in range(40)]
         for claim in claims:
             claim.send(None)

@@ -24,7 +24,7 @@ WORK = {
 
 @pytest.fixture(params=[COORDINATING, HARDENED], autouse=True)
 async def level(request, client, other):
-    """The level that the client believes its groups to have."""
+    """Set the level that the client assumes for its groups."""
     await other.offer("{q}/1")
     await client.get("{q}/1")
     for group in client._link.core.all_groups():
@@ -41,7 +41,7 @@ async def comes_back(work, client):
     return await work(client).acquire(blocking=False)
 
 
-async def test_done_records_and_releases(client, other, wire, work, level):
+async def test_done_records_work_and_releases_lock(client, other, wire, work, level):
     grant = await work(client).acquire()
     wire.batches.clear()
     await grant.done()
@@ -58,7 +58,7 @@ async def test_done_after_a_release_by_id_raises(client, other, work):
     assert await comes_back(work, other)
 
 
-async def test_block_of_a_run_raises_after_a_release_by_id(client):
+async def test_once_block_raises_after_release_by_id(client):
     with pytest.raises(holdfast.LockLost, match="not recorded"):
         async with WORK["run"](client) as run:
             await client.release(run.id)

@@ -45,7 +45,7 @@ async def test_candidates_lead_in_order_and_observers_see_only_leaders(
     observer.cancel()
 
 
-async def test_a_deposed_leader_proclaims_nothing(sim: Simulation, client: Client, other: Client) -> None:
+async def test_deposed_leader_cannot_proclaim(sim: Simulation, client: Client, other: Client) -> None:
     leadership = await client.election("e").campaign("a").acquire()
     await sim.cut_off(client)
     await sim.steal("e")
@@ -57,7 +57,7 @@ async def test_a_deposed_leader_proclaims_nothing(sim: Simulation, client: Clien
     assert (await other.get("e")).holders[0].metadata == b""
 
 
-async def test_a_campaign_outlasts_outages(sim: Simulation, other: Client) -> None:
+async def test_campaign_survives_outages(sim: Simulation, other: Client) -> None:
     async with other.lock("e", ttl=600):
         await sim.cut_off()
         client = await holdfast.connect(lazy=True)
@@ -71,10 +71,10 @@ async def test_a_campaign_outlasts_outages(sim: Simulation, other: Client) -> No
     await (await campaign).resign()
 
 
-async def test_campaigns_and_claims_outlast_the_longest_wait(
+async def test_campaigns_and_claims_keep_waiting_beyond_24_hours(
     sim: Simulation, client: Client, other: Client, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast.core.client.LOOK_MS", 3_600_000.0)  # or the day has 86,400 steps
+    monkeypatch.setattr("holdfast.core.client.LOOK_MS", 3_600_000.0)  # otherwise the simulated day takes 86,400 steps
     monkeypatch.setattr("holdfast.core.client.DEAD_MS", math.inf)
     async with other.lock_all(["e", "f"], ttl=86400):
         locks = [client.election("e", ttl=86400).campaign(), client.claim_any(["f"], ttl=86400)]
@@ -85,7 +85,7 @@ async def test_campaigns_and_claims_outlast_the_longest_wait(
     assert (wire.count(Kind.ACQUIRE), wire.count(Kind.CLAIM)) == (2, 2)
 
 
-async def test_a_program_keeps_its_own_handling_of_sigterm(client: Client) -> None:
+async def test_campaign_keeps_sigterm_handler_of_program(client: Client) -> None:
     for handler, wanted in ((signal.SIG_DFL, False), (signal.default_int_handler, True)):
         signal.signal(signal.SIGTERM, handler)
         client.election("e").campaign(handle_sigterm=wanted)
@@ -93,7 +93,7 @@ async def test_a_program_keeps_its_own_handling_of_sigterm(client: Client) -> No
 
 
 @pytest.mark.parametrize(("is_cancelled", "hangs"), [(True, False), (False, False), (True, True)])
-async def test_closing_hands_over_only_after_the_clean_up(
+async def test_close_hands_over_leadership_only_after_leader_has_cleaned_up(
     sim: Simulation, client: Client, other: Client, is_cancelled: bool, hangs: bool
 ) -> None:
     async def lead() -> None:
@@ -106,7 +106,7 @@ async def test_closing_hands_over_only_after_the_clean_up(
     flushed, leader = asyncio.Event(), asyncio.create_task(lead())
     await sim.advance()
     successor = asyncio.create_task(other.election("e").campaign().acquire())
-    if is_cancelled:  # as by asyncio.run after SIGTERM
+    if is_cancelled:  # as asyncio.run does after SIGTERM
         leader.cancel()
     closing = asyncio.create_task(client.close())
     await sim.advance(STEP_DOWN_S - 0.1)

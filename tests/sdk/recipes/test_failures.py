@@ -1,4 +1,4 @@
-"""What holds for every recipe: cancellation, timeouts, losses, closing, and clusters that are too old."""
+"""Behaviour that all recipes share: cancellation, timeouts, losses, closing, and clusters that are too old."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def use(lock: holdfast.Lock, *, for_ever: bool = False) -> None:
 
 
 @pytest.mark.parametrize("contended", [False, True])
-async def test_a_cancellation_at_any_turn_leaves_nothing(
+async def test_cancellation_at_any_step_leaves_nothing_held(
     sim: Simulation, other: Client, lock: holdfast.Lock, contended: bool
 ) -> None:
     for turns in range(100):
@@ -58,24 +58,26 @@ async def test_a_cancellation_at_any_turn_leaves_nothing(
         await sim.advance(0.1)
         assert task.cancelled()
         assert await in_use(other) == []
-    pytest.fail("it never got through")
+    pytest.fail("the task never completed")
 
 
-async def test_a_timeout_leaves_nothing(sim: Simulation, other: Client, lock: holdfast.Lock) -> None:
+async def test_timeout_leaves_nothing_held(sim: Simulation, other: Client, lock: holdfast.Lock) -> None:
     async with other.lock("x/1"), sim.skipping():
         with pytest.raises(holdfast.LockTimeout):
             await use(lock)
     assert await in_use(other) == []
 
 
-async def test_an_outage_ends_a_limited_wait(sim: Simulation, lock: holdfast.Lock) -> None:
+async def test_outage_during_limited_wait_raises_unavailable(sim: Simulation, lock: holdfast.Lock) -> None:
     await sim.cut_off()
     task = asyncio.create_task(use(lock))
     await sim.advance(6)
     assert isinstance(task.exception(), holdfast.Unavailable)
 
 
-async def test_a_loss_ends_the_block(sim: Simulation, other: Client, lock: holdfast.Lock) -> None:
+async def test_loss_ends_block_and_releases_remaining_locks(
+    sim: Simulation, other: Client, lock: holdfast.Lock
+) -> None:
     task = asyncio.create_task(use(lock, for_ever=True))
     await sim.advance(100)
     await other.force_release("x/1", reason="enough")
@@ -85,14 +87,16 @@ async def test_a_loss_ends_the_block(sim: Simulation, other: Client, lock: holdf
     assert await in_use(other) == []
 
 
-async def test_a_loss_before_the_block_is_not_hidden(sim: Simulation, lock: holdfast.Lock) -> None:
+async def test_entering_block_after_loss_raises_lock_lost(sim: Simulation, lock: holdfast.Lock) -> None:
     await lock.acquire()
     await sim.expire("x/1")
     with pytest.raises(holdfast.LockLost):
         await use(lock)
 
 
-async def test_closing_ends_the_wait(sim: Simulation, client: Client, other: Client, lock: holdfast.Lock) -> None:
+async def test_closing_client_fails_waiting_acquire(
+    sim: Simulation, client: Client, other: Client, lock: holdfast.Lock
+) -> None:
     async with other.lock("x/1"):
         task = asyncio.create_task(use(lock))
         await sim.advance()
@@ -103,7 +107,9 @@ async def test_closing_ends_the_wait(sim: Simulation, client: Client, other: Cli
 
 
 @pytest.mark.parametrize("level", [0, 3])
-async def test_nothing_new_is_sent_to_an_older_cluster(client: Client, wire: Wire, level: int) -> None:
+async def test_recipes_raise_version_mismatch_without_sending_to_older_cluster(
+    client: Client, wire: Wire, level: int
+) -> None:
     wire.link.core.message(Msg.ROLES, 0, 0, encode([GroupRole(group, 2, 1, True, level) for group in (1, 2, 3)]))
     errors = await asyncio.gather(
         use(client.once("a", every=1)), use(client.claim_any(prefix="a/")), client.try_any(["a"]), client.offer("a/1"),

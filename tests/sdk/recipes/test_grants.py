@@ -1,4 +1,4 @@
-"""Several callers share one object. Each acquire gives an object for its own grant, and no call guesses."""
+"""Several callers share one recipe object. Each acquire returns its own grant, and ambiguous calls raise an error."""
 
 import asyncio
 import contextlib
@@ -52,7 +52,7 @@ async def test_helper_task_finishes_the_order_that_acquire_returned(client, clai
     assert orders[1 - finished].held
 
 
-async def test_claim_with_two_grants_does_not_guess_for_another_task(client, claim, worker):
+async def test_claim_with_two_grants_rejects_calls_from_unrelated_task(client, claim, worker):
     await worker(claim)
     await worker(claim)
     assert claim
@@ -117,7 +117,7 @@ async def test_callback_of_one_order_is_not_called_for_another(sim, claim, worke
     assert losses == ["any"]
 
 
-async def test_lost_that_was_obtained_before_the_acquire_reports_the_loss(sim, claim):
+async def test_lost_signal_obtained_before_acquire_reports_loss(sim, claim):
     lost = claim.lost
     await claim.acquire()
     await sim.expire(claim.name)

@@ -1,4 +1,4 @@
-"""All of several."""
+"""Lock sets, which acquire all of several names or none."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .wire import Wire, in_use
 NAMES = list("abcde")
 
 
-async def test_free_names_take_one_batch_for_each_group(client: Client, other: Client, wire: Wire) -> None:
+async def test_uncontended_set_takes_one_batch_per_group(client: Client, other: Client, wire: Wire) -> None:
     names = [name for group in (1, 2, 3) for name in wire.names_in(group, 2)]
     async with client.lock_all(names + names) as held:
         assert wire.batches == [[Kind.ACQUIRE] * 2] * 3
@@ -31,7 +31,7 @@ async def test_free_names_take_one_batch_for_each_group(client: Client, other: C
     assert (await held.owned(), await held.locked()) == (False, False)
 
 
-async def test_it_waits_with_lower_names_only_and_replaces_a_lost_one(
+async def test_waiting_set_holds_only_lower_names_and_reacquires_lost_one(
     sim: Simulation, client: Client, other: Client
 ) -> None:
     async with other.lock("c"):
@@ -45,7 +45,7 @@ async def test_it_waits_with_lower_names_only_and_replaces_a_lost_one(
         assert await held.owned()
 
 
-async def test_a_contended_set_takes_two_round_trips(
+async def test_set_known_to_be_contended_takes_two_round_trips(
     sim: Simulation, client: Client, other: Client, wire: Wire
 ) -> None:
     names = sorted(wire.names_in(1, 5))
@@ -64,7 +64,7 @@ async def test_a_contended_set_takes_two_round_trips(
     assert await acquires_by_batch() == [5]
 
 
-async def test_overlapping_sets_neither_deadlock_nor_overlap(sim: Simulation) -> None:
+async def test_overlapping_sets_are_exclusive_and_do_not_deadlock(sim: Simulation) -> None:
     owned: set[str] = set()
 
     async def transfer(rng: Random) -> None:
@@ -80,7 +80,7 @@ async def test_overlapping_sets_neither_deadlock_nor_overlap(sim: Simulation) ->
     await asyncio.gather(*(transfer(Random(seed)) for seed in range(8)))
 
 
-async def test_all_waits_share_one_deadline(sim: Simulation, client: Client, other: Client) -> None:
+async def test_waits_for_all_names_share_one_deadline(sim: Simulation, client: Client, other: Client) -> None:
     async with other.lock("d"):
         async with other.lock("b"):
             waiting = asyncio.create_task(client.lock_all(NAMES, wait=10).acquire())
@@ -92,7 +92,7 @@ async def test_all_waits_share_one_deadline(sim: Simulation, client: Client, oth
     assert await in_use(other) == []
 
 
-async def test_the_loss_of_one_is_the_loss_of_all(sim: Simulation, client: Client) -> None:
+async def test_losing_one_lock_loses_whole_set(sim: Simulation, client: Client) -> None:
     held = await client.lock_all(NAMES).acquire()
     reasons: list[holdfast.Reason] = []
     held.on_lost(reasons.append)
@@ -107,7 +107,7 @@ async def test_the_loss_of_one_is_the_loss_of_all(sim: Simulation, client: Clien
     assert await in_use(client) == []
 
 
-async def test_a_set_that_its_task_left_behind_is_released(sim: Simulation, client: Client) -> None:
+async def test_dropped_set_is_released_when_its_task_ends(sim: Simulation, client: Client) -> None:
     async def forget() -> None:
         await client.lock_all(NAMES).acquire()
 
@@ -116,7 +116,7 @@ async def test_a_set_that_its_task_left_behind_is_released(sim: Simulation, clie
     assert await in_use(client) == []
 
 
-async def test_the_limits_of_a_set(client: Client) -> None:
+async def test_set_accepts_maximum_size_and_rejects_invalid_name_lists(client: Client) -> None:
     names = [str(number) for number in range(LOCK_SET_NAMES_MAX)]
     async with client.lock_all(names) as held:
         assert len(held.tokens) == LOCK_SET_NAMES_MAX

@@ -1,4 +1,4 @@
-"""Once per window."""
+"""Jobs that run once per time window."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_hosts_with_different_clocks_run_each_window_once(sim: Simulation,
 
 
 @pytest.mark.parametrize("retry", [False, True])
-async def test_only_retry_frees_the_window_of_a_failed_run(client: Client, other: Client, retry: bool) -> None:
+async def test_failed_run_can_be_repeated_only_with_retry(client: Client, other: Client, retry: bool) -> None:
     with pytest.raises(KeyError):
         async with client.once("job", every=60, retry=retry):
             raise KeyError
@@ -56,7 +56,7 @@ async def test_only_retry_frees_the_window_of_a_failed_run(client: Client, other
 
 
 @pytest.mark.parametrize("dies", [False, True])
-async def test_a_waiting_host_takes_over_only_from_one_that_dies(
+async def test_waiting_host_takes_over_job_only_if_running_host_dies(
     sim: Simulation, client: Client, other: Client, dies: bool
 ) -> None:
     run = await client.once("job", every=60, retry=True, ttl=5).acquire()
@@ -67,7 +67,7 @@ async def test_a_waiting_host_takes_over_only_from_one_that_dies(
     assert await standby == dies
 
 
-async def test_runs_do_not_overlap(sim: Simulation, client: Client, other: Client) -> None:
+async def test_job_does_not_start_while_previous_run_continues(sim: Simulation, client: Client, other: Client) -> None:
     async with client.once("job", every=60):
         await sim.advance(60)
         with pytest.raises(holdfast.NotDue, match="running elsewhere"):
@@ -75,7 +75,7 @@ async def test_runs_do_not_overlap(sim: Simulation, client: Client, other: Clien
     assert await runs(other)
 
 
-async def test_a_slow_clock_within_the_allowance_takes_no_lock(
+async def test_host_with_slow_clock_within_allowance_skips_job_without_locking(
     sim: Simulation, client: Client, other: Client, wire: Wire
 ) -> None:
     wire.shift_clock(-CLOCK_ALLOWANCE_MS / 1000)
@@ -86,14 +86,16 @@ async def test_a_slow_clock_within_the_allowance_takes_no_lock(
     assert wire.count(Kind.ACQUIRE) == 0
 
 
-async def test_a_mark_beyond_the_allowance_is_an_error(client: Client, other: Client, wire: Wire) -> None:
+async def test_clock_difference_beyond_allowance_raises_conflict(client: Client, other: Client, wire: Wire) -> None:
     wire.shift_clock(-CLOCK_ALLOWANCE_MS / 1000 - 0.001)
     assert await runs(other)
     with pytest.raises(holdfast.Conflict, match="holdfast locks unmark"):
         await runs(client)
 
 
-async def test_an_unanswered_mark_starts_nothing(sim: Simulation, client: Client, other: Client, wire: Wire) -> None:
+async def test_job_does_not_start_if_mark_gets_no_response(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
     wire.loses = lambda _, kinds: Kind.MARK in kinds
     async with sim.skipping():
         with pytest.raises(holdfast.OutcomeUnknown):
@@ -101,7 +103,7 @@ async def test_an_unanswered_mark_starts_nothing(sim: Simulation, client: Client
     assert await in_use(other) == []
 
 
-async def test_a_success_is_recorded_after_a_short_outage(sim: Simulation, client: Client, other: Client) -> None:
+async def test_success_is_recorded_after_short_outage(sim: Simulation, client: Client, other: Client) -> None:
     async def job() -> None:
         async with client.once("job", every=60, retry=True):
             await finished.wait()
@@ -116,7 +118,7 @@ async def test_a_success_is_recorded_after_a_short_outage(sim: Simulation, clien
     assert not await runs(other, retry=True)
 
 
-async def test_a_decorated_function_skips_but_hides_no_other_job(client: Client) -> None:
+async def test_decorator_skips_own_job_but_propagates_not_due_of_nested_job(client: Client) -> None:
     @client.once("outer", every=60)
     async def outer() -> None:
         await client.once("job", every=60).acquire()
@@ -126,7 +128,7 @@ async def test_a_decorated_function_skips_but_hides_no_other_job(client: Client)
     assert [type(result) for result in results] == [holdfast.NotDue, type(None)]
 
 
-async def test_the_limits_of_a_window(client: Client) -> None:
+async def test_window_length_is_accepted_only_within_limits(client: Client) -> None:
     for every in (EVERY_S_MIN, EVERY_S_MAX):
         async with client.once(f"job/{every}", every=every) as run:
             assert run.held

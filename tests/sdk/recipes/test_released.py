@@ -1,4 +1,4 @@
-"""The recipes beside servers and clients of an earlier release."""
+"""The recipes together with servers and clients of an earlier release."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["earlier", "servers"]
 
 
 @pytest.mark.long
-async def test_old_servers_refuse_what_is_new_and_serve_the_rest(servers: Servers, earlier: Release) -> None:
+async def test_old_servers_reject_new_recipes_and_serve_the_others(servers: Servers, earlier: Release) -> None:
     for name in ("node-1", "node-2", "node-3", "router-1"):
         servers.start(name, earlier.environment)
     async with holdfast.connect(
@@ -51,11 +51,11 @@ with holdfast.sync.connect() as client:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("holdfast_tenant")
-def test_once_runs_a_job_once_beside_a_host_of_release_0_4(tmp_path: Path) -> None:
+def test_once_runs_job_once_when_shared_with_host_of_release_0_4(tmp_path: Path) -> None:
     environment = environment_of(check_out("b232105", tmp_path))
     if (left_s := -time.time() % 86400) < 60:
         time.sleep(left_s)  # the old host's window must not end during the test
-    noon = (time.time() + 43200) % 86400  # nor the new host's
+    noon = (time.time() + 43200) % 86400  # the new host's window must not end either
     kinds = {"plain": {}, "offset": {"offset": noon}, "zone": {"timezone": "UTC", "offset": noon, "tolerance": 30}}
     command, pipe = [sys.executable, "-c", OLD_HOST], subprocess.PIPE
     with (

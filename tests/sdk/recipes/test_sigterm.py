@@ -1,4 +1,4 @@
-"""A leader in a process of its own gets SIGTERM or Ctrl-C."""
+"""A leader that runs in a subprocess and receives SIGTERM or Ctrl-C."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def output_of(source: str) -> list[str]:
 
 
 def steps_under_successor(process: subprocess.Popen[bytes], number: int) -> int:
-    """Send the signal, acquire the leader's lock, and count the steps that the process still takes."""
+    """Send the signal, acquire the leader's lock, and count the work steps that the old leader still performs."""
     with holdfast.sync.connect() as client:
         process.send_signal(number)
         with client.lock("e", wait=30):
@@ -209,7 +209,7 @@ def test_leader_whose_own_handler_exits_resigns_after_its_threads_have_finished(
 
 
 @pytest.mark.long
-def test_leader_after_ctrl_c_leads_while_its_pool_works_through_a_long_queue() -> None:
+def test_leader_keeps_lock_after_ctrl_c_while_its_pool_drains_long_queue() -> None:
     with leader(POOL.format(ttl=3, steps=500)) as process:
         assert steps_under_successor(process, signal.SIGINT) == 0
 
@@ -325,7 +325,7 @@ def test_leader_that_cannot_unwind_ends_after_the_grace_period(kind: str) -> Non
     """
     with leader(source, grace=1) as process:
         with pytest.raises(subprocess.TimeoutExpired):
-            process.wait(0.5)  # which also lets the call begin
+            process.wait(0.5)  # this also gives the blocking call time to start
         process.terminate()
         assert process.wait(30) in codes
 
@@ -344,7 +344,7 @@ def test_program_that_swallows_system_exit_ends_after_the_grace_period() -> None
         assert process.wait(30) == 143
 
 
-def test_forked_children_die_of_sigterm_and_leave_their_parent_alone() -> None:
+def test_sigterm_kills_forked_children_without_affecting_parent() -> None:
     source = """
         import multiprocessing
         holdfast._transport.exit_handlers.SIGTERM_GRACE_S = 0
@@ -375,7 +375,7 @@ def test_forked_child_that_campaigns_resigns_on_sigterm() -> None:
         assert client.election("e").leader() is None
 
 
-def test_handler_that_is_installed_after_the_campaign_replaces_the_deadline() -> None:
+def test_sigterm_handler_installed_after_campaign_disables_exit_deadline() -> None:
     source = """
         holdfast._transport.exit_handlers.SIGTERM_GRACE_S = 0
         async def main():
@@ -394,7 +394,7 @@ def test_handler_that_is_installed_after_the_campaign_replaces_the_deadline() ->
 
 
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="needs /proc")
-def test_shell_that_watches_a_leader_ends_with_it() -> None:
+def test_watchdog_shell_exits_with_leader_process() -> None:
     def shell_exists() -> bool:
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""A recipe of many requests is one span and one acquire."""
+"""A recipe that sends many requests is reported as one span and one acquire."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The recipes for threads, on a turned clock."""
+"""The recipes for threads, with a simulated clock."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import holdfast.sync
 from holdfast.testing import SyncSimulation
 
 
-def test_a_job_is_retried_until_it_succeeds(holdfast_sync_sim: SyncSimulation) -> None:
+def test_sync_once_with_retry_repeats_job_until_it_succeeds(holdfast_sync_sim: SyncSimulation) -> None:
     @holdfast.sync.connect().once("job", every=60, retry=True)
     def job(divisor: int) -> float:
         return 1 / divisor
@@ -24,7 +24,7 @@ def test_a_job_is_retried_until_it_succeeds(holdfast_sync_sim: SyncSimulation) -
         holdfast_sync_sim.advance(60)
 
 
-def test_threads_that_share_a_claim_get_an_order_each(holdfast_sync_sim: SyncSimulation) -> None:
+def test_threads_sharing_claim_each_get_different_order(holdfast_sync_sim: SyncSimulation) -> None:
     client = holdfast.sync.connect()
     claim, names = client.claim_any(prefix="orders/"), [f"orders/{number}" for number in range(3)]
 
@@ -40,7 +40,7 @@ def test_threads_that_share_a_claim_get_an_order_each(holdfast_sync_sim: SyncSim
     assert client.withdraw(*names) == 0
 
 
-def test_a_set_keeps_its_other_names_until_the_thread_leaves(holdfast_sync_sim: SyncSimulation) -> None:
+def test_set_that_lost_one_lock_keeps_others_until_block_ends(holdfast_sync_sim: SyncSimulation) -> None:
     client = holdfast.sync.connect()
 
     def work() -> None:
@@ -55,7 +55,7 @@ def test_a_set_keeps_its_other_names_until_the_thread_leaves(holdfast_sync_sim: 
 
 
 @pytest.mark.usefixtures("holdfast_sync_sim")
-def test_a_thread_leads_and_observes() -> None:
+def test_sync_election_supports_campaign_proclaim_and_observe() -> None:
     election = holdfast.sync.connect().election("e")
     leaders = election.observe()
     assert next(leaders) is None
@@ -67,7 +67,7 @@ def test_a_thread_leads_and_observes() -> None:
 
 
 @pytest.mark.usefixtures("holdfast_sync_sim")
-def test_a_recipe_that_was_not_acquired_is_no_answer() -> None:
+def test_truth_value_of_unacquired_recipe_raises_type_error() -> None:
     client = holdfast.sync.connect()
     claim = client.claim_any(["a"])
     with pytest.raises(holdfast.NotHeld, match="not claimed yet"):
@@ -80,7 +80,7 @@ def test_a_recipe_that_was_not_acquired_is_no_answer() -> None:
 
 
 @pytest.mark.usefixtures("holdfast_sync_sim")
-def test_a_helper_thread_finishes_the_order_of_its_own_block() -> None:
+def test_helper_thread_finishes_order_of_its_own_block() -> None:
     client = holdfast.sync.connect()
     client.offer("orders/1", "orders/2")
     claim = client.claim_any(prefix="orders/")
@@ -95,7 +95,9 @@ def test_a_helper_thread_finishes_the_order_of_its_own_block() -> None:
 
 
 @pytest.mark.parametrize(("error", "backs_off"), [(KeyError, True), (KeyboardInterrupt, False)])
-def test_only_failures_back_off(holdfast_sync_sim: SyncSimulation, error: type[BaseException], backs_off: bool) -> None:
+def test_claim_backs_off_after_error_but_not_after_keyboard_interrupt(
+    holdfast_sync_sim: SyncSimulation, error: type[BaseException], backs_off: bool
+) -> None:
     client = holdfast.sync.connect()
     client.offer("orders/1")
     for _ in range(2):
@@ -107,7 +109,7 @@ def test_only_failures_back_off(holdfast_sync_sim: SyncSimulation, error: type[B
 
 
 @pytest.mark.usefixtures("holdfast_sync_sim")
-def test_an_exit_in_a_job_is_no_success() -> None:
+def test_system_exit_in_job_does_not_count_as_success() -> None:
     job = holdfast.sync.connect().once("job", every=60, retry=True)
     with pytest.raises(SystemExit), job:
         raise SystemExit(0)

@@ -15,7 +15,7 @@ from holdfast.protocol.limits import MARK_TTL_MS_MAX
 from holdfast.testing import Simulation
 
 
-async def test_a_tree_lock_of_a_session_excludes_above_and_below(client: Client, other: Client) -> None:
+async def test_tree_lock_in_session_conflicts_with_ancestors_and_descendants(client: Client, other: Client) -> None:
     async with client.session() as session, client.lock("{t}/a", session=session, tree=True, shared=True):
         for name in ("{t}", "{t}/a/b"):
             assert await other.try_lock(name, tree=True) is None
@@ -23,14 +23,14 @@ async def test_a_tree_lock_of_a_session_excludes_above_and_below(client: Client,
                 assert (await other.get(name)).holders[0].tree
 
 
-async def test_what_a_tree_lock_cannot_be(client: Client) -> None:
+async def test_tree_lock_without_tag_or_with_lock_delay_is_rejected(client: Client) -> None:
     with pytest.raises(holdfast.InvalidName, match="tag"):
         client.lock("a/b", tree=True)
     with pytest.raises(holdfast.InvalidArgument, match="lock delay"):
         client.lock("{t}/a", tree=True, lock_delay=1)
 
 
-async def test_a_gate_remembers_for_a_week_after_its_last_use_or_for_ever(sim: Simulation, client: Client) -> None:
+async def test_gate_keeps_token_for_a_week_by_default_or_forever_on_request(sim: Simulation, client: Client) -> None:
     await client.gate("for ever", 5, keep=None)
     for _ in range(2):
         await client.gate("printer", 5)
@@ -43,7 +43,7 @@ async def test_a_gate_remembers_for_a_week_after_its_last_use_or_for_ever(sim: S
         await client.gate("for ever", 4)
 
 
-async def test_the_limits_of_a_gate(client: Client) -> None:
+async def test_gate_rejects_out_of_range_token_or_keep(client: Client) -> None:
     await client.gate("printer", 1, keep=MARK_TTL_MS_MAX / 1000)
     for token, keep in ((0, 1), (2**53, 1), (1, 0), (1, MARK_TTL_MS_MAX / 1000 + 1)):
         with pytest.raises(holdfast.InvalidArgument):
@@ -60,7 +60,7 @@ async def test_gate_outlasts_keep_on_a_fast_group_clock(client: Client, keep_s: 
 async def test_tree_lock_refused_by_an_old_level_raises_version_mismatch_after_an_upgrade(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client has been told of the current level by the time that the response of the old one arrives."""
+    """The client already knows the new level when the response from the old level arrives."""
     monkeypatch.setattr("holdfast_shard.machine.acquire.TREE_SHARED", int(Mode.CACHE))
     with pytest.raises(holdfast.VersionMismatch):
         await client.try_lock("{t}/a", tree=True)

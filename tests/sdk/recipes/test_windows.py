@@ -135,7 +135,7 @@ def test_hosts_with_and_without_the_time_zone_run_a_job_once_a_day(zone: str, ti
     assert [window is not None for window in windows(*calls)] == [True, False] * len(orders)
 
 
-async def test_host_with_a_time_zone_that_waited_sees_the_run_of_a_host_without(
+async def test_waiting_host_with_time_zone_sees_run_of_host_without_time_zone(
     sim: Simulation, client: Client, other: Client
 ) -> None:
     await sim.advance(12 * HOUR)
@@ -170,6 +170,6 @@ async def test_hosts_whose_clocks_differ_run_a_decorated_job_once_in_each_window
         *(("tolerance", value) for value in (-1, 30.001, timedelta(minutes=1), math.nan, "1s", None)),
     ],
 )
-async def test_invalid_argument_is_refused_at_once(client: Client, name: str, value: Any) -> None:
+async def test_invalid_window_argument_is_rejected_immediately(client: Client, name: str, value: Any) -> None:
     with pytest.raises(holdfast.InvalidArgument, match=f"{name} must be .*, got "):
         client.once("job", every=60, **{name: value})

@@ -1,4 +1,4 @@
-"""What a simulated client sends, and faults that the test kit does not offer."""
+"""Records the batches that a simulated client sends, and injects faults that the test kit does not offer."""
 
 from __future__ import annotations
 
