@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 
 import pytest
 
@@ -14,18 +11,8 @@ import holdfast.sync
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import pack
+from tests.sdk.programs import output_at
 from tests.sdk.service import KEY, Service
-
-
-async def output_of(service: Service, program: str) -> str:
-    """Each in a process of its own: signals reach the main thread, and what hangs can be ended."""
-    environment = {**os.environ, "HOLDFAST_URL": service.url, "HOLDFAST_API_KEY": KEY}
-    done = await asyncio.to_thread(
-        subprocess.run, [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=20
-    )
-    assert done.returncode == 0, done.stderr[-2000:]
-    assert "Traceback" not in done.stderr
-    return done.stdout.strip()
 
 
 async def test_closed_client_raises_client_closed_in_multithreaded_program(service: Service) -> None:
@@ -42,7 +29,7 @@ try:
 except holdfast.ClientClosed:
     print("closed")
 """
-    assert await output_of(service, program) == "closed"
+    assert await output_at(service.url, program) == "closed"
 
 
 async def test_client_preserves_signal_mask_of_program(service: Service) -> None:
@@ -60,7 +47,7 @@ with holdfast.sync.connect() as client:
             undone += signal.pthread_sigmask(signal.SIG_BLOCK, ()) != before
 print(undone)
 """
-    assert await output_of(service, program) == "0"
+    assert await output_at(service.url, program) == "0"
 
 
 async def test_client_under_gevent_renews_lock_and_leaves_signals_unblocked(service: Service) -> None:
@@ -77,7 +64,7 @@ with holdfast.sync.connect() as client, client.lock("a", ttl=0.5) as lock:
     gevent.sleep(0.7)
     print(lock.held, signal.pthread_sigmask(signal.SIG_BLOCK, ()))
 """
-    assert await output_of(service, program) == "True set()"
+    assert await output_at(service.url, program) == "True set()"
 
 
 async def test_acquire_interrupted_just_after_grant_leaves_nothing_held(service: Service) -> None:
@@ -109,7 +96,7 @@ while operator.get("a").held and time.monotonic() < until:
     time.sleep(0.01)
 print(operator.get("a").held)
 """
-    assert await output_of(service, program) == "False"
+    assert await output_at(service.url, program) == "False"
 
 
 async def test_closed_client_leaves_no_open_file_descriptors(service: Service) -> None:
@@ -124,7 +111,7 @@ for _ in range(5):
         pass
 print(len(os.listdir("/proc/self/fd")) - len(before))
 """
-    assert await output_of(service, program) == "0"
+    assert await output_at(service.url, program) == "0"
 
 
 async def test_call_that_completes_during_handover_to_another_thread_returns(service: Service) -> None:
@@ -148,7 +135,7 @@ blocking.BlockingCall.expect_ring = expect_late.__defaults__[0]
 with client:
     print(client.connected)
 """
-    assert await output_of(service, program) == "True"
+    assert await output_at(service.url, program) == "True"
 
 
 async def test_interrupted_close_still_closes_client(service: Service) -> None:
@@ -179,7 +166,7 @@ while threading.active_count() > 1 and time.monotonic() < until:
     time.sleep(0.01)
 print(threading.active_count())
 """
-    assert await output_of(service, program) == "1"
+    assert await output_at(service.url, program) == "1"
 
 
 async def test_lost_event_is_set_while_another_callback_blocks(service: Service) -> None:
@@ -197,7 +184,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as operator:
     print(second.lost.wait(15))
     done.set()
 """
-    assert await output_of(service, program) == "True"
+    assert await output_at(service.url, program) == "True"
 
 
 async def test_watch_of_parent_raises_client_closed_in_forked_child(service: Service) -> None:
@@ -216,7 +203,7 @@ if os.fork() == 0:
 print(os.wait()[1])
 client.close()
 """
-    assert await output_of(service, program) == "0"
+    assert await output_at(service.url, program) == "0"
 
 
 async def test_invalid_welcome_message_is_reported_as_cause(service: Service) -> None:
@@ -236,7 +223,7 @@ except holdfast.Unavailable as error:
     print(error)
 """
     async with server:
-        assert "invalid message" in await output_of(service, program)
+        assert "invalid message" in await output_at(service.url, program)
 
 
 async def test_locks_are_reported_lost_when_exception_breaks_call_in_another_thread(service: Service) -> None:
@@ -275,7 +262,7 @@ with holdfast.sync.connect() as client:
     with lock:
         print(lock.held, lock.lost.is_set())
 """
-    assert (await output_of(service, program)).split("\n") == ["limited", "False True True", "lost", "True False"]
+    assert (await output_at(service.url, program)).split("\n") == ["limited", "False True True", "lost", "True False"]
 
 
 async def test_late_release_after_client_restart_does_not_release_newer_grant(service: Service) -> None:
@@ -313,7 +300,7 @@ with holdfast.sync.connect() as client:
         with lock:
             print(lock.held)
 """
-    assert (await output_of(service, program)).split("\n") == ["lost", "True True", "True"] * 2
+    assert (await output_at(service.url, program)).split("\n") == ["lost", "True True", "True"] * 2
 
 
 async def test_interruption_at_start_of_block_exit_leaves_nothing_held(service: Service) -> None:
@@ -340,7 +327,7 @@ while operator.get("a").held and time.monotonic() < until:
     time.sleep(0.01)
 print(operator.get("a").held)
 """
-    assert (await output_of(service, program)).split("\n") == ["interrupted", "False"]
+    assert (await output_at(service.url, program)).split("\n") == ["interrupted", "False"]
 
 
 async def test_short_lease_is_renewed_while_signal_handler_blocks_reading_thread(service: Service) -> None:
@@ -360,7 +347,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other, other.
     signal.setitimer(signal.ITIMER_REAL, 0.2)
     print(client.lock("busy").acquire(timeout=0.5), seen)
 """
-    assert await output_of(service, program) == "False {True}"
+    assert await output_at(service.url, program) == "False {True}"
 
 
 async def test_calls_proceed_while_log_handler_is_locked(service: Service) -> None:
@@ -379,7 +366,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as operator:
     print(lock.lost.wait(15), client.get("a").held)
     handler.release()
 """
-    assert (await output_of(service, program)).startswith("True False")
+    assert (await output_at(service.url, program)).startswith("True False")
 
 
 CHILDREN = {
@@ -418,7 +405,7 @@ child.join()
 with holdfast.sync.connect() as client:
     print(client.lock("threads").locked(), client.lock("tasks").locked())
 """
-    assert await output_of(service, program) == "False False"
+    assert await output_at(service.url, program) == "False False"
 
 
 async def test_threads_of_a_child_process_keep_their_locks_until_they_end(service: Service) -> None:
@@ -442,7 +429,7 @@ child = multiprocessing.get_context("fork").Process(target=work)
 child.start()
 child.join()
 """
-    assert await output_of(service, program) == "True"
+    assert await output_at(service.url, program) == "True"
 
 
 async def test_event_loop_in_daemon_thread_releases_locks_on_exit(service: Service) -> None:
@@ -460,7 +447,7 @@ async def main():
 threading.Thread(target=lambda: asyncio.run(main()), daemon=True).start()
 has_begun.wait()
 """
-    await output_of(service, program)
+    await output_at(service.url, program)
     async with holdfast.connect(service.url, KEY) as client:
         assert not (await client.get("a")).held
 
@@ -484,7 +471,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other:
     lock.acquire()
     print(lost, lock.held)
 """
-    assert await output_of(service, program) == "False\nTrue True"
+    assert await output_at(service.url, program) == "False\nTrue True"
 
 
 @pytest.mark.parametrize("error", ["TimeoutError", "ValueError"])
@@ -504,7 +491,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other, other.
     except Exception as raised:
         print(type(raised).__name__, client.get("a").waiters)
 """
-    assert await output_of(service, program) == f"{error} 0"
+    assert await output_at(service.url, program) == f"{error} 0"
 
 
 async def test_first_acquire_that_times_out_is_cancelled_without_a_further_call(service: Service) -> None:
