@@ -119,7 +119,9 @@ def test_key_passed_as_url_or_file_name_does_not_appear_in_error(monkeypatch: py
     assert SECRET not in str(swapped.value) + str(no_file.value)
 
 
-def test_bytes_arguments_and_empty_key_file_are_rejected_with_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_arguments_and_empty_key_file_are_rejected_with_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(InvalidArgument, match="api_key must be a string, got bytes"):
         key_of(FULL_KEY.encode())  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match="url must be a string, got bytes"):
