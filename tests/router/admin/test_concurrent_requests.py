@@ -20,7 +20,7 @@ from holdfast_router.meta.client import MetadataClient
 from holdfast_router.meta.directory import Directory
 from tests.support.tenants import meta_of
 
-TENANT, RULER = (Principal(tenant, "key", KeyRole.ADMIN) for tenant in (1, OPERATOR))
+TENANT, OPERATOR_ADMIN = (Principal(tenant, "key", KeyRole.ADMIN) for tenant in (1, OPERATOR))
 
 
 class Slow:
@@ -48,7 +48,7 @@ async def test_requests_above_limit_are_rejected_except_for_operator(monkeypatch
     with pytest.raises(Overloaded) as caught:
         await asked.execute(TENANT, ListAudit(), "here")
     assert caught.value.retry_after_ms > 0
-    in_flight.append(asyncio.ensure_future(asked.execute(RULER, ListAudit(), "here")))
+    in_flight.append(asyncio.ensure_future(asked.execute(OPERATOR_ADMIN, ListAudit(), "here")))
     in_flight.pop(0).cancel()
     await asyncio.sleep(0)
     in_flight.pop(0).cancel()

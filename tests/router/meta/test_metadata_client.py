@@ -20,7 +20,7 @@ from holdfast_router.meta.client import InternalCall, InternalClient, MetadataCl
 from holdfast_router.meta.directory import Directory
 from tests.support.tenants import meta_of
 
-RULER = Principal(0, "operatoraaaa", KeyRole.ADMIN)
+OPERATOR_ADMIN = Principal(0, "operatoraaaa", KeyRole.ADMIN)
 
 
 class Meta:
@@ -57,7 +57,7 @@ class Meta:
         batch.caller.settle(Outcome(batch, answers, refusal))
 
     async def make(self, number: bytes = b"") -> Changed:
-        return await self.metadata.make(RULER, "10.0.0.1:5", SuspendTenant("tenant1"), number=number)
+        return await self.metadata.make(OPERATOR_ADMIN, "10.0.0.1:5", SuspendTenant("tenant1"), number=number)
 
 
 UNKNOWN, NO_LEADER = Refusal(Code.OUTCOME_UNKNOWN, "unknown"), Refusal(Code.UNAVAILABLE, "no leader")
@@ -80,14 +80,14 @@ async def test_change_with_unknown_outcome_is_resent_with_same_id() -> None:
 async def test_label_that_depends_on_python_version_is_rejected_below_level_5(level: int) -> None:
     meta = Meta(Changed(1, 1), level=level)
     with pytest.raises(InvalidArgument, match=r"U\+1FA77.*holdfast upgrade"):
-        await meta.metadata.make(RULER, "", SetTenant("tenant1", "Shop \U0001fa77"))
+        await meta.metadata.make(OPERATOR_ADMIN, "", SetTenant("tenant1", "Shop \U0001fa77"))
     assert meta.got == []
-    await meta.metadata.make(RULER, "", SetTenant("tenant1", "Läden \U0001f600"))
+    await meta.metadata.make(OPERATOR_ADMIN, "", SetTenant("tenant1", "Läden \U0001f600"))
 
 
 async def test_label_that_depends_on_python_version_waits_until_level_is_known() -> None:
     meta = Meta(Changed(1, 1), level=None)
-    making = asyncio.create_task(meta.metadata.make(RULER, "", SetTenant("tenant1", "Shop \U0001fa77")))
+    making = asyncio.create_task(meta.metadata.make(OPERATOR_ADMIN, "", SetTenant("tenant1", "Shop \U0001fa77")))
     await asyncio.sleep(0)
     assert meta.got == []
     meta.roles = [GroupRole(0, 1, 1, True, HARDENED)]
@@ -137,7 +137,9 @@ async def test_change_uses_callers_id_or_unique_random_id() -> None:
 async def test_audit_record_is_written_before_action_and_outcome_after() -> None:
     meta = Meta(Changed(1, 1), NO_LEADER, Changed(1, 1))
     ended = await meta.metadata.note(
-        RULER, "a:1", Note(1, "lock.break", "name", {"reason": "r" * 500, "token": ""}, before={"holders": "h" * 500})
+        OPERATOR_ADMIN,
+        "a:1",
+        Note(1, "lock.break", "name", {"reason": "r" * 500, "token": ""}, before={"holders": "h" * 500}),
     )
     first = Note(1, "lock.break", "name", {"reason": "r" * 256}, before={"holders": "h" * 256})
     assert meta.got[0].action == first
@@ -152,7 +154,7 @@ async def test_audit_record_is_written_before_action_and_outcome_after() -> None
 async def test_rejected_audit_record_raises() -> None:
     meta = Meta(Changed(0, 0, int(Code.FORBIDDEN), "this key was revoked"))
     with pytest.raises(HoldfastError, match="revoked"):
-        await meta.metadata.note(RULER, "a:1", Note(1, "lock.break", "name"))
+        await meta.metadata.note(OPERATOR_ADMIN, "a:1", Note(1, "lock.break", "name"))
 
 
 @pytest.mark.parametrize(("number", "kind"), [(b"", Unavailable), (b"i" * 16, OutcomeUnknown)])
@@ -162,7 +164,7 @@ async def test_audit_timeout_has_unknown_outcome_only_for_request_with_id(
     monkeypatch.setattr(client, "CHANGE_WAIT_S", 0.01)
     meta = Meta(*[UNKNOWN] * 50)
     with pytest.raises(HoldfastError) as caught:
-        await meta.metadata.note_once(RULER, "a:1", Note(1, "lock.break", "name"), number)
+        await meta.metadata.note_once(OPERATOR_ADMIN, "a:1", Note(1, "lock.break", "name"), number)
     assert type(caught.value) is kind
 
 
