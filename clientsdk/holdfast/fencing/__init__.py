@@ -1,7 +1,7 @@
-"""Stores that refuse late writes by their fencing token (``docs/guide/fencing.md``).
+"""Helpers that make a store reject late writes by checking their fencing token (``docs/guide/fencing.md``).
 
-Each module guards one kind of store. All remember the newest token of every resource, apart from what the resource
-holds, and raise :class:`TokenTooOld` for a lower one:
+Each module guards one kind of store. It records the newest token of every resource, separately from the resource's
+data, and raises :class:`TokenTooOld` for a lower token::
 
     from holdfast.fencing import files
 
@@ -21,9 +21,14 @@ _TOKEN_MAX: Final = (1 << 63) - 1
 
 
 class TokenTooOld(Rejected):
-    """The store has seen a newer token for ``resource``, so nothing was written.
+    """The store has seen a newer token for the resource, so nothing was written.
 
-    Another holder has had the lock since. Stop, and acquire the lock again before you read and write anew.
+    Another client has held the lock in the meantime. Acquire the lock again, then repeat both the read and the write.
+
+    Attributes:
+        resource: The name of the resource.
+        token: The token that was rejected.
+        newest: The newest token that the store has seen.
     """
 
     def __init__(self, resource: str, token: int, newest: int) -> None:
@@ -37,6 +42,6 @@ class TokenTooOld(Rejected):
 
 
 def check_token(token: int) -> None:
-    """Raise :class:`holdfast.InvalidArgument` unless ``token`` can be one."""
+    """Raise :class:`holdfast.InvalidArgument` unless ``token`` is a valid fencing token."""
     if type(token) is not int or not 0 < token <= _TOKEN_MAX:
-        raise InvalidArgument(f"a fencing token is an int from 1 to 2**63 - 1, such as lock.token; not {token!r}")
+        raise InvalidArgument(f"a fencing token must be an int from 1 to 2**63 - 1, such as lock.token, got {token!r}")

@@ -1,4 +1,4 @@
-"""``python -m holdfast.fencing postgresql`` prints what :mod:`holdfast.fencing` needs in a database."""
+"""``python -m holdfast.fencing postgresql`` prints the SQL that installs the fencing table and functions."""
 
 from __future__ import annotations
 

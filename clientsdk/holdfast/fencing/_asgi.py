@@ -1,4 +1,4 @@
-"""One fenced ASGI request."""
+"""Handles one fenced ASGI request."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _MESSAGE_BYTES: Final = 256
 """The memory that a message takes besides its body."""
 _CHECK_EVERY_S: Final = 0.25
 _GRACE_S: Final = 1.0
-"""How long an unfinished response may continue once a newer token waits for it."""
+"""The time for which an unfinished response may continue once a newer token is waiting for it."""
 
 
 def header_of(message: Message, name: bytes) -> str | None:
@@ -58,7 +58,7 @@ class _Body:
         self._reading = threading.Lock()
 
     async def receive_all(self, receive: Receive, size_max: int, timeout_s: float) -> bool:
-        """Return False if the client disconnected first."""
+        """Receive and store the whole body. Return False if the client disconnected first."""
         while True:
             try:
                 async with _deadline(timeout_s):

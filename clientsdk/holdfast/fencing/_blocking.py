@@ -22,15 +22,17 @@ T = TypeVar("T")
 def seconds_of(duration: float | timedelta, name: str) -> float:
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
-        raise InvalidArgument(f"{name} must be a finite number of seconds from 0, or a timedelta, got {duration!r}")
+        raise InvalidArgument(
+            f"{name} must be a finite, non-negative number of seconds, or a timedelta, got {duration!r}"
+        )
     return seconds
 
 
 @cache
 def executor() -> ThreadPoolExecutor:
-    """Return the threads that wait for the disk. They never wait for a guard.
+    """Return the thread pool for disk I/O. Its threads never wait for a guard.
 
-    The loop's default executor will not do: the program may fill it with calls that wait for a guard, whose holder
+    The loop's default executor is unsuitable: the program may fill it with calls that wait for a guard, whose holder
     could then not release it.
     """
     return ThreadPoolExecutor(16, "holdfast-fencing")

@@ -64,7 +64,7 @@ class _LockFile:
             raise PermissionError(error.errno, f"{error.strerror}: {fix}", str(self.path)) from None
 
     def repair_permissions(self) -> None:
-        """Open up a file that version 0.4.0 created, or whose target has been shared since."""
+        """Widen the permissions of a file that version 0.4.0 created, or whose target has become shared."""
         with suppress(OSError):
             grant_to_writers(self.descriptor, self.path, self._target, created=False)
 
@@ -98,7 +98,7 @@ class _LockFile:
 
 _open_files: Final[set[_LockFile]] = set()
 _no_fork: Final = threading.RLock()
-"""Held from the opening of a file until it is in ``_open_files``."""
+"""A lock that blocks forks from the opening of a file until it is in ``_open_files``."""
 
 
 def _close_in_child() -> None:
@@ -191,7 +191,7 @@ class Admission:
                 self.check(token)
 
     def sync(self) -> None:
-        """Wait until the token is on disk. The process that recorded it may have died before it got this far."""
+        """Sync the token to disk. The process that recorded it may have died before syncing it."""
         self._locks[0].repair_permissions()
         fsync(self._locks[0].descriptor)
         if self._is_first:
@@ -288,7 +288,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def _create(path: Path, target: Path | None) -> None:
-    """Create an empty guard file unless it exists. It gets its permissions first, so it never shuts a user out."""
+    """Create an empty guard file unless it exists. Permissions are set first, so no user is ever locked out."""
     if not path.is_symlink():
         blank = path.with_name(f".{secrets.token_hex(8)}.fence.new")
         try:
@@ -312,5 +312,5 @@ def _read(descriptor: int) -> bytes:
 
 
 def _write(descriptor: int, token: int) -> None:
-    # In place, because the lock belongs to this very file. So few bytes at its start are written whole or not at all.
+    # Write in place, because the flock belongs to this inode. A write this small at offset 0 is atomic.
     os.pwrite(descriptor, b"%020d\n" % token, 0)

@@ -1,4 +1,4 @@
-"""What the middlewares for WSGI and ASGI share: the token header, refusals, and the two kinds of guards."""
+"""Code that the WSGI and ASGI middlewares share: the token header, error responses, and the two kinds of guards."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast.fencing import TokenTooOld, check_token
 
 CHUNK_BYTES: Final = 1 << 16
 MEMORY_BYTES_MAX: Final = 1 << 20
-"""How much of a request body is kept in memory."""
+"""The most bytes of a request body that are kept in memory."""
 _HELD_BYTES_MAX: Final = 1 << 26
 
 _READS: Final = {"GET", "HEAD", "OPTIONS"}
@@ -63,7 +63,7 @@ def check_body_size(size: int, size_max: int) -> None:
 
 
 def bytes_to_hold(content_type: str | None) -> int:
-    """Return how much of a response waits for the end of a guard that may be a transaction."""
+    """Return how many bytes of a response are buffered until the end of a guard that may be a transaction."""
     return 0 if (content_type or "").lower().startswith("text/event-stream") else _HELD_BYTES_MAX
 
 
@@ -80,7 +80,7 @@ def token_of(method: str, header: str | None) -> int | None:
     try:
         check_token(token)
     except InvalidArgument:
-        sent = "" if header is None else f", not {header[:40]!r}"
+        sent = "" if header is None else f", got {header[:40]!r}"
         detail = f"send the token of the lock that you hold in the header Holdfast-Token{sent}"
         raise Refusal(HTTPStatus.PRECONDITION_REQUIRED, "token-missing", detail) from None
     return token

@@ -94,7 +94,7 @@ def _grants(status: os.stat_result, bit: int) -> bool:
 
 
 def _is_only_name(path: Path, status: os.stat_result) -> bool:
-    """Rule out a link to some other file, which must not be opened up."""
+    """Return whether ``path`` is the file's only name. The permissions of a linked file must not be widened."""
     return status.st_nlink == 1 and os.path.samestat(status, path.lstat())
 
 

@@ -77,7 +77,7 @@ class _Asyncpg(Driver):
         """Do nothing: outside a transaction, asyncpg commits each statement."""
 
     def rollback(self) -> None:
-        """Do nothing, as for :meth:`commit`."""
+        """Do nothing: outside a transaction, asyncpg has nothing to roll back."""
 
 
 class _Django(Driver):
@@ -100,7 +100,7 @@ class _Django(Driver):
         return not self.is_idle()
 
     def begin(self) -> None:
-        if self.connection.in_atomic_block:  # of a TestCase, whose transaction has to outlast an error
+        if self.connection.in_atomic_block:  # The block belongs to a TestCase, whose transaction must survive an error.
             self._savepoint = self.connection.savepoint()
 
     def commit(self) -> None:
@@ -200,7 +200,7 @@ def _driver_for(connection: Any) -> Driver:
         return _Psycopg(connection)
     if hasattr(connection, "info"):
         return Driver(connection)
-    raise InvalidArgument(f"needs a connection of psycopg, asyncpg, SQLAlchemy or Django, not {connection!r}")
+    raise InvalidArgument(f"connection must be from psycopg, asyncpg, SQLAlchemy or Django, got {connection!r}")
 
 
 def _is_idle(connection: Any) -> bool:

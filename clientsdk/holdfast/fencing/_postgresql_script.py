@@ -9,7 +9,7 @@ from holdfast.errors import InvalidArgument
 
 
 def install_script(schema: str | None = None) -> str:
-    """Return one statement that installs in ``schema``, or by default where the search path leads."""
+    """Return one statement that installs the functions in ``schema``, or by default in the search path's schema."""
     script = resources.files("holdfast.fencing").joinpath("postgresql.sql").read_text()
     if schema is None:
         return script

@@ -1,7 +1,7 @@
-"""Which words of a Redis command are keys, and which commands only read.
+"""Determines which arguments of a Redis command are keys, and which commands are read-only.
 
-Redis would tell, but that takes another request and a permission that many users lack. The tests compare these tables
-with those of a server. A command that is not listed is taken to write, and to have its key in the second word.
+Redis can report this itself, but that takes another request and a permission that many users lack. The tests compare
+these tables with a real server. An unlisted command is assumed to write, and to have its key as the first argument.
 """
 
 from __future__ import annotations

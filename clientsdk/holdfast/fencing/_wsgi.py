@@ -1,4 +1,4 @@
-"""One fenced WSGI request."""
+"""Handles one fenced WSGI request."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 _SOCKET_BYTES: Final = 1 << 16
 """The size of a response that fits into the buffers of a connection, so the server does not wait for the client."""
 _IDLE_S: Final = 0.25
-"""How long the server may keep control, perhaps to wait for a paused client, while a newer token waits."""
+"""The time for which the server may keep control, perhaps waiting for a paused client, while a newer token waits."""
 _CLOSE_S: Final = 10.0
-"""How long a finished response waits for ``close`` if no newer token arrives. Some test clients never call it."""
+"""The time that a finished response waits for ``close`` if no newer token arrives. Some test clients never call it."""
 
 
 class WSGIExchange:
@@ -232,7 +232,7 @@ class WSGIExchange:
         except Exception as error:
             if self._size != self._length or self._sharable is None or isinstance(error, TokenTooOld):
                 raise
-            self._late_error = error  # the client is to get its complete response first
+            self._late_error = error  # Send the complete response to the client first.
         self._chunks = None
         self._finish()
 

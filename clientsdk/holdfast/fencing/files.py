@@ -1,11 +1,11 @@
-"""Files and directories that refuse late writes. Needs Unix.
+"""Fencing for files and directories on Unix::
 
     from holdfast.fencing import files
 
     with client.lock("report") as lock:
         files.write("/srv/report.json", data, lock.token)
 
-The newest token of ``report.json`` is in ``.report.json.fence`` beside it, which must never be deleted.
+The newest token of ``report.json`` is stored next to it in ``.report.json.fence``, which must never be deleted.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ __all__ = ["GuardTimeout", "guard", "guards_in", "remove", "write"]
 
 _WAIT_S: Final = 30.0
 _REQUEST_WAIT_S: Final = 10.0
-"""The default for web requests, which is below the usual timeouts of servers and proxies."""
+"""The default wait for web requests, which is below the usual timeouts of servers and proxies."""
 _PAUSE_S_PER_WAITER: Final = 0.002
-"""Limits the attempts of all waiters together, so that a burst of them does not starve the holder of CPU time."""
+"""The pause added per waiter, so that a burst of waiters does not starve the holder of CPU time."""
 _PAUSE_S_MAX: Final = 0.04
 
 T = TypeVar("T")
@@ -51,7 +51,12 @@ _enclosing: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.fil
 
 
 class GuardTimeout(Rejected, TimeoutError):
-    """Another caller kept the guard of ``resource`` for all of ``wait``, so nothing was written."""
+    """Another caller held the guard for the whole waiting time, so nothing was written.
+
+    Attributes:
+        resource: The name of the resource.
+        wait_s: The time waited, in seconds.
+    """
 
     def __init__(self, resource: str, wait_s: float) -> None:
         super().__init__(
@@ -63,7 +68,7 @@ class GuardTimeout(Rejected, TimeoutError):
 
 
 class Guard:
-    """One resource, kept for one token: ``with`` for threads, ``async with`` for tasks."""
+    """A context manager that reserves one resource for one token. It supports ``with`` and ``async with``."""
 
     def __init__(
         self, file: Path, resource: str, token: int, *, wait: Seconds = _WAIT_S, target: Path | None = None
@@ -77,6 +82,9 @@ class Guard:
         self._is_synced = False
         self._blocks: list[Block | None] = []
         self._entered: list[Admission] = []
+
+    def __repr__(self) -> str:
+        return f"<Guard {self._resource!r} token={self._token}>"
 
     def __enter__(self) -> None:
         block = watch_block(self, lambda: None)  # first, because other greenlets run during the wait
@@ -226,25 +234,41 @@ def _discard(draft: Path, descriptor: int) -> None:
 
 
 def guard(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) -> Guard:
-    """Keep a file or a directory for yourself while you read and change it::
+    """Reserve a file or a directory while you read and change it::
 
         with files.guard("/srv/total", lock.token):
             total = int(open("/srv/total").read())
             files.write("/srv/total", str(total + 1), lock.token)
 
-    Waits up to ``wait`` seconds for another block that guards ``path``, and then raises :class:`GuardTimeout`. A block
-    nested in that one does not wait. Raises :class:`~holdfast.fencing.TokenTooOld` if ``path`` has seen a newer token.
-    From then on it refuses all older ones, also after the block. A forked child does not inherit the guard.
+    Entering the block records the token, so older tokens are rejected from then on, even after the block. A nested
+    block for the same path does not wait. A forked child does not inherit the guard.
+
+    Args:
+        path: The file or directory to guard.
+        token: The fencing token of the lock that you hold.
+        wait: The seconds to wait for another block that guards ``path``.
+
+    Returns:
+        A context manager for ``with`` or ``async with``.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: On entry, if ``path`` has seen a newer token.
+        GuardTimeout: On entry, if the guard is still in use after ``wait``.
     """
     return _guard_of(_resolved(path), token, wait)
 
 
 def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAIT_S) -> Callable[[str, int], Guard]:
-    """Return guards for resources that are not files, for :mod:`holdfast.fencing.web`::
+    """Create guards that store the tokens of arbitrary resources in a directory, for :mod:`holdfast.fencing.web`::
 
         app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"))
 
-    A request waits up to ``wait`` seconds for an earlier request for the same resource.
+    Args:
+        directory: The directory for the token files, which is created if necessary.
+        wait: The seconds that a request waits for an earlier request to the same resource.
+
+    Returns:
+        A function that takes a resource name and a token and returns a guard.
     """
     folder, wait_s = _resolved(directory), seconds_of(wait, "wait")
     make_directory(folder)
@@ -256,13 +280,21 @@ def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAI
 
 
 def write(path: str | os.PathLike[str], data: bytes | str, token: int, *, wait: Seconds = _WAIT_S) -> None:
-    """Replace the content of a file: readers and a power failure find all of the old or all of the new one::
+    """Replace the content of a file atomically and durably::
 
         files.write("/srv/report.json", json.dumps(report), lock.token)
 
-    A string is written as UTF-8. The file keeps its mode, group and extended attributes, and its owner if the caller
-    may set that. Raises :class:`~holdfast.fencing.TokenTooOld` if the file has seen a newer token, even one that came
-    during the write, and :class:`GuardTimeout` as :func:`guard` does.
+    The file keeps its mode, group and extended attributes, and its owner if the caller may set that.
+
+    Args:
+        path: The file to write.
+        data: The new content. A string is encoded as UTF-8.
+        token: The fencing token of the lock that you hold.
+        wait: The seconds to wait for another caller that guards ``path``.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The file has seen a newer token, possibly during this write.
+        GuardTimeout: The guard was still in use after ``wait``.
     """
     target = _resolved(path)
     file_guard = _guard_of(target, token, wait)
@@ -272,11 +304,18 @@ def write(path: str | os.PathLike[str], data: bytes | str, token: int, *, wait: 
 
 
 def remove(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) -> None:
-    """Delete a file, if it is there. Its newest token stays known::
+    """Delete a file if it exists. Its newest token stays recorded::
 
         files.remove("/srv/report.json", lock.token)
 
-    Raises :class:`~holdfast.fencing.TokenTooOld` and :class:`GuardTimeout` as :func:`guard` does.
+    Args:
+        path: The file to delete.
+        token: The fencing token of the lock that you hold.
+        wait: The seconds to wait for another caller that guards ``path``.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The file has seen a newer token.
+        GuardTimeout: The guard was still in use after ``wait``.
     """
     target = _resolved(path)
     file_guard = _guard_of(target, token, wait)
@@ -289,10 +328,10 @@ def _guard_of(target: Path, token: int, wait: Seconds) -> Guard:
 
 
 def _resolved(path: str | os.PathLike[str]) -> Path:
-    """Return one name for each file, whichever link leads to it."""
+    """Resolve symbolic links, so that every path to a file uses the same guard."""
     target = Path(os.path.realpath(path))
     if not target.name:
         raise InvalidArgument(
-            f"{os.fspath(path)!r} has no place beside it for a guard: name a file or directory below it"
+            f"{os.fspath(path)!r} has no parent directory for its guard file: name a file or directory below it"
         )
     return target

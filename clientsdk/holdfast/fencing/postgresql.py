@@ -1,4 +1,4 @@
-"""Transactions of PostgreSQL that refuse to run too late, with psycopg, psycopg2, asyncpg, SQLAlchemy or Django.
+"""Fencing for PostgreSQL transactions, with psycopg, psycopg2, asyncpg, SQLAlchemy or Django::
 
     from holdfast.fencing import postgresql
 
@@ -9,7 +9,8 @@
             postgresql.fence(connection, "accounts/7", lock.token)
             connection.execute("UPDATE accounts SET balance = %s WHERE id = 7", [balance + 10])
 
-With a connection or session of asyncio, await each function. :func:`create` installs what the others need.
+With an asyncio connection or session, await each function. Call :func:`create` once to install the table and functions
+in the database.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ END $create$"""
 
 
 class AsyncConnection(Protocol):
-    """A connection or session of asyncio."""
+    """An asyncio connection or session."""
 
     @property
     def execute(self) -> Callable[..., Awaitable[Any]]: ...
@@ -61,16 +62,25 @@ def commit_token(connection: AsyncConnection, resource: str, token: int) -> Coro
 @overload
 def commit_token(connection: Any, resource: str, token: int) -> None: ...
 def commit_token(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, None] | None:
-    """Commit ``token``, so that no earlier holder can change what you read afterwards::
+    """Commit a token, so that no earlier holder can change the data that you read afterwards::
 
         postgresql.commit_token(session, "accounts/7", lock.token)
         balance = session.scalar(select(Account.balance).where(Account.id == 7))
 
-    Call it after acquiring the lock, outside a transaction. Later reads need no :func:`fence`, and their transactions
-    may be read-only or rolled back. Writes still need it.
+    Call it after acquiring the lock, outside a transaction. It waits for other transactions on the same resource. Later
+    reads need no :func:`fence`, and their transactions may be read-only or rolled back. Writes still need it.
 
-    Waits until other transactions with this ``resource`` have ended. Raises :class:`~holdfast.fencing.TokenTooOld` if
-    it has seen a newer token.
+    Args:
+        connection: A connection or session of one of the supported libraries.
+        resource: The name of the protected resource.
+        token: The fencing token of the lock that you hold.
+
+    Returns:
+        A coroutine to await for an asyncio connection, and None otherwise.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The resource has seen a newer token.
+        holdfast.InvalidArgument: A transaction is open, or an argument is invalid.
     """
     check_token(token)
 
@@ -95,19 +105,30 @@ def fence(connection: AsyncConnection, resource: str, token: int) -> Coroutine[A
 @overload
 def fence(connection: Any, resource: str, token: int) -> None: ...
 def fence(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, None] | None:
-    """Begin a transaction that reads or writes what a lock guards::
+    """Check a token at the start of a transaction that reads or writes the protected data::
 
-        with transaction.atomic():  # of Django
+        with transaction.atomic():  # Django
             postgresql.fence(connection, "accounts/7", lock.token)
             Account.objects.filter(id=7).update(balance=F("balance") + 10)
 
-    Waits until other transactions with this ``resource`` have ended. Raises :class:`~holdfast.fencing.TokenTooOld` if
-    it has seen a newer token; PostgreSQL then refuses all else that the transaction tries. In a pipeline of psycopg,
-    that is an error of psycopg's own when the pipeline ends.
+    The call waits for other transactions on the same resource.
 
-    If the library has not sent BEGIN yet, as in a new session of SQLAlchemy, the token is committed first, and stays
-    even if the transaction is rolled back. Otherwise it is committed with the transaction: call :func:`commit_token`
-    before a transaction whose reads you use after a rollback.
+    If the library has not sent BEGIN yet, as in a new SQLAlchemy session, the token is committed first and survives a
+    rollback. Otherwise it is committed with the transaction, so call :func:`commit_token` beforehand if you use the
+    transaction's reads after a rollback.
+
+    Args:
+        connection: A connection or session of one of the supported libraries.
+        resource: The name of the protected resource.
+        token: The fencing token of the lock that you hold.
+
+    Returns:
+        A coroutine to await for an asyncio connection, and None otherwise.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The resource has seen a newer token, and the transaction is aborted. In a psycopg
+            pipeline, psycopg raises its own error when the pipeline ends instead.
+        holdfast.InvalidArgument: The connection is in autocommit mode, or an argument is invalid.
     """
     check_token(token)
 
@@ -132,15 +153,20 @@ def create(connection: AsyncConnection, *, schema: str | None = None) -> Corouti
 @overload
 def create(connection: Any, *, schema: str | None = None) -> None: ...
 def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any, None] | None:
-    """Install or upgrade what :func:`commit_token` and :func:`fence` need, unless it is up to date::
+    """Install or upgrade the token table and its SQL functions, unless they are up to date::
 
         with psycopg.connect(url) as connection:
             postgresql.create(connection)
 
-    All roles must use the same token table, so the database raises the error HF002 if the table is in a schema that
-    this role does not search. Pass ``schema`` to install in that schema even then, if its data is separate.
+    All roles must use the same token table, so the database raises the error HF002 if the table exists in a schema that
+    this role does not search. ``python -m holdfast.fencing postgresql`` prints the SQL, for ``psql`` and migrations.
 
-    ``python -m holdfast.fencing postgresql`` prints the SQL, for ``psql`` and migrations.
+    Args:
+        connection: A connection or session of one of the supported libraries.
+        schema: The schema to install in, even if another schema has a token table. Use it only for separate data.
+
+    Returns:
+        A coroutine to await for an asyncio connection, and None otherwise.
     """
     script = install_script(schema)
 

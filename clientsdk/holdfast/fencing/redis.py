@@ -1,4 +1,4 @@
-"""Commands that Redis refuses if they come too late. Needs ``pip install 'holdfast-locks[redis]'``.
+"""Fencing for Redis commands. It requires ``pip install 'holdfast-locks[redis]'``::
 
     from holdfast.fencing.redis import execute
 
@@ -6,10 +6,10 @@
         (items,) = execute(store, "cart/7", lock.token, ("GET", "cart/7"))
         execute(store, "cart/7", lock.token, ("SET", "cart/7", add(items)), ("EXPIRE", "cart/7", 3600))
 
-``store`` is a ``redis.Redis``; with one of ``redis.asyncio``, write ``await execute(…)``.
+``store`` is a ``redis.Redis``. With a ``redis.asyncio`` client, write ``await execute(…)``.
 
-redis-py sends a request again when its response is lost. So that commands still run once, the script keeps a receipt
-with the replies of a call that writes, and answers a repeated request from it.
+redis-py resends a request when its response is lost. To run the commands only once, the script stores a receipt with
+the replies of each call that writes, and responds to a repeated request from that receipt.
 """
 
 from __future__ import annotations
@@ -124,17 +124,27 @@ def execute(store: AsyncClient, resource: str, token: int, *commands: Command) -
 def execute(
     store: Client | AsyncClient, resource: str, token: int, *commands: Command
 ) -> list[Any] | Awaitable[list[Any]]:
-    """Run commands in one step unless ``resource`` has seen a newer token, and return Redis's replies::
+    """Run commands atomically, unless the resource has seen a newer token::
 
         execute(store, "cart/7", lock.token, ("HSET", "cart/7", "pears", 3), ("DEL", "{cart/7}:offer"))
 
-    Raises :class:`~holdfast.fencing.TokenTooOld`, and then has run none. Without commands it only stores the token.
-    If a command fails, those before it keep their effect and those after it do not run.
+    If a command fails, those before it keep their effect and those after it do not run. The commands run once even if
+    the client repeats the request. After a connection error they may or may not have run.
 
-    The commands run once even if the client repeats the request. If their replies were too large to keep for the
-    repetition, this raises :class:`holdfast.OutcomeUnknown`. After a connection error they may or may not have run.
+    In Redis Cluster, all keys need the hash tag of ``resource``, as ``cart/7`` and ``{cart/7}:offer`` have.
 
-    In a cluster all keys need the hash tag of ``resource``: ``cart/7`` itself has it, and ``{cart/7}:offer``.
+    Args:
+        store: A redis-py client, synchronous or asyncio.
+        resource: The name of the protected resource.
+        token: The fencing token of the lock that you hold.
+        commands: One tuple per command. Without commands, the call only stores the token.
+
+    Returns:
+        The reply to each command, or an awaitable of them for an asyncio client.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The resource has seen a newer token, and no command ran.
+        holdfast.OutcomeUnknown: The response was lost, and the replies were too large to store in the receipt.
     """
     check_token(token)
     # A pipeline would queue the script and hide a refusal. After WATCH and before MULTI it sends at once.
@@ -174,12 +184,12 @@ class _Call:
         for command in commands:
             if not isinstance(command, tuple) or not command:
                 raise InvalidArgument(
-                    f"a command is a tuple of its words, such as ('SET', 'cart/7', 'pears'); not {command!r}"
+                    f"a command must be a tuple of its words, such as ('SET', 'cart/7', 'pears'), got {command!r}"
                 )
             words = with_exact_reads(command)
             if len(words) > _WORDS_MAX:
                 raise InvalidArgument(
-                    f"a command has at most {_WORDS_MAX} words, not {len(words)}: give several, which run together"
+                    f"a command must have at most {_WORDS_MAX} words, got {len(words)}: split it into several commands"
                 )
             self._keys += keys_of(command)
             self._words += [len(words), *words]
@@ -264,11 +274,17 @@ def guards(store: AsyncClient) -> Callable[[str, int], AbstractAsyncContextManag
 def guards(
     store: Client | AsyncClient,
 ) -> Callable[[str, int], AbstractContextManager[None] | AbstractAsyncContextManager[None]]:
-    """Return guards for :mod:`holdfast.fencing.web`::
+    """Create guards that store tokens in Redis, for :mod:`holdfast.fencing.web`::
 
         app = FencedASGI(app, redis.guards(store))
 
-    They refuse old tokens when a block begins, but do not exclude other requests while it runs.
+    The guards reject old tokens when a request starts, but do not exclude other requests while it runs.
+
+    Args:
+        store: A redis-py client: synchronous for WSGI, asyncio for ASGI.
+
+    Returns:
+        A function that takes a resource name and a token and returns a guard.
     """
     if isinstance(store, redis.asyncio.Redis | redis.asyncio.RedisCluster):
         return lambda resource, token: _AsyncGuard(store, resource, token)

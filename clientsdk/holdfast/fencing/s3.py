@@ -1,4 +1,4 @@
-"""Objects of S3, and of stores like it, that refuse late writes. Needs ``pip install 'holdfast-locks[s3]'``.
+"""Fencing for objects in S3 and compatible stores. It requires ``pip install 'holdfast-locks[s3]'``::
 
     from holdfast.fencing import s3
 
@@ -7,15 +7,15 @@
         s3.write(store, "bucket", "report.json", data, lock.token)
     data = s3.read(store, "bucket", "report.json")
 
-The store has to obey ``If-Match`` and ``If-None-Match`` when an object is put. In a task, write
-``await asyncio.to_thread(s3.write, store, …)``.
+The store must support ``If-Match`` and ``If-None-Match`` in PutObject. In asyncio code, write ``await
+asyncio.to_thread(s3.write, store, …)``.
 
-``report.json`` itself is a pointer: it holds the newest token and the key of the content, which is an object of its
-own below ``report.json.fenced/``. Content and token in one object would not do: a store compares ETags, and an object
-that is written again with the same content, or later gets it back, has the ETag that a late writer has seen.
+``report.json`` itself is a pointer: it contains the newest token and the key of the content, which is a separate object
+under ``report.json.fenced/``. A single object for both would be unsafe. The store compares ETags, and an object that is
+rewritten with earlier content gets back the ETag that a late writer has seen.
 
-A refused put may have been stored, because boto3 repeats a request whose response was lost and the repetition fails
-the condition. So each pointer lists the IDs of its predecessors, where a writer looks for its own.
+A rejected put may still have been stored, because boto3 retries a request whose response was lost and the retry fails
+the condition. So each pointer lists the IDs of its predecessors, among which a writer looks for its own.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ATTEMPTS_MAX: Final = 40
 _PAUSE_S_MIN: Final = 0.005
 _PAUSE_S_MAX: Final = 0.25
 _FALSE_REFUSALS_MAX: Final = 4
-"""How often the store may report a failed condition although the pointer has not changed."""
+"""The number of times that the store may report a failed condition although the pointer has not changed."""
 _HISTORY_MAX: Final = 16
 _POINTER_BYTES_MAX: Final = 65536
 
@@ -59,13 +59,21 @@ class _Pointer(NamedTuple):
 
 
 def write(store: Any, bucket: str, key: str, data: bytes | BinaryIO, token: int) -> None:
-    """Replace an object, as readers see it, in one step::
+    """Replace the content of an object atomically::
 
         s3.write(boto3.client("s3"), "bucket", "report.json", b"{}", lock.token)
 
-    Raises :class:`~holdfast.fencing.TokenTooOld` if the object has seen a newer token, and :class:`holdfast.Conflict`
-    if the store keeps refusing the write. Both mean that nothing was written. After :class:`holdfast.OutcomeUnknown`
-    or an error of boto3, the object has either the old or the new content.
+    Args:
+        store: A ``boto3.client("s3")``.
+        bucket: The bucket name.
+        key: The object's key.
+        data: The new content.
+        token: The fencing token of the lock that you hold.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The object has seen a newer token. Nothing was written.
+        holdfast.Conflict: The store kept rejecting the write. Nothing was written.
+        holdfast.OutcomeUnknown: The object has either the old or the new content, as after a boto3 error.
     """
     _check_client(store)
     check_token(token)
@@ -81,11 +89,20 @@ def write(store: Any, bucket: str, key: str, data: bytes | BinaryIO, token: int)
 
 
 def remove(store: Any, bucket: str, key: str, token: int) -> None:
-    """Delete an object, as readers see it. A small object with the newest token remains::
+    """Delete the content of an object. A small object with the newest token remains::
 
         s3.remove(boto3.client("s3"), "bucket", "report.json", lock.token)
 
-    Raises the same errors as :func:`write`.
+    Args:
+        store: A ``boto3.client("s3")``.
+        bucket: The bucket name.
+        key: The object's key.
+        token: The fencing token of the lock that you hold.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The object has seen a newer token. Nothing was deleted.
+        holdfast.Conflict: The store kept rejecting the change. Nothing was deleted.
+        holdfast.OutcomeUnknown: The content may or may not have been deleted.
     """
     _check_client(store)
     check_token(token)
@@ -96,13 +113,23 @@ def remove(store: Any, bucket: str, key: str, token: int) -> None:
 
 
 def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes | None:
-    """Return the content, or None if there is none. Pass your token if you write something that follows from it::
+    """Read the content of an object. Pass your token if a later write depends on the result::
 
         total = int(s3.read(store, "bucket", "total", lock.token) or 0)
         s3.write(store, "bucket", "total", str(total + 1).encode(), lock.token)
 
-    With a token, older ones are refused from then on. Raises :class:`~holdfast.fencing.TokenTooOld` if the object has
-    seen a newer one, and :class:`holdfast.Conflict` if it is replaced too often to be read.
+    Args:
+        store: A ``boto3.client("s3")``.
+        bucket: The bucket name.
+        key: The object's key.
+        token: A fencing token to record, so that older tokens are rejected from now on.
+
+    Returns:
+        The content, or None if there is none.
+
+    Raises:
+        holdfast.fencing.TokenTooOld: The object has seen a newer token.
+        holdfast.Conflict: The object was replaced during every attempt to read it.
     """
     _check_client(store)
     if token is not None:
@@ -124,7 +151,7 @@ def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes |
 def _check_client(store: Any) -> None:
     if not hasattr(store, "get_object") or hasattr(store, "__aenter__"):
         raise InvalidArgument(
-            f"needs boto3.client('s3'), not {type(store).__name__}. In a task, call this through asyncio.to_thread"
+            f"store must be boto3.client('s3'), got {type(store).__name__}. In asyncio code, use asyncio.to_thread"
         )
 
 

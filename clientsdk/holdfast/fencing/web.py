@@ -1,21 +1,20 @@
-"""Services that refuse late requests, as middleware for WSGI and ASGI.
+"""WSGI and ASGI middleware that rejects requests with an outdated fencing token::
 
     from holdfast.fencing import files
     from holdfast.fencing.web import FencedWSGI
 
     app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"))
 
-Holders of a lock send its token with each request, in the header ``Holdfast-Token``. A late request is refused with
-409, a change without a token with 428, and a request whose guard stays in use for too long with 503. Serve only callers
-that you trust: a token above all others keeps everybody else out.
+Lock holders send their token with each request, in the header ``Holdfast-Token``. An outdated token gets 409, a write
+without a token gets 428, and a request whose guard stays busy for too long gets 503. Serve only trusted clients,
+because a very high token locks out all others.
 
-``guards`` is :func:`holdfast.fencing.files.guards_in`, :func:`holdfast.fencing.redis.guards`, or a function of your own
-that takes a resource and a token and returns a context manager. The application runs in its block. A guard of your own
-may be a transaction, so the response waits for its end. ``resource`` names what a request is about, by default
-its path. If it returns None, the request is passed on.
+``guards`` comes from :func:`holdfast.fencing.files.guards_in` or :func:`holdfast.fencing.redis.guards`, or is your own
+function that takes a resource and a token and returns a context manager. The application runs inside that context. A
+custom guard may be a transaction, so the response is held back until it exits.
 
-The request body is received before the guard is entered, so a client that is paused in its upload holds nothing. A body
-above 1 MiB goes to a temporary file, and one above ``max_body_bytes`` is refused with 413.
+The request body is received before the guard is entered, so a client that stalls during its upload blocks no other
+request. A body above 1 MiB is buffered in a temporary file.
 """
 
 from __future__ import annotations
@@ -43,7 +42,15 @@ _CLIENT_TIMEOUT_S: Final = 60.0
 
 
 class FencedWSGI:
-    """Refuses requests with an older token than their resource has seen, and changes without a token."""
+    """WSGI middleware that rejects requests with an outdated token, and writes without a token.
+
+    Args:
+        app: The WSGI application to protect.
+        guards: A function that takes a resource name and a token and returns a context manager.
+        resource: A function that returns the resource name for a request, or None to skip fencing. The default is the
+            request's path.
+        max_body_bytes: The largest request body. Larger ones get 413.
+    """
 
     def __init__(
         self,
@@ -57,6 +64,9 @@ class FencedWSGI:
         self._guards = guards
         self._resource_of = resource or _path_of
         self._body_bytes_max = _checked_size(max_body_bytes)
+
+    def __repr__(self) -> str:
+        return f"FencedWSGI({self._app!r})"
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         resource, exchange = self._resource_of(environ), None
@@ -75,10 +85,17 @@ class FencedWSGI:
 
 
 class FencedASGI:
-    """Refuses requests with an older token than their resource has seen, and changes without a token.
+    """ASGI middleware that rejects requests with an outdated token, and writes without a token.
 
-    A client that sends no part of its request body for ``client_timeout`` seconds gets 408. WebSocket and lifespan
-    scopes are passed on.
+    WebSocket and lifespan scopes are passed through.
+
+    Args:
+        app: The ASGI application to protect.
+        guards: A function that takes a resource name and a token and returns an async context manager.
+        resource: A function that returns the resource name for a scope, or None to skip fencing. The default is the
+            request's path.
+        max_body_bytes: The largest request body. Larger ones get 413.
+        client_timeout: The seconds that a client may stall while sending its body before it gets 408.
     """
 
     def __init__(
@@ -95,6 +112,9 @@ class FencedASGI:
         self._resource_of = resource or _path_in
         self._body_bytes_max = _checked_size(max_body_bytes)
         self._timeout_s = seconds_of(client_timeout, "client_timeout")
+
+    def __repr__(self) -> str:
+        return f"FencedASGI({self._app!r})"
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         resource, exchange = self._resource_of(scope) if scope["type"] == "http" else None, None
@@ -115,7 +135,7 @@ class FencedASGI:
 
 def _checked_size(size: int) -> int:
     if type(size) is not int or size < 0:
-        raise InvalidArgument(f"max_body_bytes must be an integer from 0, got {size!r}")
+        raise InvalidArgument(f"max_body_bytes must be a non-negative integer, got {size!r}")
     return size
 
 

@@ -1,8 +1,8 @@
-"""A kit for the tests of programs that use Holdfast (``docs/guide/test-kit.md``).
+"""A kit for testing programs that use Holdfast (``docs/guide/test-kit.md``).
 
-``pytest_plugins = ["holdfast.testing"]`` in a ``conftest.py`` brings the fixtures. The classes need no pytest.
+Add ``pytest_plugins = ["holdfast.testing"]`` to a ``conftest.py`` to get the fixtures. The classes work without pytest.
 
-PYTEST_DONT_REWRITE: without this word pytest warns if a ``conftest.py`` also imports this module.
+PYTEST_DONT_REWRITE: without this marker, pytest warns if a ``conftest.py`` also imports this module.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Decides where every client of this process goes while tests run.
+"""Decides which cluster each client in this process connects to while tests run.
 
-A simulation or a tenant is a *scope*. When a scope begins or ends, each client whose destination changes is restarted.
-While the process is *sealed*, a client that no scope takes has no cluster at all. The plugin for pytest seals it.
+A simulation or a tenant is a *scope*. When a scope starts or ends, each client whose destination changes is restarted.
+While the process is *sealed*, a client outside any scope reaches no cluster at all. The pytest plugin seals it.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from ._restart import LinkMaker, Restarter, real_links
 from .environment import variables
 
 OTHER_FRONTS: Final = {"HOLDFAST_HTTP_URL": "http://simulation.invalid", "HOLDFAST_GRPC": "simulation.invalid:8422"}
-"""Values for the variables of callers that do not use the SDK. They lead nowhere."""
+"""Unresolvable addresses for the variables that HTTP and gRPC clients read."""
 
 
 @dataclass(frozen=True, eq=False)
 class Scope:
     rule: Confinement
-    """Its address and key are where the scope's clients go."""
+    """The rule with the address and key that the scope's clients use."""
     simulated_links: LinkMaker | None = None
-    """None for a tenant of a real cluster."""
+    """The factory of simulated links, or None for a tenant of a real cluster."""
 
 
 @dataclass(eq=False)
@@ -50,7 +50,7 @@ class _Placement:
     home: Scope | None = None
     """The simulation or tenant for which the client was made. Outside of scopes such a client is closed."""
     destination: Scope | None = None
-    """None while the client uses its own address."""
+    """The scope that the client currently uses, or None while it uses its own address."""
     was_closed: bool = False
     """Whether the program had closed the client before the kit moved it."""
 
@@ -76,11 +76,11 @@ class Isolation:
         self._test_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         """Threads that were started under a rule, or by such a thread. They never reach a real cluster."""
 
-    # Beginnings and ends.
+    # Entering and leaving scopes.
 
     @contextmanager
     def entered(self, scope: Scope, environment: Mapping[str, str]) -> Iterator[None]:
-        """Lead the clients of this process and its children to ``scope``."""
+        """Redirect the clients of this process and of its children to ``scope``."""
         with ExitStack() as undo:
             undo.callback(self._move_clients)
             with self._changing():
@@ -174,7 +174,7 @@ class Isolation:
     # New clients.
 
     def way_of(self, resolve: Callable[[], Way], timeout_s: float) -> Way:
-        """Return the own address of a new client."""
+        """Return the address and key that a new client uses outside of any scope."""
         scope, nowhere = self._current(), (NOWHERE, NO_KEY, timeout_s, None)
         if scope is _SEALED:
             try:
@@ -186,7 +186,7 @@ class Isolation:
         return confined(resolve(), confinement.current())
 
     def adopt(self, origin: Origin) -> None:
-        """Lead a new client to its destination."""
+        """Redirect a new client to its destination."""
         with self._mutex:
             homes = [scope for scope in self._scopes if scope.rule.api_key == origin.way[1]]
             origin.placement = _Placement(Restarter(origin), tuple(self._scopes), homes[-1] if homes else None)

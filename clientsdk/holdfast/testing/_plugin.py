@@ -21,7 +21,7 @@ _mode: Final = pytest.StashKey[str]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "which tests cannot reach a real cluster: those with the kit's 'fixtures' (default), or 'all'; or 'off'"
+    text = "tests to keep from real clusters: 'fixtures' (default: those using Holdfast's), 'all' or 'off'"
     parser.addini(OPTION, text, default=MODES[0])
 
 

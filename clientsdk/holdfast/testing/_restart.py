@@ -1,4 +1,4 @@
-"""Cuts a client off from where it is, and lets it begin anew on other links, as after a fork."""
+"""Disconnects a client and restarts it on new links, as happens after a fork."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from .links import running_loop
 from .world import SimulatedLink
 
 LOOP_WAIT_S: Final = 5.0
-"""How long a restart waits for the event loop of another thread."""
+"""The time that a restart waits for the event loop of another thread."""
 
 T = TypeVar("T")
 
 LinkMaker = Callable[[type[Link | BlockingLink], Origin], Any]
-"""Returns a link of that kind for a client."""
+"""A factory that returns a link of the given class for a client."""
 
 
 def real_links(way: Way) -> LinkMaker:
@@ -46,7 +46,8 @@ class Restarter:
         self._make: LinkMaker | None = None
         self._is_guarded = self._connects = False
         self._histories: weakref.WeakSet[History] = weakref.WeakSet()
-        """What the client's claims have learned. A claim that was made at import keeps its first history."""
+        """The state that the client's claims have accumulated. A claim created at import time keeps its first
+        history."""
         self._listeners: list[Callable[[bool], object]] = []
         """The ``on_connection`` callbacks of a client for threads."""
         self._link = next(iter(self._parts(Link)), None)
@@ -73,10 +74,10 @@ class Restarter:
             _end(link)
 
     def restart(self, make: LinkMaker | None, *, is_guarded: bool = False, connects: bool = False) -> None:
-        """Begin anew on the links of ``make``, or at the client's own address.
+        """Restart the client on links from ``make``, or at its own address if that is None.
 
-        ``is_guarded``: threads of an earlier test still run, so each call checks which thread makes it.
-        ``connects``: a client for threads waits for its connection on first use, so that ``connected`` is true.
+        ``is_guarded`` means that threads of an earlier test are still running, so each call checks its thread. With
+        ``connects``, a synchronous client waits for its connection on first use, so that ``connected`` is true.
         """
         links, self._make, self._is_guarded, self._connects = self._links(), make, is_guarded, connects
         processes = self._parts(ProcessClient)
@@ -210,7 +211,7 @@ def _end_task_link(link: Link) -> None:
         transport = link._connection.transport if link._connection is not None else None
         link._hang_up()  # the loop may never run again
         if loop.is_closed():
-            link.forked()  # nobody is left to tell
+            link.forked()  # No waiters are left to notify.
         else:
             link._end()
         _close_without_loop(transport)

@@ -1,4 +1,4 @@
-"""Environment variables for the time of a test."""
+"""Sets environment variables for the duration of a test."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def variables(values: Mapping[str, str]) -> Iterator[None]:
-    """Unlike ``mock.patch.dict``, this leaves alone what other fixtures set or restore meanwhile."""
+    """Set variables temporarily. Unlike ``mock.patch.dict``, this keeps changes that other fixtures make meanwhile."""
     before = {name: os.environ.get(name) for name in values}
     os.environ.update(values)
     try:

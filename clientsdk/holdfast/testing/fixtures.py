@@ -14,27 +14,27 @@ from .tenants import Tenant, fresh_tenant, local_cluster
 
 @pytest.fixture
 def holdfast_sim() -> Iterator[Simulation]:
-    """Holdfast in this process, on a clock that an asynchronous test turns."""
+    """Provide a :class:`~holdfast.testing.Simulation`, whose clock an asynchronous test advances."""
     with Simulation() as simulation:
         yield simulation
 
 
 @pytest.fixture
 def holdfast_sync_sim() -> Iterator[SyncSimulation]:
-    """Holdfast in this process, on a clock that a synchronous test turns."""
+    """Provide a :class:`~holdfast.testing.SyncSimulation`, whose clock a synchronous test advances."""
     with SyncSimulation() as simulation:
         yield simulation
 
 
 @pytest.fixture(scope="session")
 def holdfast_cluster() -> Iterator[LocalCluster]:
-    """A real node and router: one cluster for the session, or for each worker of xdist."""
+    """Provide a real cluster with one node and a router, shared by the test session or xdist worker."""
     with local_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture
 def holdfast_tenant(holdfast_cluster: LocalCluster) -> Iterator[Tenant]:
-    """A new tenant of the real cluster. HOLDFAST_URL and HOLDFAST_API_KEY lead to it."""
+    """Provide a new tenant of the real cluster, and point HOLDFAST_URL and HOLDFAST_API_KEY at it."""
     with fresh_tenant(holdfast_cluster) as tenant:
         yield tenant

@@ -1,4 +1,4 @@
-"""The SDK's two kinds of clients, for asyncio and for threads, in a simulated world."""
+"""Simulated links for the SDK's asyncio and synchronous clients."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from holdfast.protocol.stream import turn_end
 from .world import SimulatedLink, World
 
 POLL_S: Final = 0.05
-"""How often a waiting thread looks whether the simulation has stalled."""
+"""The interval at which a waiting thread checks whether the simulation has stalled."""
 QUIET_TURNS: Final = 32
-"""After so many turns of an event loop without a message, its tasks count as waiting."""
+"""The number of event loop iterations without a message after which the loop's tasks count as waiting."""
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def is_idle(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether nothing else is ready to run. Only a shortcut: other loops than asyncio's own do not tell."""
+    """Return whether the loop has no callback ready. For loops other than asyncio's own, the result is always False."""
     return not getattr(loop, "_ready", True)
 
 
@@ -42,7 +42,7 @@ class TaskLink(SimulatedLink, Link):
     def join(self, world: World) -> None:
         super().join(world)
         self._turns_left = 0
-        """Until the tasks that the last delivery woke have had their time."""
+        """The loop iterations that remain for the tasks that the last delivery woke."""
         self._waiters: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
         self._watchdog: asyncio.TimerHandle | None = None
 
@@ -111,7 +111,7 @@ class TaskLink(SimulatedLink, Link):
 
     def shut_down(self) -> None:
         if not self._is_started or self.loop.is_closed():
-            self.forked()  # nobody is left to tell
+            self.forked()  # No waiters are left to notify.
         elif self.loop.is_running() and self.loop is not running_loop():
             self.loop.call_soon_threadsafe(self.core.close)
         else:
@@ -119,11 +119,11 @@ class TaskLink(SimulatedLink, Link):
 
 
 class ThreadLink(SimulatedLink, BlockingLink):
-    """Whoever is in the world takes this client's turns, so it needs no thread to renew its locks."""
+    """The link of a synchronous client. Any thread inside ``with world`` runs it, so it needs no renewal thread."""
 
     def join(self, world: World) -> None:
         super().join(world)
-        self._close_alarm()  # nobody listens to a socket
+        self._close_alarm()  # No thread is waiting on a socket.
         self._callbacks_left = 0
         self._callback_thread: threading.Thread | None = None
 
@@ -157,7 +157,7 @@ class ThreadLink(SimulatedLink, BlockingLink):
 
     def soon(self, callback: Callable[[], object]) -> None:
         self._inbox.append(callback)
-        # Not for long: __del__ calls this, perhaps with a mutex that the thread in the world waits for.
+        # Wait only briefly: __del__ calls this, perhaps holding a mutex that the thread inside the world needs.
         if self.world.mutex.acquire(timeout=POLL_S):
             with self.world:
                 self.world.mutex.release()

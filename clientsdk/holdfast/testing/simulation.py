@@ -1,4 +1,4 @@
-"""The real SDK against the real state machines, in one process and on a clock that the test turns."""
+"""Runs the real SDK against the real state machines, in one process and on a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from .links import POLL_S, QUIET_TURNS, TaskLink, ThreadLink, is_idle, running_l
 from .world import SimulatedLink, Stalled, World, link_of
 
 URL: Final = "holdfast://simulation.invalid"
-"""Leads nowhere, so that a child process cannot reach a real service by mistake."""
+"""An unresolvable URL, so that a child process cannot reach a real service by mistake."""
 API_KEY: Final = NO_KEY
 START: Final = datetime(2030, 1, 1, tzinfo=UTC)
 STALL_S: Final = 10.0
@@ -50,10 +50,15 @@ T = TypeVar("T")
 
 class _BaseSimulation:
     def __init__(self, *, start: datetime = START, seed: int = 0, stall_after: Seconds = STALL_S) -> None:
-        """``start``: what the wall clock shows at first. ``seed``: of the clients' random numbers. ``stall_after``:
-        real seconds without progress after which a wait raises :class:`Stalled`."""
+        """Create a simulation. Use it as a context manager.
+
+        Args:
+            start: The initial time of the simulated wall clock, with a time zone.
+            seed: The seed for the clients' random numbers.
+            stall_after: The real seconds without progress after which a wait raises :class:`Stalled`.
+        """
         if not isinstance(start, datetime) or start.tzinfo is None:
-            raise InvalidArgument(f"start is a datetime with a time zone, not {start!r}")
+            raise InvalidArgument(f"start must be a datetime with a time zone, got {start!r}")
         self._world = World(start.timestamp() * 1000, _ms_of(stall_after, "stall_after") / 1000)
         self._seed = str(seed)
         self._counts: defaultdict[str, Iterator[int]] = defaultdict(count)
@@ -62,13 +67,16 @@ class _BaseSimulation:
         self._undo = ExitStack()
         self._is_open = False
         self._stolen: list[object] = []
-        """The SDK gives up a lock whose object is gone."""
+        """References to the stolen locks, because the SDK releases a lock whose object is garbage collected."""
         self._hurt: dict[Target, list[SimulatedLink]] = {}
-        """Whom each target stood for in a fault: a lock may have passed on when the fault ends."""
+        """The clients that each fault affected, because a lock may have a new holder by the time the fault ends."""
         self._workers: list[threading.Thread] = []
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} now={self.now.isoformat()} running={self._is_open}>"
+
     def __enter__(self) -> Self:
-        """From here on every client of this process leads to the simulation, whatever URL it was given."""
+        """Redirect every client in this process to the simulation, whatever URL it was given."""
         self._earlier.update(all_origins())
         environment = {"HOLDFAST_URL": URL, "HOLDFAST_API_KEY": API_KEY, "HOLDFAST_OPERATOR_KEY": API_KEY}
         self._undo.enter_context(isolation.entered(Scope(Confinement(), self._new_link), environment | OTHER_FRONTS))
@@ -115,7 +123,7 @@ class _BaseSimulation:
         client = target._client if isinstance(target, holdfast.sync.Client) else target
         link = client._link if isinstance(client, holdfast.Client) else None
         if not isinstance(link, SimulatedLink) or link.world is not self._world:
-            raise InvalidArgument(f"pass the name of a lock, or a client of this simulation, not {target!r}")
+            raise InvalidArgument(f"target must be a lock name or a client of this simulation, got {target!r}")
         return [link]
 
     def _victims(self, target: Target) -> list[SimulatedLink]:
@@ -170,10 +178,21 @@ class _BaseSimulation:
 
 
 class Simulation(_BaseSimulation):
-    """For asynchronous tests. Each method first lets other tasks run, and returns when they have reacted."""
+    """An in-process Holdfast service with a simulated clock, for asynchronous tests.
+
+    Each method first lets other tasks run, and returns once they have reacted. A ``target`` is a client, a lock name
+    (meaning the clients that hold it), or None for all clients.
+    """
 
     async def advance(self, seconds: Seconds = 0) -> None:
-        """Let time pass. Renewals, expiries and timeouts happen in their order."""
+        """Advance the clock. Renewals, expiries and timeouts happen in order.
+
+        Args:
+            seconds: The simulated time to pass, in seconds or as a ``timedelta``.
+
+        Raises:
+            Stalled: A task or callback neither finished nor waited in a Holdfast call.
+        """
         until_ms = self._world.now_ms + _ms_of(seconds, "the time to pass")
         await self._settle()
         while self._world.step(until_ms):
@@ -181,7 +200,7 @@ class Simulation(_BaseSimulation):
 
     @asynccontextmanager
     async def skipping(self) -> AsyncIterator[None]:
-        """Within this block the clock jumps from timer to timer whenever all tasks wait."""
+        """Return a context in which the clock jumps to the next timer whenever all tasks are waiting."""
 
         async def skip() -> None:
             while True:
@@ -199,11 +218,25 @@ class Simulation(_BaseSimulation):
                 task.result()
 
     async def expire(self, name: str) -> None:
-        """End the leases of the lock's holders now; no time passes. Raises :class:`NotHeld`."""
+        """Expire the leases of a lock's holders immediately, without advancing the clock.
+
+        Args:
+            name: The lock name.
+
+        Raises:
+            holdfast.NotHeld: The lock is not held.
+        """
         await self._inject(self._world.expire, name)
 
     async def steal(self, name: str) -> Lock:
-        """Another client takes the lock now, and keeps it until the returned lock is released."""
+        """Make another client steal a lock immediately.
+
+        Args:
+            name: The lock name.
+
+        Returns:
+            The other client's lock, which stays held until you release it.
+        """
         await self._settle()
         thief = await holdfast.connect(lazy=True)
         await self.heal(thief)
@@ -214,17 +247,20 @@ class Simulation(_BaseSimulation):
         return lock
 
     async def cut_off(self, target: Target = None) -> None:
-        """Break connections until :meth:`heal`. Without a target new clients cannot connect either."""
+        """Disconnect the clients in ``target`` until :meth:`heal`. Without a target, new clients cannot connect
+        either."""
         await self._inject(self._cut_off, target)
 
     async def heal(self, target: Target = None) -> None:
+        """Reconnect the clients in ``target`` after :meth:`cut_off`."""
         await self._inject(self._heal, target)
 
     async def pause(self, target: Target = None) -> None:
-        """Until :meth:`resume` these clients send nothing, hear nothing and run no timer, like a stopped process."""
+        """Suspend the clients in ``target`` until :meth:`resume`. They send and receive nothing, and run no timers."""
         await self._inject(self._pause, target)
 
     async def resume(self, target: Target = None) -> None:
+        """Resume the clients in ``target`` after :meth:`pause`."""
         await self._inject(self._resume, target)
 
     async def _inject(self, fault: Callable[[T], None], target: T) -> None:
@@ -250,9 +286,21 @@ class Simulation(_BaseSimulation):
 
 
 class SyncSimulation(_BaseSimulation):
-    """For synchronous tests. The methods are those of :class:`Simulation`, and :meth:`spawn`."""
+    """An in-process Holdfast service with a simulated clock, for synchronous tests.
+
+    It has the methods of :class:`Simulation`, and :meth:`spawn`. A ``target`` is a client, a lock name (meaning the
+    clients that hold it), or None for all clients.
+    """
 
     def advance(self, seconds: Seconds = 0) -> None:
+        """Advance the clock. Renewals, expiries and timeouts happen in order.
+
+        Args:
+            seconds: The simulated time to pass, in seconds or as a ``timedelta``.
+
+        Raises:
+            Stalled: A spawned thread or callback neither finished nor waited in a Holdfast call.
+        """
         until_ms = self._world.now_ms + _ms_of(seconds, "the time to pass")
         self._settle()
         while self._world.step(until_ms):
@@ -260,7 +308,7 @@ class SyncSimulation(_BaseSimulation):
 
     @contextmanager
     def skipping(self) -> Iterator[None]:
-        """Within this block the clock jumps from timer to timer while a call of this thread waits."""
+        """Return a context in which the clock jumps to the next timer while this thread waits in a Holdfast call."""
 
         def skip(over: threading.Event) -> bool:
             self._settle()
@@ -271,9 +319,18 @@ class SyncSimulation(_BaseSimulation):
         self._settle()
 
     def spawn(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Run ``work`` in a thread. This and the other methods return when it has ended or waits in a call of Holdfast.
+        """Run a function in a new thread, and return once it has finished or is waiting in a Holdfast call.
 
-        So it must not wait for the test in any other way."""
+        The other methods wait for the thread in the same way, so it must not block on the test by any other means.
+
+        Args:
+            work: The function to run.
+            args: Its positional arguments.
+            kwargs: Its keyword arguments.
+
+        Returns:
+            A future for the function's result.
+        """
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
@@ -295,9 +352,25 @@ class SyncSimulation(_BaseSimulation):
         return future
 
     def expire(self, name: str) -> None:
+        """Expire the leases of a lock's holders immediately, without advancing the clock.
+
+        Args:
+            name: The lock name.
+
+        Raises:
+            holdfast.NotHeld: The lock is not held.
+        """
         self._inject(self._world.expire, name)
 
     def steal(self, name: str) -> holdfast.sync.Lock:
+        """Make another client steal a lock immediately.
+
+        Args:
+            name: The lock name.
+
+        Returns:
+            The other client's lock, which stays held until you release it.
+        """
         self._settle()
         thief = holdfast.sync.connect(lazy=True)
         self.heal(thief)
@@ -307,15 +380,20 @@ class SyncSimulation(_BaseSimulation):
         return lock
 
     def cut_off(self, target: Target = None) -> None:
+        """Disconnect the clients in ``target`` until :meth:`heal`. Without a target, new clients cannot connect
+        either."""
         self._inject(self._cut_off, target)
 
     def heal(self, target: Target = None) -> None:
+        """Reconnect the clients in ``target`` after :meth:`cut_off`."""
         self._inject(self._heal, target)
 
     def pause(self, target: Target = None) -> None:
+        """Suspend the clients in ``target`` until :meth:`resume`. They send and receive nothing, and run no timers."""
         self._inject(self._pause, target)
 
     def resume(self, target: Target = None) -> None:
+        """Resume the clients in ``target`` after :meth:`pause`."""
         self._inject(self._resume, target)
 
     def _inject(self, fault: Callable[[T], None], target: T) -> None:
@@ -333,5 +411,7 @@ class SyncSimulation(_BaseSimulation):
 def _ms_of(seconds: Seconds, what: str) -> int:
     number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
     if not isinstance(number, int | float) or not 0 <= number < inf:
-        raise InvalidArgument(f"{what} is a number of seconds from 0 on, or a datetime.timedelta, not {seconds!r}")
+        raise InvalidArgument(
+            f"{what} must be a non-negative number of seconds or a datetime.timedelta, got {seconds!r}"
+        )
     return round(number * 1000)

@@ -1,4 +1,4 @@
-"""A real cluster for a test suite, and a tenant of its own for each test."""
+"""A real cluster for a test suite, and a separate tenant for each test."""
 
 from __future__ import annotations
 
@@ -28,16 +28,32 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
+    """A tenant of a real cluster that was created for one test."""
+
     id: str
+    """The tenant id."""
     url: str
+    """The URL that SDK clients connect to."""
     http_url: str
+    """The base URL of the HTTP API."""
     grpc_address: str
+    """The address of the gRPC API."""
     api_key: str = field(repr=False)
-    """Its role is ``admin``."""
+    """An API key of the tenant, with the role ``admin``."""
 
 
 def local_cluster(shape: Shape = SMALLEST) -> LocalCluster:
-    """A cluster that ``with`` starts and stops. Raises :class:`ClusterError` if the servers cannot run here."""
+    """Create a real local cluster for tests.
+
+    Args:
+        shape: The size of the cluster. The default is one node with two lock groups.
+
+    Returns:
+        A cluster that a ``with`` block starts and stops.
+
+    Raises:
+        holdfast.cluster.ClusterError: The servers' dependencies are not installed.
+    """
     if find_spec("pysyncobj") is None:
         raise ClusterError("a real cluster needs more packages: pip install 'holdfast-locks[server]'")
     return LocalCluster(shape=shape)
@@ -45,7 +61,18 @@ def local_cluster(shape: Shape = SMALLEST) -> LocalCluster:
 
 @contextmanager
 def fresh_tenant(cluster: LocalCluster, *, plan: str = "unlimited", **quotas: int) -> Iterator[Tenant]:
-    """Create a tenant and lead clients and the environment to it. At the end it is deleted with its clients."""
+    """Create a tenant, and point all clients and the environment at it for the duration of a ``with`` block.
+
+    On exit, the tenant is deleted and its clients are closed.
+
+    Args:
+        cluster: A running cluster.
+        plan: The tenant's plan.
+        quotas: Quotas that override those of the plan.
+
+    Yields:
+        The tenant's id, addresses and API key.
+    """
     name = f"test-{secrets.token_hex(8)}"
 
     async def create(admin: holdfast.admin.Admin) -> str:

@@ -17,9 +17,9 @@ from holdfast.protocol.names import check_name
 from holdfast_shard.embedded import EmbeddedService, Holder
 
 START_MS: Final = 1_000_000
-"""Not 0, which the SDK takes for "never"."""
+"""The initial clock reading. It is not 0, which the SDK interprets as "never"."""
 TOKENS_UNIX_S: Final = 1_800_000_000
-"""Fencing tokens are as large as those of a cluster that was started then."""
+"""The simulated cluster's start time, which gives fencing tokens a realistic size."""
 PEER: Final = "the simulation"
 
 
@@ -28,7 +28,8 @@ class Stalled(AssertionError):
 
 
 class World:
-    """Any thread may use it within ``with world``. The end of that block delivers what was sent in it."""
+    """The shared state of a simulation. Any thread may use it inside ``with world``, whose exit delivers all
+    messages."""
 
     def __init__(self, unix_ms: float, stall_s: float) -> None:
         self.now_ms = START_MS
@@ -40,11 +41,11 @@ class World:
         self.driver = 0
         """The thread in whose event loop an asynchronous test runs."""
         self.threads: set[threading.Thread] = set()
-        """Those that the simulation or its clients have started."""
+        """The threads that the simulation or its clients have started."""
         self.calls: dict[threading.Thread | None, threading.Event] = {}
-        """The end of the call that each thread is in."""
+        """The event that signals the end of each thread's current SDK call."""
         self.skippers: dict[threading.Thread, Callable[[threading.Event], bool]] = {}
-        """What turns the clock by a step while a call of that thread waits. It returns whether it could."""
+        """The function for each thread that advances the clock while its call waits, and returns whether it could."""
         self.deliveries = 0
         self._active_ms = boottime_ms()
         self.mutex = threading.RLock()
@@ -79,7 +80,7 @@ class World:
                     link.schedule()
 
     def is_waiting(self, thread: threading.Thread | None) -> bool:
-        """Whether it waits in a call of the SDK, or is the one that asks."""
+        """Return whether the thread is waiting in an SDK call, or is the current thread."""
         over = self.calls.get(thread)
         return thread is threading.current_thread() or (over is not None and not over.is_set())
 
@@ -100,7 +101,7 @@ class World:
 
     @property
     def stalls_in_s(self) -> float:
-        """Real seconds after which waiting calls fail, unless something happens."""
+        """The real seconds until waiting calls fail, unless the simulation makes progress."""
         return self.stall_s - (boottime_ms() - self._active_ms) / 1000
 
     def stalled(self) -> Stalled:
@@ -130,7 +131,7 @@ class SimulatedLink(Connector):
     def join(self, world: World) -> None:
         self.world = world
         self.mail: deque[Callable[[], object]] = deque()
-        """What the client has yet to learn, in order."""
+        """The pending deliveries to the client, in order."""
         self.due_ms = inf
         self.is_paused = False
         self.is_cut = world.is_down
@@ -143,10 +144,10 @@ class SimulatedLink(Connector):
         self.core.trouble = "the test has cut this client off"
         world.links.append(self)
 
-    # What tasks and threads do in their own way.
+    # Methods that differ between asyncio and synchronous clients.
 
     def schedule(self) -> None:
-        """Have :meth:`work` called where the core may be used."""
+        """Arrange for :meth:`work` to be called in a context that may use the core."""
         raise NotImplementedError
 
     @property
@@ -155,7 +156,7 @@ class SimulatedLink(Connector):
         raise NotImplementedError
 
     def shut_down(self) -> None:
-        """The simulation ends."""
+        """Close the client, because the simulation is ending."""
         raise NotImplementedError
 
     # Messages and timers.
@@ -178,7 +179,7 @@ class SimulatedLink(Connector):
     def advance(self) -> None:
         self.due_ms = inf
         self.core.advance()
-        # A timer for this very moment counts on a clock that moves by itself.
+        # A timer that is due right now assumes that the clock moves by itself, so postpone it by one tick.
         self.due_ms = max(self.due_ms, self.world.now_ms + 1)
 
     def _send(self, kind: int, group: int, request: int, body: bytes) -> None:
@@ -224,7 +225,7 @@ class SimulatedLink(Connector):
             self.mail += [partial(self._disconnected, PEER, why), self._dial_in]
 
     async def close(self) -> None:
-        """Does not wait for answers, which would need time to pass."""
+        """Close without waiting for responses, which would require the clock to advance."""
         with self.world:
             if self.core.connected:
                 self.core.release_all()

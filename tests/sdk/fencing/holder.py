@@ -72,7 +72,7 @@ class Holder:
         return self.seen
 
     def add(self, amount: int) -> list[str]:
-        """Returns the stores that took it."""
+        """Return the stores that accepted the write."""
         accepted = []
         for name, total in self.totals.items():
             with suppress(TokenTooOld):

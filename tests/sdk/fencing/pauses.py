@@ -1,4 +1,4 @@
-"""Two holders of a lock, one after the other, add to a total in a store. The first is paused meanwhile."""
+"""A scenario in which two successive lock holders add to a total in a store, while the first one is paused."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from holdfast.fencing import TokenTooOld
 
 RUNS = 100
 ORDERS = ("rRwW", "rRWw", "RrwW", "RrWw")
-"""In which they read and write. Small letters are the paused holder."""
+"""The orders in which the two holders read and write. Lower-case letters stand for the paused holder."""
 
 
 class Total(Protocol):

@@ -1,4 +1,4 @@
-"""A connection of each library for PostgreSQL, behind one blocking interface."""
+"""Wraps a connection of each PostgreSQL library in one blocking interface."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def _sqlalchemy(url: str, driver: str, new_engine: Any, connect: Any) -> Iterato
 
 @contextmanager
 def django_connection(url: str) -> Iterator[Any]:
-    """Make Django's default connection one to ``url``."""
+    """Point Django's default connection at ``url``."""
     if not settings.configured:
         settings.configure()
         django.setup()

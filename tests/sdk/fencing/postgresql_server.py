@@ -1,4 +1,4 @@
-"""A real PostgreSQL for tests, and sessions of ``psql`` in which transactions meet as a test wants it."""
+"""A real PostgreSQL server, and ``psql`` sessions whose transactions a test can interleave."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SETTINGS = ("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off
 
 
 def program(name: str) -> str | None:
-    """Debian keeps them off PATH; of several versions the newest."""
+    """Return the path of a program of the newest installed PostgreSQL. Debian does not put these on PATH."""
     versions = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     return str(versions[-1]) if versions else shutil.which(name)
 
@@ -38,7 +38,7 @@ class Refused(Exception):
 
 
 class Session:
-    """One connection."""
+    """One ``psql`` connection."""
 
     def __init__(self, url: str) -> None:
         command = [program("psql") or "psql", "-XAtq", "-v", "VERBOSITY=verbose", url]
@@ -71,7 +71,7 @@ class Session:
 
 
 def await_that_one_waits(control: Session) -> None:
-    """For a lock of another transaction."""
+    """Wait until some session is blocked on a lock of another transaction."""
     give_up = time.monotonic() + 20
     while control("SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'") == "0":
         assert time.monotonic() < give_up

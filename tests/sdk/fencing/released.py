@@ -1,4 +1,4 @@
-"""The fencing helpers of release 0.4.0, to run beside today's on one store."""
+"""Loads the fencing helpers of release 0.4.0, to run them beside the current ones on one store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""S3 servers, that of moto and a real MinIO, and boto3 as their client."""
+"""Starts moto's S3 server or a real MinIO, and creates boto3 clients for them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files refuse late writes, whoever is paused where."""
+"""Tests that files reject late writes, wherever a holder is paused."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "total"
 
 
-def test_a_paused_holder_corrupts_only_what_is_not_fenced(path: Path) -> None:
+def test_paused_holder_corrupts_only_unfenced_data(path: Path) -> None:
     assert wrong_totals(Total(path)) == 0
     assert wrong_totals(Unfenced(path)) == RUNS
 
 
-def test_the_token_outlives_the_file(path: Path) -> None:
+def test_token_survives_removal_of_file(path: Path) -> None:
     files.write(path, b"one", 2**62)
     files.remove(path, 2**62)
     files.remove(path, 2**62)
@@ -57,7 +57,7 @@ def test_the_token_outlives_the_file(path: Path) -> None:
     assert not path.exists()
 
 
-def test_a_link_leads_to_the_same_guard(path: Path) -> None:
+def test_symlink_shares_guard_with_its_target(path: Path) -> None:
     link = path.with_name("link")
     link.symlink_to(path)
     files.write(link, "new", 5)
@@ -67,7 +67,7 @@ def test_a_link_leads_to_the_same_guard(path: Path) -> None:
     assert path.read_text() == "new"
 
 
-def test_a_write_keeps_the_mode_and_leaves_nothing_else(path: Path) -> None:
+def test_write_keeps_mode_and_leaves_no_temporary_file(path: Path) -> None:
     path.write_text("old")
     path.chmod(0o640)
     files.write(path, "new", 1)
@@ -77,7 +77,7 @@ def test_a_write_keeps_the_mode_and_leaves_nothing_else(path: Path) -> None:
     assert sorted(os.listdir(path.parent)) == [".total.fence", "total"]
 
 
-def test_a_guard_of_a_directory_lets_its_holder_write_inside(tmp_path: Path) -> None:
+def test_directory_guard_allows_writes_inside_directory(tmp_path: Path) -> None:
     reports = tmp_path / "reports"
     reports.mkdir()
     with files.guard(reports, 3):
@@ -88,7 +88,7 @@ def test_a_guard_of_a_directory_lets_its_holder_write_inside(tmp_path: Path) -> 
     assert sorted(os.listdir(reports)) == [".one.fence", "one"]
 
 
-def test_a_block_may_write_the_file_that_it_guards(path: Path) -> None:
+def test_write_inside_guard_of_same_file_succeeds(path: Path) -> None:
     with files.guard(path, 3):
         files.write(path, "new", 3)
         with pytest.raises(TokenTooOld):
@@ -97,8 +97,8 @@ def test_a_block_may_write_the_file_that_it_guards(path: Path) -> None:
     assert path.read_text() == "newer"
 
 
-def test_the_next_holder_waits_for_a_write_that_has_begun(path: Path) -> None:
-    """In another process, for a lock of the kernel's is between those."""
+def test_next_holder_waits_for_write_in_progress(path: Path) -> None:
+    """The holders run in different processes, because the kernel's lock works between processes."""
     program = f"""if True:
         import sys
         from holdfast.fencing import files
@@ -120,7 +120,7 @@ def test_the_next_holder_waits_for_a_write_that_has_begun(path: Path) -> None:
     assert path.read_text() == "second"
 
 
-async def test_tasks_take_turns(path: Path) -> None:
+async def test_concurrent_tasks_enter_guard_one_at_a_time(path: Path) -> None:
     inside = 0
 
     async def enter() -> None:
@@ -134,7 +134,7 @@ async def test_tasks_take_turns(path: Path) -> None:
     await asyncio.gather(*(enter() for _ in range(10)))
 
 
-async def test_a_cancelled_wait_keeps_nobody_out(path: Path) -> None:
+async def test_cancelled_wait_does_not_keep_guard(path: Path) -> None:
     async def enter() -> None:
         async with files.guard(path, 1):
             await asyncio.Event().wait()
@@ -149,7 +149,7 @@ async def test_a_cancelled_wait_keeps_nobody_out(path: Path) -> None:
         pass
 
 
-def test_what_a_block_has_started_keeps_the_guard_beyond_its_end(path: Path) -> None:
+def test_task_started_in_block_keeps_guard_after_block_ends(path: Path) -> None:
     inner = files.guard(path, 1)
     with files.guard(path, 1):
         context = contextvars.copy_context()
@@ -163,7 +163,7 @@ def test_what_a_block_has_started_keeps_the_guard_beyond_its_end(path: Path) -> 
     assert path.read_text() == "second"
 
 
-def test_what_a_power_failure_leaves_of_a_new_guard_is_no_token(path: Path) -> None:
+def test_guard_file_zeroed_by_power_failure_counts_as_no_token(path: Path) -> None:
     guard = path.with_name(".total.fence")
     for left in (b"", b"\0" * 21):
         guard.write_bytes(left)
@@ -175,12 +175,12 @@ def test_what_a_power_failure_leaves_of_a_new_guard_is_no_token(path: Path) -> N
 
 
 @pytest.mark.parametrize("token", [0, -1, 2**63, None, "7", True, 7.0])
-def test_what_is_no_token_is_refused(path: Path, token: int) -> None:
-    with pytest.raises(holdfast.InvalidArgument, match="a fencing token is an int from 1 to 2"):
+def test_invalid_token_is_rejected(path: Path, token: int) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match="a fencing token must be an int from 1 to 2"):
         files.write(path, "new", token)
     assert not path.exists()
 
 
-def test_the_root_has_no_place_for_a_guard() -> None:
+def test_root_directory_cannot_be_guarded() -> None:
     with pytest.raises(holdfast.InvalidArgument, match="name a file or directory below it"):
         files.guard("/", 1)

@@ -1,4 +1,4 @@
-"""PostgreSQL refuses late transactions, at every isolation level."""
+"""Tests that PostgreSQL rejects late transactions at every isolation level."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def connect(server: PostgreSQLServer) -> Iterator[Callable[[], Session]]:
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_the_next_holder_waits_for_a_transaction_that_has_begun(connect: Callable[[], Session], level: str) -> None:
-    """So the late one is either before all that the next one reads, or refused."""
+def test_next_holder_waits_for_open_fenced_transaction(connect: Callable[[], Session], level: str) -> None:
+    """A late transaction therefore either precedes all reads of the next holder or is rejected."""
     old, new, control = connect(), connect(), connect()
     for session in (old, new):
         session(f"BEGIN ISOLATION LEVEL {level}")
@@ -85,7 +85,9 @@ def test_the_next_holder_waits_for_a_transaction_that_has_begun(connect: Callabl
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_a_transaction_is_late_that_began_before_the_next_holder(connect: Callable[[], Session], level: str) -> None:
+def test_transaction_started_before_next_holder_is_rejected_at_its_fence(
+    connect: Callable[[], Session], level: str
+) -> None:
     old, new = connect(), connect()
     old(f"BEGIN ISOLATION LEVEL {level}")
     assert old("SELECT value FROM totals") == "0"  # from here on it sees what there is now
@@ -116,7 +118,7 @@ def test_several_resources_are_locked_without_a_deadlock(connect: Callable[[], S
             control(f"SELECT holdfast_fence('{resource}', 4)")
 
 
-def test_crossed_orders_never_end_in_a_deadlock(connect: Callable[[], Session]) -> None:
+def test_fencing_resources_in_opposite_orders_does_not_deadlock(connect: Callable[[], Session]) -> None:
     failed: list[Exception] = []
 
     def work(session: Session, resources: str) -> None:
@@ -136,12 +138,12 @@ def test_crossed_orders_never_end_in_a_deadlock(connect: Callable[[], Session]) 
 
 
 def token_of(day: str) -> int:
-    """What a group grants whose leader was elected on a day of 2026."""
+    """Return a token as issued by a group whose leader was elected on the given day of 2026."""
     return (int(time.mktime(time.strptime(f"{day} 2026", "%d %b %Y"))) - 1577836800) << 20
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_cleaning_lets_no_old_token_in(connect: Callable[[], Session], level: str) -> None:
+def test_old_token_is_still_rejected_after_cleanup(connect: Callable[[], Session], level: str) -> None:
     session, cleaner = connect(), connect()
     march, may = token_of("1 Mar"), token_of("1 May")
     session(f"SELECT holdfast_fence('old', {march}), holdfast_fence('new', {may})")
@@ -160,7 +162,7 @@ def test_cleaning_lets_no_old_token_in(connect: Callable[[], Session], level: st
     session(f"SELECT holdfast_fence('old', {may}), holdfast_fence('never seen', {may})")
 
 
-def test_cleaning_waits_for_nobody_and_nobody_is_let_in_meanwhile(connect: Callable[[], Session]) -> None:
+def test_cleanup_does_not_wait_and_admits_no_old_token_meanwhile(connect: Callable[[], Session]) -> None:
     user, late, cleaner, control = connect(), connect(), connect(), connect()
     march = token_of("1 Mar")
     control(f"SELECT holdfast_fence('used', {march}), holdfast_fence('old', {march})")
@@ -176,9 +178,7 @@ def test_cleaning_waits_for_nobody_and_nobody_is_let_in_meanwhile(connect: Calla
     user("COMMIT")
 
 
-def test_installing_again_keeps_the_tokens_and_two_may_do_it_at_once(
-    server: PostgreSQLServer, connect: Callable[[], Session]
-) -> None:
+def test_repeated_and_concurrent_installs_keep_tokens(server: PostgreSQLServer, connect: Callable[[], Session]) -> None:
     session = connect()
     session("SELECT holdfast_fence('total', 9223372036854775807)")
     threads = [threading.Thread(target=install, args=(server.url,)) for _ in range(2)]
@@ -190,7 +190,7 @@ def test_installing_again_keeps_the_tokens_and_two_may_do_it_at_once(
         session("SELECT holdfast_fence('total', 9223372036854775806)")
 
 
-def test_the_table_is_found_whatever_the_search_path(connect: Callable[[], Session]) -> None:
+def test_token_table_is_found_with_any_search_path(connect: Callable[[], Session]) -> None:
     session = connect()
     session("SET search_path = pg_temp")
     session("SELECT public.holdfast_fence('total', 5)")
@@ -207,24 +207,24 @@ def test_the_table_is_found_whatever_the_search_path(connect: Callable[[], Sessi
         ("holdfast_fence_all(ARRAY['a', 'b'], ARRAY[5])", "needs the token of a lock, not NULL"),
     ],
 )
-def test_what_is_no_token_is_refused(connect: Callable[[], Session], call: str, error: str) -> None:
+def test_invalid_token_is_rejected(connect: Callable[[], Session], call: str, error: str) -> None:
     with pytest.raises(Refused, match=error) as refused:
         connect()(f"SELECT {call}")
     assert refused.value.code == "22023"
 
 
-def test_drivers_need_not_say_of_what_types_their_arguments_are(connect: Callable[[], Session]) -> None:
+def test_fence_accepts_untyped_parameters(connect: Callable[[], Session]) -> None:
     session = connect()
     session("PREPARE fence AS SELECT holdfast_fence($1, $2)")
     session("EXECUTE fence('total', 5)")
 
 
-def test_the_days_to_come_cannot_be_cleaned(connect: Callable[[], Session]) -> None:
+def test_cleanup_up_to_future_date_is_rejected(connect: Callable[[], Session]) -> None:
     with pytest.raises(Refused, match="needs a day in the past"):
         connect()("SELECT holdfast_fence_clean(now() + interval '1 day')")
 
 
-def test_the_command_says_what_it_prints(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sql_command_prints_usage_for_bad_arguments(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([]) == 2
     assert capsys.readouterr() == (
         "",

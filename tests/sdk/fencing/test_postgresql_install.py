@@ -1,4 +1,4 @@
-"""A database has one token table, which works for every role, when emptied, when restored, and beside release 0.4.0."""
+"""Tests that a database has one token table, which works for every role, after TRUNCATE or restore, and with 0.4.0."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_emptied_table_admits_any_token(owner, empty, level):
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_cleaning_after_truncate_lets_no_old_token_in(connect, owner, level):
+def test_old_token_is_still_rejected_after_truncate_and_cleanup(connect, owner, level):
     postgresql.create(owner)
     owner.execute("TRUNCATE holdfast_fences")
     postgresql.commit_token(owner, "total", 6)
@@ -153,7 +153,7 @@ def test_create_without_permanent_schema_is_refused(owner, path):
         postgresql.create(owner)
 
 
-def test_second_role_is_refused_a_second_table_and_told_how_to_share(connect, owner):
+def test_second_token_table_is_rejected_with_hint_to_share(connect, owner):
     web, worker = connect("web"), connect("worker")
     postgresql.create(web)
     postgresql.commit_token(web, "total", 6)

@@ -1,4 +1,4 @@
-"""Transactions of each library for PostgreSQL are refused when they come too late."""
+"""Tests that late transactions are rejected with each PostgreSQL library."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.sdk.fencing.postgresql_server import PostgreSQLServer, Session, await
 
 pytestmark = needs_postgresql
 Transact: TypeAlias = Callable[[int, str], int]
-"""Runs a statement in a transaction of its own, and returns the number that it answers."""
+"""Run a statement in its own transaction, and return its numeric result."""
 
 
 @contextmanager
@@ -166,7 +166,7 @@ class Total:
 
 
 class NoFence:
-    """For threads and for tasks."""
+    """A replacement for the fence that does nothing, in both synchronous and asyncio code."""
 
     def __init__(self, *arguments: Any) -> None:
         pass
@@ -177,7 +177,7 @@ class NoFence:
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_a_paused_holder_corrupts_only_what_is_not_fenced(
+def test_paused_holder_corrupts_only_unfenced_data(
     library: str, url: str, control: Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with LIBRARIES[library](url) as transact:
@@ -187,7 +187,7 @@ def test_a_paused_holder_corrupts_only_what_is_not_fenced(
         assert wrong_totals(Total(transact), runs) == runs
 
 
-async def test_a_scoped_session_is_fenced_as_its_session(url: str, control: Session) -> None:
+async def test_scoped_session_is_fenced_like_plain_session(url: str, control: Session) -> None:
     engine = create_async_engine(url.replace(":", "+psycopg:", 1))
     session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
     async with session.begin():
@@ -200,7 +200,7 @@ async def test_a_scoped_session_is_fenced_as_its_session(url: str, control: Sess
     await engine.dispose()
 
 
-async def test_outside_a_transaction_a_fence_would_guard_nothing(url: str, control: Session) -> None:
+async def test_fence_outside_transaction_is_rejected(url: str, control: Session) -> None:
     async with await psycopg.AsyncConnection.connect(url, autocommit=True) as of_tasks:
         with pytest.raises(holdfast.InvalidArgument, match="begin a transaction first"):
             await postgresql.fence(of_tasks, "total", 5)
@@ -211,17 +211,17 @@ async def test_outside_a_transaction_a_fence_would_guard_nothing(url: str, contr
     await pool.close()
 
 
-def test_what_has_no_transaction_is_refused(url: str, control: Session) -> None:
+def test_unsupported_connection_type_is_rejected(url: str, control: Session) -> None:
     engine = sqlalchemy.create_engine(url.replace(":", "+psycopg:", 1), isolation_level="AUTOCOMMIT")
     with engine.begin() as connection, pytest.raises(holdfast.InvalidArgument, match="begin a transaction first"):
         postgresql.fence(connection, "total", 5)
     for wrong in (engine, url, None):
-        with pytest.raises(holdfast.InvalidArgument, match="needs a connection of psycopg, asyncpg, SQLAlchemy or"):
+        with pytest.raises(holdfast.InvalidArgument, match="connection must be from psycopg, asyncpg, SQLAlchemy or"):
             postgresql.fence(wrong, "total", 5)
     engine.dispose()
 
 
-def test_who_has_not_installed_it_is_told_how(url: str, control: Session) -> None:
+def test_missing_installation_error_explains_how_to_install(url: str, control: Session) -> None:
     control("DROP FUNCTION IF EXISTS holdfast_fence")
     with psycopg.connect(url) as connection:
         with pytest.raises(psycopg.errors.UndefinedFunction) as refused:
@@ -230,7 +230,7 @@ def test_who_has_not_installed_it_is_told_how(url: str, control: Session) -> Non
 
 
 @pytest.mark.parametrize("level", [psycopg.IsolationLevel.READ_COMMITTED, psycopg.IsolationLevel.SERIALIZABLE])
-def test_two_may_install_it_at_once(url: str, control: Session, level: psycopg.IsolationLevel) -> None:
+def test_concurrent_installs_succeed(url: str, control: Session, level: psycopg.IsolationLevel) -> None:
     with psycopg.connect(url) as first, psycopg.connect(url) as second:
         first.isolation_level = second.isolation_level = level
         postgresql.create(first)
@@ -245,7 +245,7 @@ def test_two_may_install_it_at_once(url: str, control: Session, level: psycopg.I
             postgresql.fence(second, "total", 4)
 
 
-def test_a_role_without_rights_to_create_finds_it_installed(url: str, control: Session) -> None:
+def test_create_succeeds_for_unprivileged_role_if_already_installed(url: str, control: Session) -> None:
     with psycopg.connect(url) as owner:
         postgresql.create(owner)
     control("CREATE ROLE shop LOGIN")

@@ -1,4 +1,4 @@
-"""Redis refuses late commands, alone and as a cluster."""
+"""Tests that Redis rejects late commands, both standalone and as a cluster."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Unfenced(Total):
 
 
 class TotalOfTasks(Total):
-    """Of clients of asyncio."""
+    """A total in Redis that is accessed through asyncio clients."""
 
     def __init__(self, url: str, runner: asyncio.Runner) -> None:
         self.client = redis.asyncio.Redis.from_url(url)
@@ -100,19 +100,19 @@ class TotalOfTasks(Total):
         self.run(token, "SET", "total", value)
 
 
-def test_a_paused_holder_corrupts_only_what_is_not_fenced(store: redis.Redis) -> None:
+def test_paused_holder_corrupts_only_unfenced_data(store: redis.Redis) -> None:
     assert wrong_totals(Total(store)) == 0
     assert wrong_totals(Unfenced(store)) == RUNS
 
 
-def test_nor_does_one_with_asyncio(server: RedisServer, store: redis.Redis) -> None:
+def test_paused_asyncio_holder_does_not_corrupt_fenced_data(server: RedisServer, store: redis.Redis) -> None:
     with asyncio.Runner() as runner:
         total = TotalOfTasks(server.url, runner)
         assert wrong_totals(total) == 0
         runner.run(total.client.aclose())
 
 
-def test_commands_run_in_one_step_and_return_their_answers(store: redis.Redis) -> None:
+def test_commands_run_atomically_and_return_replies(store: redis.Redis) -> None:
     commands: tuple[tuple[Any, ...], ...] = (
         *(("SET", "cart", b"\0\xff"), ("GET", "cart"), ("GET", "none"), ("DEL", "cart", "none")),
         *(("RPUSH", "list", 1, 2.5, "x"), ("LRANGE", "list", 0, -1), ("DBSIZE",)),
@@ -124,28 +124,28 @@ def test_commands_run_in_one_step_and_return_their_answers(store: redis.Redis) -
     assert store.exists("list", "cart") == 1
 
 
-def test_tokens_are_compared_as_numbers_and_exactly(store: redis.Redis) -> None:
-    """Beyond 2^53, where neighbours are one number to Lua."""
+def test_tokens_are_compared_numerically_and_exactly(store: redis.Redis) -> None:
+    """This includes tokens above 2^53, where Lua rounds neighbouring integers to the same number."""
     for token in (9, 10, 2**53, 2**53 + 1, 2**63 - 1):
         assert execute(store, "cart", token) == []
         with pytest.raises(TokenTooOld):
             execute(store, "cart", token - 1)
 
 
-def test_the_token_outlives_what_it_guards(store: redis.Redis) -> None:
+def test_token_survives_deletion_of_guarded_keys(store: redis.Redis) -> None:
     execute(store, "cart", 8, ("SET", "cart", "x"), ("DEL", "cart"))
     with pytest.raises(TokenTooOld):
         execute(store, "cart", 7, ("SET", "cart", "late"))
 
 
-def test_resources_do_not_share_a_token(store: redis.Redis) -> None:
+def test_tokens_are_tracked_per_resource(store: redis.Redis) -> None:
     names = ["a", "{a}", "{a}b", "a}b", "{}a", "ü {"]
     for token, name in enumerate(names, 1):
         execute(store, name, 100 - token)
     assert len(store.keys("holdfast:fence*")) == len(names)  # type: ignore[arg-type]
 
 
-async def test_a_task_is_refused_as_well(store_of_tasks: redis.asyncio.Redis) -> None:
+async def test_asyncio_client_with_old_token_is_rejected(store_of_tasks: redis.asyncio.Redis) -> None:
     assert await execute(store_of_tasks, "cart", 5, ("SET", "cart", "ü"), ("GET", "cart")) == ["OK", "ü"]
     with pytest.raises(TokenTooOld, match="has seen 5"):
         await execute(store_of_tasks, "cart", 4, ("SET", "cart", "late"))
@@ -157,7 +157,7 @@ async def test_a_task_is_refused_as_well(store_of_tasks: redis.asyncio.Redis) ->
             raise AssertionError
 
 
-def test_a_guard_refuses_old_tokens(store: redis.Redis) -> None:
+def test_guard_rejects_old_token(store: redis.Redis) -> None:
     guard = guards(store)
     with guard("cart", 6):
         pass
@@ -165,7 +165,7 @@ def test_a_guard_refuses_old_tokens(store: redis.Redis) -> None:
         raise AssertionError
 
 
-def test_a_cluster_keeps_the_token_where_the_resource_is(cluster: redis.RedisCluster) -> None:
+def test_cluster_stores_token_in_slot_of_resource(cluster: redis.RedisCluster) -> None:
     for number in range(20):
         name = f"cart/{number}"
         execute(cluster, name, 5, ("SET", name, "x"), ("SET", f"{{{name}}}:offer", "y"))
@@ -176,22 +176,22 @@ def test_a_cluster_keeps_the_token_where_the_resource_is(cluster: redis.RedisClu
         execute(cluster, "cart/1", 5, ("SET", "cart/2", "x"))
 
 
-def test_what_is_no_command_is_refused(store: redis.Redis) -> None:
+def test_malformed_command_argument_is_rejected(store: redis.Redis) -> None:
     for command in ("SET x 1", (), ["SET", "x", 1]):
-        with pytest.raises(holdfast.InvalidArgument, match="a command is a tuple of its words"):
+        with pytest.raises(holdfast.InvalidArgument, match="a command must be a tuple of its words"):
             execute(store, "cart", 1, command)  # type: ignore[arg-type]
     assert store.dbsize() == 0
 
 
-def test_a_command_that_is_too_long_is_refused_before_anything_has_run(store: redis.Redis) -> None:
+def test_oversized_command_is_rejected_before_any_command_runs(store: redis.Redis) -> None:
     values = range(6998)
     assert execute(store, "list", 5, ("RPUSH", "list", *values)) == [6998]
-    with pytest.raises(holdfast.InvalidArgument, match="at most 7000 words, not 7001: give several"):
+    with pytest.raises(holdfast.InvalidArgument, match="at most 7000 words, got 7001: split it"):
         execute(store, "list", 6, ("DEL", "list"), ("RPUSH", "list", *values, "one more"))
     assert store.llen("list") == 6998
 
 
-def test_a_library_is_only_imported_where_it_is_used() -> None:
+def test_store_libraries_are_imported_only_when_used() -> None:
     program = """if True:
         import sys, holdfast.sync, holdfast.fencing.files, holdfast.fencing.postgresql, holdfast.fencing.s3
         assert not {"asyncpg", "boto3", "django", "psycopg", "redis", "sqlalchemy"} & sys.modules.keys()

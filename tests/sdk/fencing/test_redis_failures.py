@@ -1,4 +1,4 @@
-"""Fenced Redis commands run at most once, and the result is true, when connections break."""
+"""Tests that fenced Redis commands run at most once, and report their outcome correctly, when connections break."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Objects refuse late writes, on the S3 server of moto and on MinIO."""
+"""Tests that S3 objects reject late writes, using moto's S3 server and MinIO."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Unfenced(Total):
         self.store.put_object(Bucket=BUCKET, Key="total", Body=str(value).encode())
 
 
-def test_a_paused_holder_corrupts_only_what_is_not_fenced(store: Any) -> None:
+def test_paused_holder_corrupts_only_unfenced_data(store: Any) -> None:
     assert wrong_totals(Total(store), RUNS) == 0
     assert len(keys(store)) == 2  # nothing is left of old contents
     unfenced = Unfenced(store)
@@ -65,7 +65,7 @@ def test_a_paused_holder_corrupts_only_what_is_not_fenced(store: Any) -> None:
 
 
 class Paused:
-    """A client that does something else first when it is about to put an object on a condition."""
+    """A client that runs a callback just before its conditional put."""
 
     def __init__(self, store: Any, meanwhile: Callable[[], None]) -> None:
         self._store = store
@@ -82,8 +82,8 @@ class Paused:
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-def test_a_pause_between_the_look_and_the_write_is_noticed(store: Any, is_there: bool) -> None:
-    """Also if the next holder has written the same content."""
+def test_newer_token_between_read_and_put_is_detected(store: Any, is_there: bool) -> None:
+    """This also applies if the next holder has written the same content."""
     if is_there:
         s3.write(store, BUCKET, "total", b"same", 5)
     late = Paused(store, lambda: s3.write(store, BUCKET, "total", b"same", 6))
@@ -93,7 +93,7 @@ def test_a_pause_between_the_look_and_the_write_is_noticed(store: Any, is_there:
     assert len(keys(store)) == 2
 
 
-def test_a_pause_of_the_same_holder_hinders_nobody(store: Any) -> None:
+def test_concurrent_write_with_same_token_does_not_fail_write(store: Any) -> None:
     late = Paused(store, lambda: s3.write(store, BUCKET, "total", b"one", 5))
     s3.write(late, BUCKET, "total", b"two", 5)
     late = Paused(store, lambda: s3.write(store, BUCKET, "total", b"three", 5))
@@ -102,7 +102,7 @@ def test_a_pause_of_the_same_holder_hinders_nobody(store: Any) -> None:
 
 
 class Forgetful(Paused):
-    """A client whose first conditional put succeeds, which it does not hear: so it tries again, as boto3 does."""
+    """A client that loses the response to its first conditional put and retries it, as boto3 does."""
 
     def put_object(self, **arguments: Any) -> Any:
         if self._meanwhile and {"IfMatch", "IfNoneMatch"} & arguments.keys():
@@ -111,7 +111,7 @@ class Forgetful(Paused):
         return self._store.put_object(**arguments)
 
 
-def test_a_lost_answer_does_not_matter(store: Any) -> None:
+def test_write_succeeds_despite_lost_response(store: Any) -> None:
     for key in ("new", "new"):
         s3.write(Forgetful(store, lambda: None), BUCKET, key, b"x", 5)
         assert s3.read(store, BUCKET, key) == b"x"
@@ -119,7 +119,7 @@ def test_a_lost_answer_does_not_matter(store: Any) -> None:
     assert s3.read(store, BUCKET, "new") is None
 
 
-def test_the_token_outlives_the_content(store: Any) -> None:
+def test_token_survives_removal_of_content(store: Any) -> None:
     s3.write(store, BUCKET, "total", b"x", 2**62)
     s3.remove(store, BUCKET, "total", 2**62)
     assert s3.read(store, BUCKET, "total") is None
@@ -129,14 +129,14 @@ def test_the_token_outlives_the_content(store: Any) -> None:
             late()
 
 
-def test_a_content_that_was_lost_is_an_error(store: Any) -> None:
+def test_missing_content_object_raises_error(store: Any) -> None:
     s3.write(store, BUCKET, "total", b"x", 1)
     store.delete_object(Bucket=BUCKET, Key=next(key for key in keys(store) if key != "total"))
     with pytest.raises(store.exceptions.NoSuchKey):
         s3.read(store, BUCKET, "total")
 
 
-def test_an_object_of_somebody_else_is_left_alone(store: Any) -> None:
+def test_unfenced_object_is_not_overwritten(store: Any) -> None:
     for body in (b"7", b"text", b'{"token": 1}'):
         store.put_object(Bucket=BUCKET, Key="total", Body=body)
         with pytest.raises(
@@ -146,14 +146,14 @@ def test_an_object_of_somebody_else_is_left_alone(store: Any) -> None:
     assert store.get_object(Bucket=BUCKET, Key="total")["Body"].read() == body
 
 
-def test_a_missing_bucket_is_the_clients_error(store: Any) -> None:
+def test_missing_bucket_raises_boto3_error(store: Any) -> None:
     with pytest.raises(store.exceptions.NoSuchBucket):
         s3.write(store, "none", "total", b"x", 1)
 
 
 @pytest.mark.parametrize("server", [MINIO], indirect=True)
-async def test_of_tasks_that_write_at_once_the_newest_token_wins(store: Any) -> None:
-    """Only a real server shows that it compares and writes in one step."""
+async def test_newest_token_wins_among_concurrent_writers(store: Any) -> None:
+    """Only a real server shows that the comparison and the write are atomic."""
     for run in range(40):
         key, tokens = f"key{run // 2}", range(8 * run + 8, 8 * run, -1)
         writes = [asyncio.to_thread(s3.write, store, BUCKET, key, b"%d" % token, token) for token in tokens]
@@ -163,12 +163,12 @@ async def test_of_tasks_that_write_at_once_the_newest_token_wins(store: Any) -> 
     assert len(keys(store)) == 40  # a pointer and a content for each key
 
 
-def test_what_is_no_blocking_client_is_refused() -> None:
+def test_store_other_than_boto3_client_is_rejected() -> None:
     class OfTasks:
         async def __aenter__(self) -> None: ...
         async def get_object(self) -> None: ...
 
     for store in ("s3://bucket", OfTasks()):
         for call, arguments in ((s3.read, ()), (s3.write, (b"x", 1)), (s3.remove, (1,))):
-            with pytest.raises(holdfast.InvalidArgument, match=r"needs boto3.client.*to_thread"):
+            with pytest.raises(holdfast.InvalidArgument, match=r"must be boto3.client.*to_thread"):
                 call(store, BUCKET, "total", *arguments)

@@ -1,4 +1,4 @@
-"""A real pause: SIGSTOP stops a holder until its lease has run out. Cluster, tokens and stores are real, too."""
+"""Suspends a holder with SIGSTOP until its lease expires, using a real cluster and real stores."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def asgi_server(app: Any) -> Iterator[str]:
 
 @pytest.fixture
 def places(fenced: bool, postgresql_server: PostgreSQLServer, tmp_path: Path) -> Iterator[dict[str, str]]:
-    """Where each total is."""
+    """The location of the total in each store."""
     places = {name: str(tmp_path / name) for name in ("files", "files, asyncio")}
     for number, library in enumerate(LIBRARIES):
         database = f"stopped_{fenced:d}_{number}"
@@ -96,7 +96,7 @@ def do(process: subprocess.Popen[str], *step: object) -> Any:
 
 
 @pytest.mark.parametrize("fenced", [True, False], ids=["fenced", "not fenced"])
-def test_a_stopped_holder_corrupts_only_what_is_not_fenced(fenced: bool, places: dict[str, str]) -> None:
+def test_suspended_holder_corrupts_only_unfenced_data(fenced: bool, places: dict[str, str]) -> None:
     wrong = dict.fromkeys(places, 0)
     with (
         local_cluster() as cluster,

@@ -1,4 +1,4 @@
-"""Services refuse late requests, whatever keeps their tokens."""
+"""Tests that the web middleware rejects late requests with every kind of guard."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def starlette_app() -> Starlette:
 
 
 class Total:
-    """A number that a service keeps, and its callers."""
+    """A web service that stores a number, together with its clients."""
 
     def __init__(self, app: Any, runner: asyncio.Runner) -> None:
         self.runner = runner
@@ -94,19 +94,19 @@ def total(request: pytest.FixtureRequest, tmp_path: Path, runner: asyncio.Runner
     return Total(FencedWSGI(flask_app(), guards) if wsgi else FencedASGI(starlette_app(), guards), runner)
 
 
-def test_a_paused_holder_corrupts_only_what_is_not_fenced(total: Total) -> None:
+def test_paused_holder_corrupts_only_unfenced_data(total: Total) -> None:
     assert wrong_totals(total, 30) == 0
 
 
-def test_without_fencing_each_run_ends_wrong(runner: asyncio.Runner) -> None:
+def test_paused_holder_corrupts_data_in_every_unfenced_run(runner: asyncio.Runner) -> None:
     assert wrong_totals(Total(flask_app(), runner), 30) == 30
 
 
-def test_a_change_needs_a_token_and_a_read_does_not(total: Total) -> None:
+def test_write_requires_token_and_read_does_not(total: Total) -> None:
     assert total.ask("GET").text == "0"
     for token, said in (
         (None, "Holdfast-Token"),
-        ("x", "Holdfast-Token, not 'x'"),
+        ("x", "Holdfast-Token, got 'x'"),
         ("1, 2", "not '1, 2'"),
         (2**63, "not"),
     ):
@@ -117,14 +117,14 @@ def test_a_change_needs_a_token_and_a_read_does_not(total: Total) -> None:
     assert total.ask("GET").text == "0"
 
 
-def test_each_path_has_tokens_of_its_own(total: Total) -> None:
+def test_tokens_are_tracked_per_path(total: Total) -> None:
     assert total.ask("PUT", "/cart/1", 5).status_code == 200
     assert total.ask("PUT", "/cart/2", 4).status_code == 200
     late = total.ask("PUT", "/cart/1", 4)
     assert (late.status_code, "for '/cart/1', which has seen 5" in late.json()["detail"]) == (409, True)
 
 
-def test_a_path_is_the_same_resource_for_wsgi_and_asgi(tmp_path: Path, runner: asyncio.Runner) -> None:
+def test_wsgi_and_asgi_map_path_to_same_resource(tmp_path: Path, runner: asyncio.Runner) -> None:
     guards = files.guards_in(tmp_path)
     assert Total(FencedASGI(starlette_app(), guards), runner).ask("PUT", "/Köln", 5).status_code == 200
     client = werkzeug.test.Client(FencedWSGI(flask_app(), guards))
@@ -132,7 +132,7 @@ def test_a_path_is_the_same_resource_for_wsgi_and_asgi(tmp_path: Path, runner: a
     assert (late.status_code, "for '/Köln', which has seen 5" in late.json["detail"]) == (409, True)
 
 
-def test_what_a_request_is_about_can_be_told(tmp_path: Path, runner: asyncio.Runner) -> None:
+def test_custom_resource_function_is_used(tmp_path: Path, runner: asyncio.Runner) -> None:
     guards = files.guards_in(tmp_path)
     for app in (
         FencedWSGI(flask_app(), guards, lambda environ: environ["PATH_INFO"].partition("orders/")[2] or None),
@@ -145,8 +145,8 @@ def test_what_a_request_is_about_can_be_told(tmp_path: Path, runner: asyncio.Run
         assert total.ask("PUT", "/v1/orders/7", 4).status_code == 409
 
 
-def test_no_success_is_told_before_the_guard_has_ended(runner: asyncio.Runner) -> None:
-    """It may be a transaction, which can fail when it is committed."""
+def test_success_response_is_sent_only_after_guard_exits(runner: asyncio.Runner) -> None:
+    """The guard may be a transaction, whose commit can fail."""
 
     @contextmanager
     def guards(resource: str, token: int) -> Iterator[None]:
@@ -157,7 +157,7 @@ def test_no_success_is_told_before_the_guard_has_ended(runner: asyncio.Runner) -
 
 
 @needs_redis
-def test_redis_can_keep_the_tokens(tmp_path: Path, runner: asyncio.Runner) -> None:
+def test_redis_guards_reject_late_requests(tmp_path: Path, runner: asyncio.Runner) -> None:
     server = RedisServer(tmp_path)
     try:
         with redis.Redis.from_url(server.url) as store:
@@ -167,7 +167,7 @@ def test_redis_can_keep_the_tokens(tmp_path: Path, runner: asyncio.Runner) -> No
         server.kill()
 
 
-async def test_other_scopes_pass(tmp_path: Path) -> None:
+async def test_non_http_scopes_are_passed_through(tmp_path: Path) -> None:
     seen = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:

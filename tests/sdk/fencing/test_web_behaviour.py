@@ -40,7 +40,7 @@ def guards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 @pytest.fixture
 def impatient(tmp_path: Path):
-    """The same guards, without waiting."""
+    """Return the same guards with a wait of zero."""
     return files.guards_in(tmp_path, wait=0)
 
 
@@ -578,7 +578,7 @@ def test_wsgi_transaction_spans_a_streamed_change() -> None:
 
 
 def test_invalid_limits_are_refused(guards) -> None:
-    with pytest.raises(holdfast.InvalidArgument, match="max_body_bytes must be an integer from 0, got None"):
+    with pytest.raises(holdfast.InvalidArgument, match="max_body_bytes must be a non-negative integer, got None"):
         FencedWSGI(wsgi_echo, guards, max_body_bytes=None)
     with pytest.raises(holdfast.InvalidArgument, match="client_timeout must be"):
         FencedASGI(None, guards, client_timeout=-1)

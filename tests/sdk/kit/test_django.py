@@ -39,7 +39,7 @@ def test_view(fixture, request):
 
 
 @pytest.mark.long
-def test_client_in_django_settings_begins_anew_and_reaches_nothing_real(tmp_path: Path, trap: Trap) -> None:
+def test_client_in_django_settings_is_reset_and_reaches_no_real_cluster(tmp_path: Path, trap: Trap) -> None:
     pytest.importorskip("django")
     files = {"conftest": "import django\ndjango.setup()", "settings": SETTINGS, "urls": URLS, "test_it": TESTS}
     for name, source in files.items():

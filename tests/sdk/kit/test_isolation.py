@@ -1,4 +1,4 @@
-"""The kit reaches clients that were made before a test, and keeps tests away from real clusters."""
+"""Tests that the kit redirects clients created before a test, and keeps tests away from real clusters."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ KEY = "hf_real"
 
 
 class Trap:
-    """Listens in the place of a real router and a real agent."""
+    """A listener that stands in for a real router and a real agent."""
 
     def __init__(self, router: socket.socket, agent: socket.socket) -> None:
         self._listening = [router, agent]
@@ -77,7 +77,7 @@ def run_pytest(folder: Path, variables: dict[str, str], *arguments: str) -> str:
         pytest.param("holdfast_tenant", False, ["-p", "xdist", "-n", "1"], marks=pytest.mark.long),
     ],
 )
-def test_application_with_clients_in_a_module_begins_anew_and_reaches_nothing_real(
+def test_module_level_clients_are_reset_and_reach_no_real_cluster(
     tmp_path: Path, trap: Trap, fixture: str, is_configured: bool, arguments: list[str]
 ) -> None:
     shutil.copytree(PROJECT, tmp_path, dirs_exist_ok=True)
@@ -135,7 +135,7 @@ async def test_fault_reaches_an_asyncio_client_of_an_earlier_simulation_before_i
             assert lock.held
 
 
-def test_client_of_an_earlier_simulation_leaves_the_session_ids_as_they_are() -> None:
+def test_client_of_earlier_simulation_does_not_change_session_ids() -> None:
     kept = []
     for _ in range(2):
         with SyncSimulation():
@@ -144,7 +144,7 @@ def test_client_of_an_earlier_simulation_leaves_the_session_ids_as_they_are() ->
     assert kept[0][1] == kept[1][1]
 
 
-def test_client_of_an_outer_simulation_stays_there() -> None:
+def test_client_of_outer_simulation_is_not_moved_to_inner_one() -> None:
     with SyncSimulation(), holdfast.sync.connect().lock("a") as lock, SyncSimulation():
         assert lock.held
         assert holdfast.sync.connect().try_lock("a", renew=False)
@@ -203,7 +203,7 @@ def test_client_that_was_closed_before_the_simulation_is_closed_afterwards(real:
 
 
 @pytest.mark.long
-def test_tenant_takes_clients_of_a_real_cluster_and_leaves_those_of_its_own(real: LocalCluster) -> None:
+def test_tenant_redirects_clients_of_other_clusters_but_not_of_its_own(real: LocalCluster) -> None:
     with (
         holdfast.sync.connect(real.url, real.api_key) as outsider,
         local_cluster() as cluster,
@@ -248,7 +248,7 @@ def test_client_of_an_agent_is_cut_off_for_the_simulation_and_returns_afterwards
 
 
 @pytest.mark.long
-def test_agent_that_the_test_has_started_is_used_and_a_cached_client_follows_over_tls() -> None:
+def test_agent_started_by_test_is_used_and_cached_client_follows_over_tls() -> None:
     async def take(client: holdfast.Client) -> holdfast.Lock | None:
         return await client.try_lock("a", renew=False)
 

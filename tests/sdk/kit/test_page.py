@@ -1,4 +1,4 @@
-"""The programs of ``docs/guide/test-kit.md`` pass in a user's project, which knows nothing of this checkout's tests."""
+"""Runs the examples of ``docs/guide/test-kit.md`` in a standalone user project."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.long)])
-def test_the_programs_pass_and_leave_no_process(tmp_path: Path, workers: int) -> None:
+def test_documented_examples_pass_and_leave_no_process(tmp_path: Path, workers: int) -> None:
     for program in re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL):
         (tmp_path / program.splitlines()[0].removeprefix("# ")).write_text(program)
     (tmp_path / "test_tenants.py").write_text(TENANTS)
@@ -70,7 +70,7 @@ def test_the_programs_pass_and_leave_no_process(tmp_path: Path, workers: int) ->
     assert not any(psutil.pid_exists(int(pid)) for pid in pids)
 
 
-def test_the_base_package_simulates_and_says_what_a_cluster_needs(tmp_path: Path) -> None:
+def test_base_package_can_simulate_and_names_extra_for_real_cluster(tmp_path: Path) -> None:
     result = python(tmp_path, "-c", BASE_PACKAGE)
     assert result.stdout == "True\n", result.stderr
     assert result.stderr.endswith("pip install 'holdfast-locks[server]'\n")

@@ -1,4 +1,4 @@
-"""The simulation, as asynchronous tests use it."""
+"""Tests the simulation in asynchronous tests."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ async def hold(client: holdfast.Client, name: str) -> None:
         await asyncio.Event().wait()
 
 
-async def test_a_lock_is_renewed_for_an_hour(holdfast_sim: Simulation) -> None:
+async def test_lock_is_renewed_for_simulated_hour(holdfast_sim: Simulation) -> None:
     async with holdfast.connect() as client, client.lock("a") as lock:
         await holdfast_sim.advance(timedelta(hours=1))
         assert await client.check("a", lock.token)
     assert holdfast_sim.now == datetime(2030, 1, 1, 1, tzinfo=UTC)
 
 
-async def test_a_lock_passes_on_at_the_millisecond_of_its_deadline(holdfast_sim: Simulation) -> None:
+async def test_lock_passes_to_waiter_exactly_at_lease_deadline(holdfast_sim: Simulation) -> None:
     client = await holdfast.connect()
     first = await client.lock("a", ttl=30, renew=False).acquire()
     second = asyncio.create_task(client.lock("a").acquire())
@@ -40,7 +40,7 @@ async def test_a_lock_passes_on_at_the_millisecond_of_its_deadline(holdfast_sim:
     assert second.result().held
 
 
-async def test_expire_ends_one_lease_and_no_time_passes(holdfast_sim: Simulation) -> None:
+async def test_expire_ends_one_lease_without_advancing_clock(holdfast_sim: Simulation) -> None:
     client, began = await holdfast.connect(), holdfast_sim.now
     bystander = await client.lock("b").acquire()
     holder = asyncio.create_task(hold(client, "a"))
@@ -54,7 +54,7 @@ async def test_expire_ends_one_lease_and_no_time_passes(holdfast_sim: Simulation
     assert holdfast_sim.now == began
 
 
-async def test_expire_begins_the_lock_delay(holdfast_sim: Simulation) -> None:
+async def test_expire_starts_lock_delay(holdfast_sim: Simulation) -> None:
     client = await holdfast.connect()
     lock = await client.lock("a", lock_delay=5).acquire()
     await holdfast_sim.advance(7)
@@ -65,7 +65,7 @@ async def test_expire_begins_the_lock_delay(holdfast_sim: Simulation) -> None:
     assert await client.try_lock("a")
 
 
-async def test_expire_takes_all_that_the_leases_hold(holdfast_sim: Simulation) -> None:
+async def test_expire_ends_all_locks_of_lease(holdfast_sim: Simulation) -> None:
     async with holdfast.connect() as client, client.session() as session:
         locks = [session.lock("{t}a", shared=True), client.lock("{t}a", shared=True), session.lock("{t}b")]
         for lock in locks:
@@ -75,7 +75,7 @@ async def test_expire_takes_all_that_the_leases_hold(holdfast_sim: Simulation) -
         assert [info async for info in client.list()] == []
 
 
-async def test_a_thief_keeps_the_lock_that_it_took_from_the_tests_own_block(holdfast_sim: Simulation) -> None:
+async def test_stolen_lock_stays_held_when_test_is_inside_its_block(holdfast_sim: Simulation) -> None:
     client = await holdfast.connect()
     with pytest.raises(holdfast.LockLost) as lost:
         async with client.lock("a"):
@@ -86,7 +86,7 @@ async def test_a_thief_keeps_the_lock_that_it_took_from_the_tests_own_block(hold
 
 
 @pytest.mark.parametrize(("seconds", "survives"), [(25, True), (31, False)])
-async def test_a_lock_survives_an_outage_within_its_ttl(holdfast_sim: Simulation, seconds: int, survives: bool) -> None:
+async def test_lock_survives_outage_shorter_than_ttl(holdfast_sim: Simulation, seconds: int, survives: bool) -> None:
     client, changes = await holdfast.connect(), []
     client.on_connection(changes.append)
     lock = await client.lock("a", ttl=30).acquire()
@@ -98,7 +98,7 @@ async def test_a_lock_survives_an_outage_within_its_ttl(holdfast_sim: Simulation
     assert changes == [False, True]
 
 
-async def test_new_clients_meet_an_outage_of_all(holdfast_sim: Simulation) -> None:
+async def test_global_outage_affects_new_clients(holdfast_sim: Simulation) -> None:
     began = holdfast_sim.now
     await holdfast_sim.cut_off()
     with pytest.raises(holdfast.Unavailable, match="the test has cut"):
@@ -109,7 +109,7 @@ async def test_new_clients_meet_an_outage_of_all(holdfast_sim: Simulation) -> No
     assert (await holdfast.connect()).connected
 
 
-async def test_a_paused_holder_is_told_when_it_resumes(holdfast_sim: Simulation) -> None:
+async def test_paused_holder_learns_of_loss_on_resume(holdfast_sim: Simulation) -> None:
     holder = asyncio.create_task(hold(await holdfast.connect(), "a"))
     await holdfast_sim.pause("a")
     await holdfast_sim.advance(31)
@@ -119,7 +119,7 @@ async def test_a_paused_holder_is_told_when_it_resumes(holdfast_sim: Simulation)
     assert isinstance(holder.exception(), holdfast.LockLost)
 
 
-async def test_a_paused_client_sends_nothing(holdfast_sim: Simulation) -> None:
+async def test_paused_client_sends_nothing(holdfast_sim: Simulation) -> None:
     client, other = await holdfast.connect(), await holdfast.connect()
     lock = await client.lock("a").acquire()
     await holdfast_sim.pause(client)
@@ -131,7 +131,7 @@ async def test_a_paused_client_sends_nothing(holdfast_sim: Simulation) -> None:
     assert not (await other.get("a")).holders
 
 
-async def test_a_watch_catches_up_after_an_outage(holdfast_sim: Simulation) -> None:
+async def test_watch_catches_up_after_outage(holdfast_sim: Simulation) -> None:
     watch = (await holdfast.connect()).watch("a")
     assert not (await anext(watch)).holders
     await holdfast_sim.cut_off()
@@ -142,7 +142,7 @@ async def test_a_watch_catches_up_after_an_outage(holdfast_sim: Simulation) -> N
     assert not (await anext(watch)).holders
 
 
-async def test_closing_and_releasing_by_id_need_no_time(holdfast_sim: Simulation) -> None:
+async def test_close_and_release_by_id_need_no_simulated_time(holdfast_sim: Simulation) -> None:
     other = await holdfast.connect()
     async with holdfast.connect() as client:
         locks = [await client.lock(f"n{number}").acquire() for number in range(9)]
@@ -151,7 +151,7 @@ async def test_closing_and_releasing_by_id_need_no_time(holdfast_sim: Simulation
     assert [info async for info in other.list()] == []
 
 
-async def test_tasks_and_threads_share_the_locks_whatever_their_urls(holdfast_sim: Simulation) -> None:
+async def test_async_and_sync_clients_share_locks_regardless_of_url(holdfast_sim: Simulation) -> None:
     lock = holdfast.sync.connect("holdfast+unix:///nonexistent/agent.sock").lock("a").acquire()
     client = await holdfast.connect("holdfasts://simulation.invalid", "hf_other")
     waiter = asyncio.create_task(client.lock("a").acquire())
@@ -161,7 +161,7 @@ async def test_tasks_and_threads_share_the_locks_whatever_their_urls(holdfast_si
     assert (await waiter).held
 
 
-def test_runs_are_the_same_also_with_uvloop() -> None:
+def test_runs_are_deterministic_with_asyncio_and_uvloop() -> None:
     async def run() -> list[object]:
         history: list[object] = []
 
@@ -185,14 +185,14 @@ def test_runs_are_the_same_also_with_uvloop() -> None:
     assert first == run_with(asyncio.new_event_loop) == run_with(uvloop.new_event_loop)
 
 
-async def test_a_call_that_needs_time_says_so() -> None:
+async def test_call_that_needs_simulated_time_raises_stalled() -> None:
     with Simulation(stall_after=0.3) as sim:
         await sim.cut_off()
         with pytest.raises(Stalled, match="skipping"):
             await holdfast.connect()
 
 
-async def test_the_end_closes_clients_and_restores_the_environment() -> None:
+async def test_exit_closes_clients_and_restores_environment() -> None:
     before = dict(os.environ)
     with Simulation() as sim:
         client = await holdfast.connect()
@@ -208,13 +208,13 @@ async def test_the_end_closes_clients_and_restores_the_environment() -> None:
         await sim.steal("a")
 
 
-async def test_mistakes_are_named(holdfast_sim: Simulation) -> None:
+async def test_invalid_arguments_give_clear_errors(holdfast_sim: Simulation) -> None:
     for seconds in (-1, nan, inf, "1h"):
         with pytest.raises(holdfast.InvalidArgument, match="number of seconds"):
             await holdfast_sim.advance(seconds)
     with pytest.raises(holdfast.NotHeld, match="'typo'"):
         await holdfast_sim.expire("typo")
-    with pytest.raises(holdfast.InvalidArgument, match="name of a lock"):
+    with pytest.raises(holdfast.InvalidArgument, match="must be a lock name"):
         await holdfast_sim.pause(3)
     with pytest.raises(holdfast.InvalidArgument, match="time zone"):
         Simulation(start=holdfast_sim.now.replace(tzinfo=None))

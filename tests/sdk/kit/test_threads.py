@@ -1,4 +1,4 @@
-"""The simulation, as synchronous tests use it."""
+"""Tests the simulation in synchronous tests."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from holdfast.sync import connect
 from holdfast.testing import Stalled, SyncSimulation
 
 
-def test_a_lock_is_renewed_for_an_hour(holdfast_sync_sim: SyncSimulation) -> None:
+def test_lock_is_renewed_for_simulated_hour(holdfast_sync_sim: SyncSimulation) -> None:
     with connect() as client, client.lock("a") as lock:
         holdfast_sync_sim.advance(3600)
         assert client.check("a", lock.token)
 
 
 @pytest.mark.parametrize(("fault", "reason"), [("expire", Reason.EXPIRED), ("steal", Reason.STOLEN)])
-def test_callbacks_have_run_when_a_fault_returns(holdfast_sync_sim: SyncSimulation, fault: str, reason: Reason) -> None:
+def test_callbacks_finish_before_fault_method_returns(
+    holdfast_sync_sim: SyncSimulation, fault: str, reason: Reason
+) -> None:
     client, told = connect(), []
     with pytest.raises(holdfast.LockLost), client.lock("a") as lock:
         token = lock.token
@@ -32,7 +34,7 @@ def test_callbacks_have_run_when_a_fault_returns(holdfast_sync_sim: SyncSimulati
         assert lock.lost.is_set()
 
 
-def test_spawned_threads_run_at_their_moments(holdfast_sync_sim: SyncSimulation) -> None:
+def test_spawned_threads_run_at_expected_simulated_times(holdfast_sync_sim: SyncSimulation) -> None:
     sim, began = holdfast_sync_sim, holdfast_sync_sim.now
 
     def crash_with_the_lock() -> float:
@@ -49,7 +51,7 @@ def test_spawned_threads_run_at_their_moments(holdfast_sync_sim: SyncSimulation)
     assert [worker.result(0) for worker in workers] == [0, 10, 20]
 
 
-def test_skipping_stops_at_the_end_of_a_wait(holdfast_sync_sim: SyncSimulation) -> None:
+def test_skipping_stops_clock_when_wait_ends(holdfast_sync_sim: SyncSimulation) -> None:
     began = holdfast_sync_sim.now
     holdfast_sync_sim.steal("a")
     with holdfast_sync_sim.skipping(), pytest.raises(holdfast.LockTimeout):
@@ -57,7 +59,7 @@ def test_skipping_stops_at_the_end_of_a_wait(holdfast_sync_sim: SyncSimulation) 
     assert (holdfast_sync_sim.now - began).total_seconds() == 90
 
 
-def test_a_paused_holder_does_not_know_of_its_loss(holdfast_sync_sim: SyncSimulation) -> None:
+def test_paused_holder_is_unaware_of_lost_lock(holdfast_sync_sim: SyncSimulation) -> None:
     lock = connect().lock("a").acquire()
     holdfast_sync_sim.pause("a")
     holdfast_sync_sim.expire("a")
@@ -75,7 +77,7 @@ def test_calls_fail_during_an_outage(holdfast_sync_sim: SyncSimulation) -> None:
     assert not next(client.watch("a")).holders
 
 
-def test_the_programs_own_threads_take_turns(holdfast_sync_sim: SyncSimulation) -> None:
+def test_application_threads_get_lock_one_at_a_time(holdfast_sync_sim: SyncSimulation) -> None:
     clients, tokens = [connect(), connect()], []
 
     def work(number: int) -> None:
@@ -92,7 +94,7 @@ async def acquired(name: str) -> holdfast.Lock:
     return await (await holdfast.connect()).lock(name, ttl=3).acquire()
 
 
-def test_an_event_loop_in_another_thread_keeps_up(holdfast_sync_sim: SyncSimulation) -> None:
+def test_event_loop_in_another_thread_follows_clock(holdfast_sync_sim: SyncSimulation) -> None:
     """That is how Starlette's TestClient runs an application."""
     with start_blocking_portal() as portal:
         lock = portal.call(acquired, "a")
@@ -102,7 +104,7 @@ def test_an_event_loop_in_another_thread_keeps_up(holdfast_sync_sim: SyncSimulat
         assert not lock.held
 
 
-def test_locks_of_an_event_loop_that_has_ended_run_out(holdfast_sync_sim: SyncSimulation) -> None:
+def test_locks_of_closed_event_loop_expire(holdfast_sync_sim: SyncSimulation) -> None:
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         runner.run(acquired("a"))
     assert connect().try_lock("a") is None
@@ -110,7 +112,7 @@ def test_locks_of_an_event_loop_that_has_ended_run_out(holdfast_sync_sim: SyncSi
     assert connect().try_lock("a")
 
 
-def test_the_end_leaves_no_thread() -> None:
+def test_exit_leaves_no_thread_running() -> None:
     before = set(threading.enumerate())
     with SyncSimulation() as sim:
         client = connect()
@@ -121,7 +123,7 @@ def test_the_end_leaves_no_thread() -> None:
     assert set(threading.enumerate()) <= before
 
 
-def test_a_call_that_needs_time_says_so_and_is_taken_back() -> None:
+def test_call_that_needs_simulated_time_raises_stalled_and_is_cancelled() -> None:
     with SyncSimulation(stall_after=0.1) as sim:
         sim.steal("a")
         with pytest.raises(Stalled, match="skipping"):
@@ -129,7 +131,7 @@ def test_a_call_that_needs_time_says_so_and_is_taken_back() -> None:
         assert connect().get("a").waiters == 0
 
 
-def test_a_spawned_thread_that_waits_for_the_test_is_reported() -> None:
+def test_spawned_thread_that_blocks_on_test_raises_stalled() -> None:
     go_on = threading.Event()
     with SyncSimulation(stall_after=0.5) as sim:
         with pytest.raises(Stalled, match="spawned thread"):

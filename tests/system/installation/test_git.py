@@ -16,7 +16,7 @@ EVERYWHERE = (
     "tests/system/contract/test_metrics.py",
     "tests/router/admission/test_redis_buckets.py",
     *(f"tests/sdk/fencing/test_{store}.py" for store in ("files", "redis", "s3")),
-    "tests/sdk/fencing/test_postgresql.py::test_installing_again_keeps_the_tokens_and_two_may_do_it_at_once",
+    "tests/sdk/fencing/test_postgresql.py::test_repeated_and_concurrent_installs_keep_tokens",
     *(
         f"tests/system/integration/test_commands.py::test_{name}"
         for name in ("the_second_token_is_larger", "inspection")

@@ -1,4 +1,4 @@
-"""An application that makes its clients, locks and sessions at import, or caches them."""
+"""An application that creates its clients, locks and sessions at import time, or caches them."""
 
 import functools
 import os

@@ -48,7 +48,7 @@ def test_clients_of_the_module_share_the_service_of_the_test():
 
 
 @in_the_kit
-def test_objects_of_the_module_hold_nothing_of_the_last_test():
+def test_module_level_objects_hold_no_locks_from_previous_test():
     assert not app.session.lost.is_set()
     for lock in (app.lock, app.agent_lock, app.session_lock, app.claim):
         assert not any([lock.held, lock.loss, lock.lost.is_set()])
@@ -74,13 +74,13 @@ def test_cache_entry_of_the_last_test_is_gone():
 
 
 @in_the_kit
-def test_callback_of_the_module_hears_of_the_connection():
+def test_module_level_callback_is_notified_of_connection():
     assert app.watched.connected
     assert app.connections.get(timeout=60) is True
 
 
 @in_the_kit
-def test_cached_clients_begin_anew():
+def test_cached_clients_are_reset():
     for number, client in enumerate([app.cached_client(), app.cached_client_of_the_environment()]):
         assert client.try_lock(f"cached {number}", renew=False)
         assert is_held(f"cached {number}")
@@ -96,14 +96,14 @@ def test_closed_clients_work_again():
 
 
 @in_the_kit
-def test_new_clients_with_real_addresses_go_to_the_test():
+def test_new_clients_with_real_addresses_are_redirected():
     for number, way in enumerate([(app.REAL_URL, app.REAL_KEY), (app.REAL_AGENT,)]):
         with holdfast.sync.connect(*way) as client, client.lock(str(number)):
             assert is_held(str(number))
 
 
 @in_the_kit
-def test_cached_asyncio_client_and_its_objects_begin_anew_in_another_loop():
+def test_cached_asyncio_client_is_reset_in_another_loop():
     async def use():
         service = await app.service.start()
         assert not service.session.lost.is_set()
@@ -119,7 +119,7 @@ def test_cached_asyncio_client_and_its_objects_begin_anew_in_another_loop():
 
 @in_the_kit
 @pytest.mark.asyncio(loop_scope="session")
-async def test_cached_asyncio_client_begins_anew_in_the_same_loop():
+async def test_cached_asyncio_client_is_reset_in_same_loop():
     service = await app.service.start()
     async with service.client.session():
         pass
@@ -139,7 +139,7 @@ pool = ThreadPoolExecutor(1)
 
 
 @in_the_kit
-def test_thread_of_an_earlier_test_serves_this_one():
+def test_thread_from_earlier_test_uses_current_simulation():
     assert pool.submit(app.send_invoices).result() == "sent"
 
 
@@ -171,7 +171,7 @@ def wide_client():
 
 
 @in_the_kit
-def test_client_of_a_wider_fixture_begins_anew(wide_client):
+def test_client_of_wider_scoped_fixture_is_reset(wide_client):
     assert wide_client.try_lock("wide", renew=False)
 
 
