@@ -1,4 +1,8 @@
-"""The state machines: pure functions of the state and the log entry. No clock, no randomness, no I/O, no logging."""
+"""The replicated state machines. Applying a log entry is a pure function of the state and the entry.
+
+Nothing in this package reads a clock, uses randomness, does I/O or logs. The text of an error response is part of the
+replicas' digest, so it must not change within a level.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What a group remembers of a tenant's past: totals for billing, the last holders, and a sample of contention.
+"""A tenant's statistics in one group: usage totals for billing, recent holders, and a sample of contention.
 
-Totals and history are replicated from level 4 on. Nothing here decides how an operation is answered.
+Totals and history are replicated from level 4 on. They never affect the result of an operation.
 """
 
 from __future__ import annotations
@@ -13,20 +13,21 @@ from holdfast.protocol.limits import CONTENTION_MAX, HISTORY_MAX
 from holdfast.protocol.usage import GROUP_REFUSALS
 
 EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool]
-"""The name, then the fields of a ``PastHold`` with the time of the end in place of its age."""
+"""A hold that has ended: the lock name, followed by the fields of ``PastHold`` with the end time instead of the age."""
 
 TRIED: Final = -1
-"""In the sample of contention, in place of a wait."""
+"""The wait time that the contention sample records for a failed non-blocking acquire."""
 
 REFUSED_BY_LIMIT: Final = {
     int(Status.TOO_MANY_WAITERS): GROUP_REFUSALS.index("waiters_per_lock"),
     int(Status.QUOTA_TTL): GROUP_REFUSALS.index("ttl_ms"),
     int(Status.QUOTA_METADATA): GROUP_REFUSALS.index("metadata_bytes"),
 }
-"""Where these answers are counted. Refusals by a share are counted where they happen: some end a waiter."""
+"""The index in ``Account.refusals`` for each status. Rejections caused by a quota share are not listed: they are
+counted where they occur, because some of them end a waiter instead of producing a response."""
 
 _REASONS: Final = 9
-"""Those that level 4 knows."""
+"""The number of ``Reason`` values that level 4 defines."""
 _RELEASED: Final = int(Reason.RELEASED)
 _CANCELLED: Final = int(Reason.CANCELLED)
 _LAST_BUCKET: Final = DURATION_BUCKETS - 1
@@ -41,18 +42,20 @@ class Account:
     def __init__(self, holding: int = 0, clock: int = 0) -> None:
         self.writes = self.grants = self.waited_ms = self.held_ms = 0
         self.holding = holding
-        """Holds that have a row, without those of negative caches."""
+        """The number of holds that have not been freed, excluding negative cache entries."""
         self.lock_ms = -holding * clock
-        """The ends of all holds less their beginnings. So time passes without a look at any hold."""
+        """The sum of all hold end times minus the sum of all start times. This gives the total lock time without
+        visiting any hold."""
         self.waits = [0] * DURATION_BUCKETS
-        """Of grants from a queue. The others did not wait."""
+        """A histogram of the wait times of grants from a queue. All other grants had no wait."""
         self.holds = [0] * DURATION_BUCKETS
         self.ends = [0] * _REASONS
         self.refusals = [0] * len(GROUP_REFUSALS)
         self.history: dict[int, deque[EndedHold]] = {}
-        """By the classes of ``HISTORY_MAX``."""
+        """The most recently ended holds, in four classes (see ``HISTORY_MAX``)."""
         self.contention: deque[tuple[int, int, str, int]] | None = None
-        """(when, slot, name, wait) of the last waits and failed tries. Not replicated."""
+        """The (time, slot, name, wait time) of recent waits and failed non-blocking acquires. This sample is not
+        replicated."""
 
     def note_wait(self, waited_ms: int) -> None:
         self.waits[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
@@ -92,10 +95,10 @@ class Account:
         )  # fmt: skip
 
     def restore(self, totals: Totals, clock: int) -> None:
-        """Call it when ``holding`` has been counted."""
+        """Restore the totals from a snapshot. ``holding`` must already be up to date."""
         lengths = [len(counts) for counts in (totals.waits, totals.holds, totals.ends, totals.refusals)]
         if lengths != [DURATION_BUCKETS, DURATION_BUCKETS, _REASONS, len(self.refusals)]:
-            raise ValueError("the totals of a tenant in this snapshot are damaged")
+            raise ValueError("the snapshot is corrupt: a tenant's usage totals have the wrong number of counters")
         self.writes, self.grants = totals.writes, totals.grants
         self.waited_ms, self.held_ms = totals.waited_ms, totals.held_ms
         self.waits, self.holds, self.ends, self.refusals = totals.waits, totals.holds, totals.ends, totals.refusals

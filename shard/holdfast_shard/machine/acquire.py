@@ -72,14 +72,16 @@ from .rows import (
 TREE: Final = int(Mode.TREE)
 TREE_SHARED: Final = int(Mode.TREE_SHARED)
 TRY_WAIT_MS = 2 * CACHE_TTL_MS_MAX
-"""A try waits for cachers, who are gone before that."""
+"""How long a non-blocking acquire waits for negative cache entries. They always expire sooner than this."""
 READ_PER_STEP: Final = 32
-"""Holders or waiters that an operation reads for the price of changing one."""
+"""The number of holders or waiters that an operation can read for one step of the work budget."""
 LOOKED_AT_MAX = 16
-"""Holders looked at to say how long the first of them still has: an estimate for whoever is turned away."""
+"""The maximum number of holders that are read to estimate when a busy lock becomes free."""
 
 
 class Acquire:
+    """The handler for ACQUIRE."""
+
     __slots__ = ("_lock_table",)
 
     def __init__(self, lock_table: LockTable) -> None:
@@ -89,6 +91,11 @@ class Acquire:
         self, client: Client, seq: int, slot: int, name: str, lease_number: int, ttl: int, wait: int, options: Options,
         sdk_held: bool, delegated_tokens: int,
     ) -> Answer:  # fmt: skip
+        """Acquire ``name``, with a new plain lease or, if ``lease_number`` is not 0, under that session.
+
+        ``sdk_held`` means that a lock object in an SDK will rely on the hold. If ``delegated_tokens`` is positive, the
+        client accepts a delegated hold with up to that many tokens.
+        """
         lock_table = self._lock_table
         session: Session | None = None
         if lease_number:
@@ -102,7 +109,8 @@ class Acquire:
         if wrong is not None:
             return wrong
         if options is not PLAIN_OPTIONS and options.session and session is None:
-            # On behalf of a session that another client may have opened: what is got is handed over to it later.
+            # The request acts for a session that another client may have opened. The hold is handed over to that
+            # session later.
             part = lock_table.session(client.tenant, options.session)
             if part is None or part.revoked:
                 return lease_ended(client, 0, part)
@@ -122,17 +130,19 @@ class Acquire:
                 return NOT_HELD
             if past is not None and past.has_robbed:
                 lock_table.work.charge_crowd(client.tenant, 0 if lock is None else len(lock.holders), READ_PER_STEP)
-                # It may keep its place behind holders that are already leaving, but it robs no other.
+                # A repeated steal may keep its place behind holders that are already revoked, but it must not revoke a
+                # new holder.
                 steals = options.steal and (lock is None or not _has_unrevoked_holder(lock))
                 options = replace(options, steal=steals, now=False)
-        # Freeing may have tidied the row away, and a refusal leaves none.
+        # Fetch the row again, because freeing expired holds may have removed it. A rejected request must not leave an
+        # empty row behind.
         lock = lock_table.row(client.tenant, slot, name)
         if options is not PLAIN_OPTIONS and options.mode >= TREE:
             answer = self._in_tree(lock, client, session, seq, ttl, wait, options, sdk_held)
             lock_table.drop_if_free(lock)
             return answer
         if (lock.marks is not None or client.tenant.wanted) and lock_table.is_claimable(lock):
-            # Claims would pass over a name that an agent or a negative cache keeps unused.
+            # Do not delegate or cache a claimable name: claims would skip it even though it is unused.
             delegated_tokens = 0
             if options.mode == CACHE:
                 lock_table.drop_if_free(lock)
@@ -150,6 +160,7 @@ class Acquire:
     def check(
         self, client: Client, session: Session | None, seq: int, ttl: int, wait: int, options: Options
     ) -> Answer | None:
+        """Return an error response if the arguments of an acquire are invalid, otherwise None."""
         if session is None:
             wrong = wrong_ttl(ttl, client.tenant)
             if wrong is not None:
@@ -175,7 +186,7 @@ class Acquire:
         options: Options,
         sdk_held: bool,
     ) -> Answer:
-        """An exclusive or shared acquire that also waits for earlier tree locks above and below its name."""
+        """Acquire a tree lock, which also waits for earlier tree locks above and below its name."""
         try:
             check_tree_name(lock.name)
         except InvalidName as error:
@@ -218,7 +229,7 @@ class Acquire:
         options: Options,
         sdk_held: bool,
     ) -> Answer:
-        """Acquire of a name that is held, awaited or closed."""
+        """Acquire a name that has holders, waiters or a lock delay."""
         lock_table = self._lock_table
         mode = options.mode
         if mode == PERMITS and lock.capacity != options.capacity:
@@ -230,17 +241,18 @@ class Acquire:
             return mine
         delegated = lock_table.unsettled(lock)
         if delegated is not None:
-            # Whether anybody uses the lock is not known here: to refuse a try would be to refuse a free one.
+            # The group does not know whether the delegated lock is in use, so even a non-blocking acquire queues.
+            # Rejecting it could reject a free lock.
             if mode != CACHE and not options.steal:
                 answer = self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
                 if answer[0] == QUEUED:
                     return answer
             lock_table.recall(delegated)
-            # From whom to steal is known when it is settled, and so is whether anybody may remember that it is free, or
-            # has to wait for it without a place in the queue.
+            # A steal, a negative cache entry and a request that could not queue all depend on whether the lock is in
+            # use, which is known only after the hold is settled.
             return ASK_AGAIN if mode != CACHE else (BUSY, 0, 0, self._obstacle(lock))
         holders = lock.holders
-        # What fits beside the holders takes nothing from anybody, also when it steals; it only passes the queue.
+        # A steal that is compatible with the current holders revokes none of them. It only skips the queue.
         if lock.closed_until <= lock_table.clock and (lock.queue is None or options.steal):
             if lock_table.fits(lock, mode, options.permits):
                 return self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
@@ -257,8 +269,10 @@ class Acquire:
         return self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
 
     def _handle_repeated_request(self, lock: Lock, request: bytes) -> Answer | None:
-        """The answer when this very request holds the name already. One that waits leaves the queue: whoever asks again
-        awaits nothing of the first copy any more."""
+        """Return the existing grant if an earlier copy of this request holds the lock, otherwise None.
+
+        If an earlier copy is still waiting, remove it from the queue, because its caller now waits for the new copy.
+        """
         lock_table = self._lock_table
         item = lock.requests.get(request) if lock.requests else None
         if isinstance(item, Hold):
@@ -271,7 +285,7 @@ class Acquire:
                 lock_table.touch(lock)
                 item.flags |= TOLD
             if lock_table.level >= HARDENED:
-                item.kept = None  # the copy's caller relies on the present deadline
+                item.kept = None  # the caller of this copy relies on the current deadline
             return (OK, item.token, item.lease.deadline - lock_table.clock, None)
         if item is not None and not lock_table.is_void(item):
             lock_table.end_ticket(item, Reason.CANCELLED)
@@ -279,14 +293,18 @@ class Acquire:
         return None
 
     def _check_session_holds(self, lock: Lock, session: Session | None, options: Options) -> Answer | None:
-        """The answer when the session, or the one on whose behalf it is asked, holds or awaits the name already."""
+        """Return a response if the request's session already holds or waits for the lock, otherwise None.
+
+        A reentrant acquire succeeds. Any other acquire is rejected with ``ALREADY_HELD``.
+        """
         if session is None:
             part = self._lock_table.session(lock.tenant, options.session) if options.session else None
             theirs = [] if part is None else self._holds_of(part, lock)
             return refused(Status.ALREADY_HELD, min(theirs, key=token_of).token) if theirs else None
         mine = self._holds_of(session, lock)
         if mine:
-            # Several when one was handed over to it; a session's holds are in no order that survives a snapshot.
+            # A session can have several holds after a handover. Choose by token, because their order does not survive a
+            # snapshot.
             hold = min(mine, key=token_of)
             if not options.reentrant or hold.mode != options.mode or hold.count >= REENTRANCY_MAX:
                 return refused(Status.ALREADY_HELD, hold.token)
@@ -349,7 +367,7 @@ class Acquire:
         return (OK, hold.token, lease.deadline - lock_table.clock, None)
 
     def _delegate(self, lock: Lock, client: Client, seq: int, ttl: int, tokens: int) -> Answer:
-        """What the first of its users says of itself is as good as unknown: it comes when the hold is settled."""
+        """Grant a delegated hold. The metadata is not stored, because it arrives when the hold is settled."""
         lock_table = self._lock_table
         tenant = client.tenant
         if tenant.held >= tenant.held_max:
@@ -385,7 +403,7 @@ class Acquire:
             return refused(Status.QUOTA_WAITERS, tenant.waiters_max)
         obstacle = self._obstacle(lock)
         if options.steal:
-            # It passes those who wait.
+            # A steal goes to the front of the queue, so no waiters are ahead of it.
             obstacle[0] = 0
         lease = session if session is not None else lock_table.open_lease(client, seq, ttl)
         waiter = Waiter(lock, lease, seq, lock_table.clock, lock_table.clock + (wait or TRY_WAIT_MS))
@@ -401,7 +419,7 @@ class Acquire:
         return (QUEUED, 0, lease.deadline - lock_table.clock, obstacle)
 
     def _obstacle(self, lock: Lock) -> list[int]:
-        """[waiters ahead, ms until the first holder's lease would end, ms of lock delay]."""
+        """Return [number of waiters, ms until the first holder's lease expires, ms of lock delay left]."""
         clock = self._lock_table.clock
         first = min(
             (
@@ -445,7 +463,7 @@ class Acquire:
         return answer
 
     def _note_steal(self, lock: Lock, options: Options, *, has_robbed: bool) -> None:
-        """Remember a steal that has a request id, so that its copies rob no further holder."""
+        """Record a steal that has a request id, so that a repeated copy does not revoke another holder."""
         if options.steal and options.request and self._lock_table.level >= HARDENED:
             lock.tenant.request_ids.note_steal(options.request, lock.name, self._lock_table.clock, has_robbed)
 
@@ -455,7 +473,7 @@ def _has_unrevoked_holder(lock: Lock) -> bool:
 
 
 def _may_be_delegated(tenant: Tenant, ttl: int, options: Options) -> bool:
-    """Only plain exclusive locks, which are all alike to whoever hands them on."""
+    """Return whether the hold can be delegated. Only plain exclusive locks can, because they are interchangeable."""
     if ttl > DELEGATED_TTL_MS_MAX or len(tenant.delegated) >= DELEGATED_HOLDS_MAX:
         return False
     return options is PLAIN_OPTIONS or (

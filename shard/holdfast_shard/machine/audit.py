@@ -1,4 +1,4 @@
-"""The audit log's tail: who changed what, when, from where, before and after; and whose records are kept."""
+"""The replicated tail of the audit log, and the retention rule that decides which records it keeps."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ T = TypeVar("T")
 
 
 class Retention(Generic[T]):
-    """A queue for each tenant, with a bound for each and one for all together.
+    """A queue for each tenant, with one size limit per queue and another for all queues together.
 
-    Beyond the latter the longest queue makes room; of several the one whose oldest item is the oldest. Which items are
-    kept follows from those that are there and their order alone, so a replica restored from a snapshot decides alike.
+    When the total is exceeded, the longest queue drops its oldest item. A tie goes to the queue with the oldest item.
+    The choice depends only on the current items and their order, so a replica restored from a snapshot makes the same
+    choice.
     """
 
     def __init__(self, each_max: int, all_max: int) -> None:
         self._each_max = each_max
         self._all_max = all_max
         self._queues: dict[int, deque[tuple[int, T]]] = {}
-        """Items with the order in which they came, oldest first."""
+        """Each tenant's (arrival number, item) pairs, oldest first."""
         self._by_length: list[tuple[int, int, int]] = []
-        """(length, minus the order of the oldest item, tenant) of each queue, ascending."""
+        """The (length, negated arrival number of the oldest item, tenant) of each queue, in ascending order."""
         self._added = 0
         self._kept = 0
 
     def add(self, tenant: int, item: T) -> T | None:
-        """Returns the item that is dropped for it, if one has to be."""
+        """Add an item. Return the item that was dropped to make room, if any."""
         queue = self._queues.get(tenant)
         if queue is None:
             queue = self._queues[tenant] = deque()
@@ -51,7 +52,7 @@ class Retention(Generic[T]):
         return self._drop(self._by_length[-1][2]) if self._kept > self._all_max else None
 
     def _drop(self, tenant: int) -> T:
-        """The tenant's oldest."""
+        """Remove and return the tenant's oldest item."""
         queue = self._queues[tenant]
         self._unlist(tenant, queue)
         _, item = queue.popleft()
@@ -78,30 +79,34 @@ _AND_MORE: Final = re.compile(r" and [0-9]+ more$")
 class Kept(msgspec.Struct, frozen=True):
     record: AuditRecord
     number: int
-    """As the tenant counts that it is about: what others do does not move it. At level 1 the record's seq."""
+    """The record's number in its tenant's own sequence, which other tenants' activity does not advance. At level 1 it
+    equals the record's seq."""
 
 
 class Audit:
-    """At level 1 all tenants share one tail; from level 2 on each displaces only what it did itself."""
+    """The most recent audit records.
+
+    At level 1 all tenants share one size limit. From level 2 on, a tenant's actions displace only its own records.
+    """
 
     def __init__(
         self, level: int, seq: int = 0, kept: Iterable[Kept] = (), counted: dict[int, int] | None = None
     ) -> None:
         self._level = level
         self.seq = seq
-        """Of the last record."""
+        """The sequence number of the latest record."""
         self.counted = counted or {}
-        """From level 2 on, of each tenant that exists: the number of the last record about it."""
+        """The number of the latest record about each existing tenant (level 2 and later)."""
         self.tail: list[Kept] = []
-        """By seq; from level 2 on some between may be missing."""
+        """The retained records, ordered by seq. From level 2 on the sequence can have gaps."""
         self._about: dict[int, list[Kept]] = {}
-        """The same by tenant."""
+        """The records of ``tail``, grouped by the tenant that they are about."""
         self._retention: Retention[Kept] = Retention(AUDIT_TAIL_MAX, AUDIT_ALL_MAX)
         for each in kept:
             self._keep(each)
 
     def append(self, record: AuditRecord) -> None:
-        """Under the next seq."""
+        """Append a record and assign it the next sequence number."""
         number = self.seq = self.seq + 1
         tenant = record.tenant
         if self._level >= REVOKING:
@@ -122,22 +127,28 @@ class Audit:
                 del self._about[tenant]
 
     def _actor_of(self, record: AuditRecord) -> int:
-        """Whose memory it takes: the actor's tenant, or whom it is about when the actor's key is gone."""
+        """Return the tenant whose retention limit the record counts against.
+
+        This is the actor's tenant or, if the actor's key no longer exists, the tenant that the record is about.
+        """
         if self._level < REVOKING:
             return 0
         return record.actor_tenant if record.actor_tenant >= 0 else record.tenant
 
     def since(self, seq: int) -> list[AuditRecord]:
-        """Those after ``seq``, oldest first, as far as they are still there."""
+        """Return the retained records after ``seq``, oldest first."""
         return [kept.record for kept in self.tail[bisect_right(self.tail, seq, key=_seq_of) :]]
 
     def page(self, tenant: int, below: int, limit: int, wanted: AuditFilter = ALL) -> AuditPage:
-        """Newest first, from ``below`` down, 0 for the newest: of all when ``tenant`` is the operator, else of what is
-        about this tenant, under its own numbers; of these, what is wanted."""
+        """Return a page of records that match ``wanted``, newest first.
+
+        The page starts below the number ``below``, or at the newest record if that is 0. The operator sees all records.
+        Any other tenant sees only the records about itself, numbered in its own sequence.
+        """
         limit = min(limit, AUDIT_PAGE_MAX) if limit > 0 else AUDIT_PAGE_MAX
-        rules = tenant == OPERATOR
-        numbers = self._numbers_of(wanted) if wanted.tenant and rules else None
-        tail, number_of = (self.tail, _seq_of) if rules else (self._about.get(tenant, []), _number_of)
+        is_operator = tenant == OPERATOR
+        numbers = self._numbers_of(wanted) if wanted.tenant and is_operator else None
+        tail, number_of = (self.tail, _seq_of) if is_operator else (self._about.get(tenant, []), _number_of)
         end = bisect_left(tail, below, key=number_of) if below else len(tail)
         start = max(end - AUDIT_LOOKED_MAX, 0)
         found: list[AuditRecord] = []
@@ -145,7 +156,7 @@ class Audit:
             record = kept.record
             if numbers is not None and numbers.isdisjoint((record.tenant, record.actor_tenant)):
                 continue
-            seen = record if rules else _seen(kept, tenant)
+            seen = record if is_operator else _seen(kept, tenant)
             if _is_wanted(seen, wanted):
                 if len(found) == limit:
                     return AuditPage(found, found[-1].seq)
@@ -153,7 +164,7 @@ class Audit:
         return AuditPage(found, number_of(tail[start]) if start else 0)
 
     def _numbers_of(self, wanted: AuditFilter) -> frozenset[int]:
-        """All tenants that the records know by this id, one after the other, and the one that has it now."""
+        """Return the numbers of all tenants that have had the requested id, including its current owner."""
         target = f"tenant {wanted.tenant}"
         records = (kept.record for kept in self.tail)
         named = (each for each in records if each.target == target and each.action.startswith("tenant."))
@@ -174,7 +185,7 @@ def _remove(tail: list[Kept], kept: Kept) -> None:
 
 
 def _seen(kept: Kept, tenant: int) -> AuditRecord:
-    """By the tenant that it is about, with nothing of another's keys and addresses."""
+    """Return the record as ``tenant`` may see it, without another tenant's key and address."""
     record = kept.record
     if record.actor_tenant == tenant:
         return msgspec.structs.replace(record, seq=kept.number)
@@ -182,7 +193,8 @@ def _seen(kept: Kept, tenant: int) -> AuditRecord:
 
 
 def _is_wanted(seen: AuditRecord, wanted: AuditFilter) -> bool:
-    """Asked of what is seen: who may not see a key does not learn either whether it was this one."""
+    """Return whether the record matches the filter. Pass the redacted record, so that a filter cannot reveal a hidden
+    key."""
     return (
         (not wanted.key or seen.key == wanted.key)
         and seen.when_ms >= wanted.since_ms
@@ -193,23 +205,24 @@ def _is_wanted(seen: AuditRecord, wanted: AuditFilter) -> bool:
 
 
 def _is_action(done: str, wanted: str) -> bool:
-    """``done`` may be several."""
+    """Return whether an action in ``done`` matches ``wanted``. ``done`` may join several actions with "+"."""
     return any(each == wanted or each.startswith(f"{wanted}.") for each in done.split("+"))
 
 
 def _is_target(target: str, wanted: str) -> bool:
-    """``target`` may be several; a tenant or key is found by its id alone, too."""
+    """Return whether ``target``, which may list several targets, includes ``wanted``. A bare tenant or key id also
+    matches."""
     several = _AND_MORE.sub("", target).split(", ")
     return target == wanted or any(name in several for name in (wanted, f"tenant {wanted}", f"key {wanted}"))
 
 
 def view_of(tenant: Tenant) -> View:
-    """A tenant as the log shows it, without its keys."""
+    """Return the tenant's fields for an audit record, without its keys."""
     quotas = {f"quotas.{name}": value for name, value in msgspec.structs.asdict(tenant.quotas).items()}
     head = {"display": tenant.display, "state": str(tenant.state), "plan": tenant.plan, "weight": tenant.weight}
     return {**head, **quotas}
 
 
 def view_of_key(key: ApiKey) -> View:
-    """Without salt and hash."""
+    """Return the key's fields for an audit record, without its salt and hash."""
     return {"id": key.id, "name": key.name, "role": str(key.role), "prefix": key.prefix}

@@ -1,5 +1,7 @@
-"""Work that follows from an entry's operations and may not fit its budget: tree locks to grant, claims to serve, and
-the tasks that earlier entries have left (``docs/internals/locks.md``, Work per entry)."""
+"""Follow-up work that may not fit in an entry's budget: granting tree locks, serving claims and running deferred tasks.
+
+See "Work per entry" in ``docs/internals/locks.md``.
+"""
 
 from __future__ import annotations
 
@@ -11,19 +13,19 @@ from .rows import Lock, Tenant
 from .work import PASS_ON, RECALL, SERVE, SWEEP, TREE_STEPS, Span, Task
 
 STEPS_PER_TURN: Final = 50
-"""Steps of one tenant's tasks before it is the next tenant's turn."""
+"""The number of steps spent on one tenant's tasks before the next tenant gets a turn."""
 
 
 class Backlog:
     __slots__ = ("_lock_table", "_serve_name")
 
     def __init__(self, lock_table: LockTable, serve_name: Callable[[Tenant, int, str], None]) -> None:
-        """``serve_name`` gives a free name to the oldest claim that wants it."""
+        """Create a backlog. ``serve_name`` grants a free name to the oldest claim that waits for it."""
         self._lock_table = lock_table
         self._serve_name = serve_name
 
     def serve(self) -> None:
-        """Give what has become free in this entry to the tree locks that wait for it, then to the claims."""
+        """Grant the names that became free in this entry, first to waiting tree locks and then to claims."""
         lock_table = self._lock_table
         while lock_table.unblocked or lock_table.sweeps or lock_table.woken:
             if lock_table.unblocked or lock_table.sweeps:
@@ -31,14 +33,16 @@ class Backlog:
                 continue
             woken, lock_table.woken = lock_table.woken, {}
             for number, slot, name in woken:
-                # A deleted tenant may have been forgotten since.
+                # A deleted tenant may have been removed in the meantime.
                 tenant = lock_table.tenants.get(number)
                 if tenant is not None:
                     self._serve_name(tenant, slot, name)
 
     def resume(self) -> None:
-        """Work on deferred tasks, one tenant after the other. They get at least half a budget, so that the operations
-        of a busy group cannot starve them."""
+        """Run deferred tasks, with tenants taking turns.
+
+        The tasks get at least half an entry's budget, so that the operations of a busy group cannot starve them.
+        """
         work = self._lock_table.work
         left = max(work.steps_left, work.steps_max // 2, 1)
         while work.deferred and left > 0:
@@ -96,7 +100,7 @@ class Backlog:
             lock_table.pass_on(ready[key])
 
     def _sweep(self, tenant: Tenant, slot: int, name: str, span: Span) -> dict[Lock, None]:
-        """Return the rows of the first tree locks that wait below ``name``, and defer the look at the others."""
+        """Return the rows of the earliest tree locks that wait below ``name``. Defer those that exceed the budget."""
         lock_table, work = self._lock_table, self._lock_table.work
         if work.steps_left <= 0:
             work.defer(tenant.number, (SWEEP, slot, name), span)

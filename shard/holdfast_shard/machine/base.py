@@ -1,9 +1,11 @@
-"""What both state machines share: log entries, epochs, the group clock, group requests of batches, the digest.
+"""The code that both state machines share: the entry format, terms, the group clock and the digest.
 
-An entry holds group requests as received, under one term and one reading of the leader's stopwatch.
+An entry contains group requests exactly as the leader received them, together with the leader's term and the time since
+its election.
 
-``apply`` is a pure function of the state and the entry. An entry's epoch is the Raft term of the log entry itself; the
-clock follows the stopwatch of the leader of that term (``docs/internals/locks.md``, Group clock).
+``apply`` is a pure function of the state and the entry. An entry takes effect only if it was built in the Raft term in
+which it was logged. The group clock follows the elapsed time of that term's leader (``docs/internals/locks.md``, Group
+clock).
 """
 
 from __future__ import annotations
@@ -33,33 +35,42 @@ from .timers import Timers
 
 PLAIN_VERSION = 1
 CONTROL_VERSION = 2
-"""As a plain entry, and behind the group requests what the leader says of the group itself."""
+"""The version of an entry that has a ``Control`` record after its group requests."""
 _HEAD = struct.Struct("<BQQI")
 _LENGTH = struct.Struct("<I")
 _POSITION = struct.Struct("<QQ")
 _CONTROL = struct.Struct("<HQ")
 CHECKPOINT_STRIDES = (16, 256, 4096, 65536)
-"""Busy replicas are never seen at the same index. They do share the last multiple of one of these, at any load."""
+"""The intervals, in entries, at which a replica saves its digest. Busy replicas are never observed at the same index,
+but at any load they share the latest multiple of one of these intervals."""
 
 
 class NewerRelease(Exception):
-    """What a newer release wrote was met. Passing over it would part this replica from the others: it has to stop."""
+    """An entry or snapshot was written by a newer release. The replica must stop, because skipping the data would make
+    it diverge from the others."""
 
 
 @dataclass(frozen=True, slots=True)
 class Control:
-    """What a leader says of its group: a level to raise it to, and a stamp that lifts its counters; 0 for neither."""
+    """A leader's instructions to its group: a level to upgrade to, and a timestamp that raises the group's counters.
+
+    A field that is 0 has no effect.
+    """
 
     level: int = 0
     stamp: int = 0
 
 
 Entry = tuple[int, int, list[bytes], Control | None]
-"""What :func:`build_entry` was given."""
+"""A decoded entry: the arguments that were passed to :func:`build_entry`."""
 
 
 def build_entry(term: int, elapsed_ms: int, group_requests: Sequence[bytes], control: Control | None = None) -> bytes:
-    """``elapsed_ms``: whole milliseconds since the leader of ``term`` was elected. No requests: only time passes."""
+    """Encode a log entry.
+
+    ``elapsed_ms`` is the time since the leader of ``term`` was elected. An entry without requests only advances the
+    clock.
+    """
     version = PLAIN_VERSION if control is None else CONTROL_VERSION
     parts = [_HEAD.pack(version, term, elapsed_ms, len(group_requests))]
     for group_request in group_requests:
@@ -71,12 +82,15 @@ def build_entry(term: int, elapsed_ms: int, group_requests: Sequence[bytes], con
 
 
 def parse_entry(payload: bytes) -> Entry | None:
-    """None for bytes that :func:`build_entry` did not make. Raises :class:`NewerRelease` for what is newer."""
+    """Decode a log entry, or return None if it is malformed. Raise :class:`NewerRelease` if a newer release wrote
+    it."""
     if len(payload) < _HEAD.size:
         return None
     version, term, elapsed_ms, count = _HEAD.unpack_from(payload)
     if version > CONTROL_VERSION:
-        raise NewerRelease(f"an entry has version {version}, and this release reads entries up to {CONTROL_VERSION}")
+        raise NewerRelease(
+            f"an entry has version {version}, but this release supports versions up to {CONTROL_VERSION}"
+        )
     if version < PLAIN_VERSION:
         return None
     group_requests: list[bytes] = []
@@ -94,22 +108,23 @@ def parse_entry(payload: bytes) -> Entry | None:
     if version == CONTROL_VERSION and at + _CONTROL.size == len(payload):
         control = Control(*_CONTROL.unpack_from(payload, at))
         if control.level > NEWEST:
-            raise NewerRelease(f"the group rises to level {control.level}, and this release knows {NEWEST} at most")
+            raise NewerRelease(f"the group upgrades to level {control.level}, but this release supports up to {NEWEST}")
         at += _CONTROL.size
     return (term, elapsed_ms, group_requests, control) if at == len(payload) else None
 
 
 class EntryResult(msgspec.Struct):
-    """What an entry did. ``answers`` has one encoded ``list[Answers]`` for each group request, in order."""
+    """The result of applying an entry. ``answers`` has one encoded ``list[Answers]`` per group request, in order."""
 
     answers: list[bytes] = []
     events: list[Event] = []
     refused: bool = False
-    """The stamp was of another term, or the bytes were no entry: nothing was changed."""
+    """Whether the entry was ignored because it was malformed, already applied or built in another term."""
 
 
 class ReadBudget:
-    """What the reads of one request may still look at and show: none must keep a group busy for long."""
+    """The rows and bytes that the reads of one request may still use, so that no request keeps a group busy for
+    long."""
 
     __slots__ = ("bytes_left", "rows_left")
 
@@ -129,51 +144,54 @@ class ReadBudget:
 class BaseMachine(ABC):
     def __init__(self, genesis: bytes, level: int) -> None:
         self.level = level
-        """How entries are applied, and in which formats the state is written (``holdfast.protocol.levels``)."""
+        """The level that determines how entries are applied and how snapshots are written
+        (``holdfast.protocol.levels``)."""
         self.stamp = 0
-        """The latest that a leader gave: what counts for ever is above all that was counted before it."""
+        """The latest timestamp from a leader. Tokens and client numbers issued after it exceed all that were issued
+        before it."""
         self.applied_index = 0
         self.term = 0
         self.base_ms = 0
-        """The clock at the first entry of ``term``."""
+        """The group clock at the first entry of ``term``."""
         self.clock_ms = 0
         self.digest = blake2b(genesis, digest_size=16).digest()
-        """Chained over every entry's bytes and results: equal at equal index on every replica."""
+        """A hash chain over the bytes and results of all entries. Replicas at the same index have the same digest."""
         self.digest_index = 0
         self.checkpoints: dict[int, tuple[int, bytes]] = {}
-        """Stride -> the last applied index that is a multiple of it, and the digest there. Not replicated."""
+        """For each stride, the latest applied index that is a multiple of it and the digest at that index. Not
+        replicated."""
         self.timers = Timers()
-        """What runs out on the group clock."""
+        """The pending deadlines on the group clock."""
         self.on_term: Callable[[int], None] | None = None
-        """Called before the first entry of a term is applied. It changes nothing here."""
+        """A callback that runs before the first entry of each term is applied. It must not change the machine."""
 
-    # What a machine is.
+    # Methods that each machine implements.
 
     @abstractmethod
     def _advance(self, clock_ms: int) -> None:
-        """Time has come to ``clock_ms``: mark what ran out, pass on."""
+        """Advance to ``clock_ms``: process the deadlines that have passed and grant the locks that become free."""
 
     @abstractmethod
     def _batch(self, stamped: Stamped) -> Answers: ...
 
     @abstractmethod
     def _finish(self) -> list[Event]:
-        """End of an entry: bounded leftovers; the events it caused."""
+        """Do a bounded amount of remaining work at the end of an entry, and return the entry's events."""
 
     @abstractmethod
     def _raised(self) -> None:
-        """``level`` is one higher than before: make of the state what that level wants."""
+        """Migrate the state after ``level`` has increased by one."""
 
     @abstractmethod
     def _lifted(self) -> None:
-        """``stamp`` is higher than before."""
+        """Update the counters after ``stamp`` has increased."""
 
     @abstractmethod
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers: ...
 
     @abstractmethod
     def knows(self, tenant: int, client: int) -> bool:
-        """Whether a client of that tenant has this number."""
+        """Return whether the tenant has a registered client with this number."""
 
     @property
     @abstractmethod
@@ -191,8 +209,11 @@ class BaseMachine(ABC):
     # Applying.
 
     def apply(self, index: int, term: int, payload: bytes | None) -> EntryResult:
-        """Apply one log entry, once; ``None`` is the engine's own first entry of a term. Any bytes are safe; those of a
-        newer release raise :class:`NewerRelease`, and change nothing."""
+        """Apply one log entry, unless it has already been applied.
+
+        ``payload`` is None for the empty entry with which Raft starts a term. Malformed payloads are ignored. A payload
+        from a newer release raises :class:`NewerRelease` and changes nothing.
+        """
         if index <= self.applied_index:
             return EntryResult(refused=True)
         try:
@@ -255,8 +276,11 @@ class BaseMachine(ABC):
         return encode(list(map(self._batch, batches)))
 
     def read(self, group_request: bytes, budget: ReadBudget | None = None) -> bytes:
-        """Answer reads; nothing changes. Linearizable when the caller has applied an entry proposed after they came.
-        ``budget`` has a whole request's share when it is given, and tells afterwards what was used."""
+        """Execute the reads of a group request without changing the state.
+
+        The result is linearizable if the caller has applied an entry that was proposed after the request arrived. Pass
+        a fresh ``budget`` to find out afterwards how much of it the reads used.
+        """
         budget = budget or ReadBudget()
         try:
             batches = decode_attributed(group_request)
@@ -265,16 +289,16 @@ class BaseMachine(ABC):
         return encode([self._read(stamped, budget) for stamped in batches])
 
     def due_ms(self) -> int | None:
-        """When the next entry is due, whether anybody asks for something or not; None when nothing runs out."""
+        """Return the time at which an entry is needed to process the next deadline, or None if there is no deadline."""
         return self.timers.next_due()
 
     def reading_ms(self, elapsed_ms: int) -> int:
-        """What the clock reads when the leader's stopwatch shows ``elapsed_ms``; it never moves back."""
+        """Return the group clock for an entry built ``elapsed_ms`` after the election. The clock never moves back."""
         return max(self.clock_ms, self.base_ms + elapsed_ms)
 
 
 def whole(stamped: Stamped) -> bool:
-    """Whether a batch's columns are of one length."""
+    """Return whether all columns of a batch have the same length."""
     batch = stamped.batch
     count = len(batch.kinds)
     return (
@@ -290,5 +314,5 @@ def whole(stamped: Stamped) -> bool:
 
 
 def all_answered(count: int, status: int) -> Answers:
-    """One status for a whole batch."""
+    """Return a response with the same status for all ``count`` operations of a batch."""
     return Answers(bytes([status]) * count, [0] * count, [0] * count, {})

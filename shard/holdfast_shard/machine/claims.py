@@ -1,7 +1,7 @@
-"""Claims: acquire any one of some names, or of the names offered under a prefix (``docs/internals/locks.md``, Claims).
+"""CLAIM: acquire any one of several names, or any name offered under a prefix (``docs/internals/locks.md``, Claims).
 
-Claims that wait for the same names queue at one row, their pool, which is never held. So they time out, are cancelled,
-count for quotas and go into snapshots like all other waiters.
+Claims that wait for the same names queue at a shared row, called a pool, which is never held. Timeouts, cancellation,
+quotas and snapshots therefore treat them like any other waiter.
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ class Claims:
         self._expiry = Expiry(lock_table)
         self.backlog = Backlog(lock_table, self._serve_name)
         self.names_left = 0
-        """How many names the claims of this batch may still look at."""
+        """The number of names that the claims of the current batch may still examine."""
 
     def claim(
         self, client: Client, seq: int, prefix: str, lease_number: int, ttl: int, wait: int, options: Options,
         sdk_held: bool,
     ) -> Answer:  # fmt: skip
-        """``options.cursor`` has the names, one a line. Without any, the claim is for what is offered."""
+        """Acquire one of the names in ``options.cursor`` (one per line) or, if it is empty, a name offered under
+        ``prefix``."""
         lock_table, tenant = self._lock_table, client.tenant
         if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
             return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
@@ -55,7 +56,7 @@ class Claims:
             return invalid("the names of a claim belong to the group that it is sent to")
         for slot, name in zip(slots, names, strict=True):
             self._expiry.expire_name(tenant, slot, name)
-        # Claims that wait come first.
+        # Serve the waiting claims first, so that this one cannot overtake them.
         self.backlog.serve()
         taken: dict[int, Lock] = {}
         for at, (slot, name) in enumerate(zip(slots, names, strict=True)):
@@ -82,7 +83,8 @@ class Claims:
         return answer
 
     def _may_be_unused(self, lock: Lock) -> bool:
-        """Whether a try by its name might get it: only an agent or negative caches have it."""
+        """Return whether a non-blocking acquire might succeed, because only an agent or negative caches hold the
+        lock."""
         if lock.queue is not None or lock.held is None:
             return False
         return lock.holders[0].mode == CACHE or self._lock_table.unsettled(lock) is not None
@@ -102,7 +104,7 @@ class Claims:
         return (OK, hold.token, ttl, name)
 
     def _take_offer(self, hold: Hold) -> None:
-        """The offer counts for the hold: offers that fill the quota can still be worked off."""
+        """Let the hold share its offer's unit of quota, so that offers can be claimed even when they fill the quota."""
         if hold.lock.mark(OFFER) is not None:
             hold.counted = False
             hold.lock.tenant.held -= 1
@@ -122,7 +124,7 @@ class Claims:
         return answer
 
     def _serve_name(self, tenant: Tenant, slot: int, name: str) -> None:
-        """Give a name, if it is free, to the oldest claim that can have it. Older claims end."""
+        """Grant a free name to the oldest claim that can take it, and end older claims that cannot."""
         lock_table, budget = self._lock_table, self._lock_table.work
         self._expiry.expire_name(tenant, slot, name)
         lock = lock_table.find(tenant, slot, name)
@@ -133,9 +135,9 @@ class Claims:
         if offer is not None and tenant.pools:
             pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
         has_room = _has_room(tenant, lock)
-        is_too_dear = len(pools) > work.CROWD_MAX and budget.steps_left <= 0
-        # Deadlines that are not marked yet may be about to make room.
-        if is_too_dear or (pools and not has_room and tenant.timers.has_due(lock_table.clock)):
+        is_too_costly = len(pools) > work.CROWD_MAX and budget.steps_left <= 0
+        # Deadlines that have passed but are not processed yet may be about to free quota.
+        if is_too_costly or (pools and not has_room and tenant.timers.has_due(lock_table.clock)):
             budget.defer(tenant.number, (SERVE, slot, name))
             return
         waiter = self._oldest(pools, has_room)
@@ -150,8 +152,8 @@ class Claims:
             budget.defer(tenant.number, (SERVE, slot, name))
 
     def _oldest(self, pools: list[Lock], has_room: bool) -> Waiter | None:
-        """End the oldest claims of these pools that cannot have the name, as far as the budget goes. Return the oldest
-        claim that is left."""
+        """Return the oldest claim in these pools, after ending as many expired or over-quota claims as the budget
+        allows."""
         lock_table = self._lock_table
         heads = [(_first(pool).order, pool) for pool in pools]
         heapify(heads)
@@ -172,7 +174,7 @@ class Claims:
 
 
 def _first(pool: Lock) -> Waiter:
-    assert pool.queue is not None, "a pool goes with its last claim"
+    assert pool.queue is not None, "an empty pool must have been removed"
     return next(iter(pool.queue.values()))
 
 

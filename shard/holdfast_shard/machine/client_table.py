@@ -22,12 +22,13 @@ CLIENT_BUCKETS: Final = 256
 
 
 def bucket_of(tenant: int, client: int) -> int:
-    """Of the tenant's client. Most tenants have few clients, whose numbers are low: they are not to share a bucket."""
+    """Return the bucket of a client. The tenant number is included because most tenants have the same low client
+    numbers."""
     return (tenant + client) % CLIENT_BUCKETS
 
 
 class SnapshotObserver(Protocol):
-    """A snapshot under way: told of each row just before it is changed, added or removed."""
+    """A snapshot in progress. The table notifies it just before a row is changed, added or removed."""
 
     def lock(self, tenant: int, slot: int, name: str) -> None: ...
     def client(self, client: Client) -> None: ...
@@ -35,22 +36,24 @@ class SnapshotObserver(Protocol):
 
 
 class ClientTable:
+    """The tenants and clients of a group. The ``touch`` methods must be called before a row changes."""
+
     def __init__(self, clock: int, level: int, stamp: int) -> None:
         self.clock = clock
         self.level = level
-        """As of the machine."""
+        """The machine's current level."""
         self.stamp = stamp
         self.lifted_ms = 0
-        """The clock when the stamp came, or later; at level 2 not known."""
+        """The group clock when the latest stamp was applied, or a later time. Level 2 does not record it."""
         self.timers = GroupTimers()
         self.tenants: dict[int, Tenant] = {}
         self.clients: list[dict[tuple[int, int], Client]] = [{} for _ in range(CLIENT_BUCKETS)]
-        """By tenant and number."""
+        """The clients in each bucket, keyed by (tenant number, client number)."""
         self.sessions: dict[int, dict[bytes, Session]] = {}
-        """Tenant number -> session id -> its part here. Invariant: living leases only."""
+        """This group's part of each live session, by tenant number and session id."""
         self.snapshot_observer: SnapshotObserver | None = None
         self.noteworthy: set[int] = set()
-        """The machine's."""
+        """The same set object as ``LockMachine.noteworthy``."""
 
     # Tenants.
 
@@ -61,7 +64,7 @@ class ClientTable:
         return found
 
     def lift(self, stamp: int) -> None:
-        """Tokens and client numbers go on above ``stamp``, those of later tenants too."""
+        """Raise the token and client counters of all current and future tenants to the floor that ``stamp`` implies."""
         self.stamp = stamp
         if self.level >= DELEGATING:
             self.lifted_ms = self.clock
@@ -73,7 +76,8 @@ class ClientTable:
         tenant.allot(quota_share)
         self.noteworthy.add(tenant.number)
         if tenant.is_gone and tenant.bucket is None:
-            # Kept for as long as a late word of it may come, so that none finds counters that begin anew.
+            # Keep the deleted tenant's row while delayed messages can still arrive, so that they do not restart its
+            # counters.
             self.watch_gone(tenant, self.clock)
 
     def watch_gone(self, tenant: Tenant, seen: int) -> None:
@@ -81,13 +85,14 @@ class ClientTable:
         tenant.timers.add(tenant, tenant.due_key()[0])
 
     def forget_tenant(self, tenant: Tenant) -> None:
-        """It is gone, and nothing of it is left."""
+        """Remove a deleted tenant that has no rows left."""
         del self.tenants[tenant.number]
         self.sessions.pop(tenant.number, None)
         self.noteworthy.discard(tenant.number)
 
     def note_refusal(self, tenant: Tenant, resource: int) -> None:
-        """The tenant's share of ``resource`` is used up here: more of it may lie unused in another group."""
+        """Count a request that exceeded the tenant's share of ``resource``, so that the balancer can move quota
+        here."""
         tenant.refused[resource] += 1
         tenant.account.refusals[resource] += 1
         self.noteworthy.add(tenant.number)
@@ -98,9 +103,10 @@ class ClientTable:
         return self.clients[bucket_of(tenant, number)].get((tenant, number))
 
     def session(self, tenant: Tenant, session: bytes) -> Session | None:
-        """Find the living part of a session, whichever client opened it.
+        """Return this group's part of a live session, regardless of which client opened it.
 
-        ``session`` is its id, followed by its incarnation if the operation is meant for no other session of that id."""
+        ``session`` is the session id. If an incarnation follows the id, only a session with that incarnation matches.
+        """
         part = self.sessions.get(tenant.number, {}).get(session[:SESSION_ID_BYTES])
         if part is None or session[SESSION_ID_BYTES:] not in (b"", part.incarnation):
             return None
@@ -120,24 +126,27 @@ class ClientTable:
         client.tenant.timers.add(client, client.due_key()[0])
 
     def forget_client(self, client: Client) -> None:
-        """It has no lease, and has not been heard of for long."""
+        """Remove a client that has no leases and has been idle for a long time."""
         self.touch_client(client)
         tenant = client.tenant.number
         del self.clients[bucket_of(tenant, client.number)][(tenant, client.number)]
         client.tenant.clients -= 1
         if not client.tenant.clients:
-            # All records have expired: a client is remembered for at least as long as its requests.
+            # All request ids have expired, because a client is retained at least as long as its request ids.
             client.tenant.request_ids = RequestIds()
 
-    # Before a change, for a snapshot under way.
+    # Notifying a snapshot in progress before a row changes.
 
     def touch_client(self, client: Client) -> None:
         if self.snapshot_observer is not None:
             self.snapshot_observer.client(client)
 
     def touch_lease(self, lease: Lease) -> None:
-        """Plain leases are written with their lock, and sessions in rows of their own. A lease that changes may be
-        about to leave its client, so that is due too."""
+        """Notify the snapshot in progress that a lease is about to change.
+
+        A plain lease is written with its lock, and a session in its own row. The client is written too, because the
+        lease may be about to be removed from it.
+        """
         if self.snapshot_observer is not None:
             self.snapshot_observer.client(lease.client)
             if isinstance(lease, Session):

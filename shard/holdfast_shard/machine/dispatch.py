@@ -81,7 +81,7 @@ _QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
 
 
 class Dispatcher:
-    """Applies the writes of clients to the lock table."""
+    """The entry point for client writes. It deduplicates operations and passes each one to its handler."""
 
     __slots__ = (
         "_acquire",
@@ -109,7 +109,7 @@ class Dispatcher:
         """The names for which the client must resend an ``_OVERWRITING`` operation of the current batch."""
 
     def apply(self, client: Client, stamped: Stamped) -> Answers:
-        """Apply each operation of a whole batch once. This is the inner loop of a node, so it is compiled."""
+        """Apply each operation of a well-formed batch exactly once. This is a node's inner loop."""
         lock_table, batch, slots = self._lock_table, stamped.batch, stamped.slots
         if lock_table.snapshot_observer is not None:
             lock_table.touch_client(client)
@@ -215,7 +215,8 @@ class Dispatcher:
         self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
         options: Options,
     ) -> Answer:  # fmt: skip
-        """Apply an operation of a tenant that has unprocessed deadlines or has used crowded names in this entry."""
+        """Apply an operation for a tenant that has unprocessed deadlines or has already done expensive work in this
+        entry."""
         if kind in _OVERWRITING and name in self._postponed:
             return ASK_AGAIN
         lock_table, tenant = self._lock_table, client.tenant
@@ -243,7 +244,7 @@ def _raise_watermark(client: Client, watermark: int) -> None:
     answers = client.answers
     if watermark - client.watermark <= len(answers):
         for seq in range(client.watermark, watermark):
-            if seq in answers:  # compiled code would look up pop by its name
+            if seq in answers:  # faster than pop(), which compiled code looks up by name
                 del answers[seq]
     else:
         client.answers = {seq: answer for seq, answer in answers.items() if seq >= watermark}

@@ -15,7 +15,7 @@ from .rows import Client, Hold, Lease, Lock, LockDelay, Mark, Session, Tenant, W
 from .timers import NEVER, Timed
 
 FREED_PER_TURN: Final = 50
-"""Holds and waiters of one tenant that are freed before it is the next one's turn."""
+"""The number of one tenant's holds and waiters that are freed before the next tenant gets a turn."""
 
 
 class Expiry:
@@ -25,7 +25,7 @@ class Expiry:
         self._lock_table = lock_table
 
     def expire(self, due: list[Timed]) -> None:
-        """Handle deadlines that have passed. Nothing passes on before all of them are marked."""
+        """Process deadlines that have passed. No lock is granted until all of these items are flagged as expired."""
         lock_table = self._lock_table
         opened: list[Lock] = []
         leases: list[Lease] = []
@@ -47,14 +47,14 @@ class Expiry:
             else:
                 assert isinstance(item, Client)
                 self._forget(item)
-        # After single holds and waiters, which must not be counted out twice.
+        # End leases after individual holds and waiters, so that those are not subtracted from the counts twice.
         for lease in leases:
             lock_table.end_lease(lease, lease.revoked or EXPIRED)
         for lock in opened:
             self._open(lock)
         for mark in marks:
             lock_table.remove_mark(mark)
-        # After its clients and its names.
+        # Remove a deleted tenant only after its clients and locks.
         for tenant in gone:
             if tenant.clients:
                 lock_table.watch_gone(tenant, lock_table.clock)
@@ -62,16 +62,16 @@ class Expiry:
                 self._remove_tenant(tenant)
 
     def expire_operands(self, client: Client, slot: int, name: str, number: int, session: bytes) -> None:
-        """Handle the passed deadlines of what an operation names, ahead of the tenant's other deadlines."""
+        """Process the passed deadlines of the lease, session and name that an operation uses, ahead of all others."""
         lock_table = self._lock_table
-        # Whatever its incarnation: a SEAL names one that the session does not have yet.
+        # Ignore the incarnation, because a SEAL carries one that the session does not have yet.
         for lease in (client.leases.get(number), lock_table.session(client.tenant, session[:SESSION_ID_BYTES])):
             if lease is not None:
                 lock_table.end_if_due(lease)
         self.expire_name(client.tenant, slot, name)
 
     def expire_name(self, tenant: Tenant, slot: int, name: str) -> None:
-        """End the name's lock delay and remove its marks, as far as their time is over. The row may go with them."""
+        """End the name's lock delay and remove its marks if they have expired. This may remove the row."""
         lock_table = self._lock_table
         lock = lock_table.find(tenant, slot, name) if tenant.is_strained else None
         if lock is None:
@@ -92,7 +92,8 @@ class Expiry:
         lock_table.pass_on(lock)
 
     def _remove_tenant(self, tenant: Tenant) -> None:
-        """Remove the marks of a deleted tenant, which are all that is left of it, and after the last one its row."""
+        """Remove a deleted tenant's marks, which are its only remaining rows. After the last mark, remove the
+        tenant."""
         lock_table, work = self._lock_table, self._lock_table.work
         limit = max(work.steps_left, 1)
         rows = tenant.timers.take(NEVER, limit)
@@ -135,16 +136,17 @@ class Expiry:
             lock_table.forget_client(client)
 
     def settle(self) -> None:
-        """Free what is over, up to ``FREED_PER_ENTRY_MAX`` holds and waiters for one entry.
+        """Free expired holds and waiters, at most ``FREED_PER_ENTRY_MAX`` per entry.
 
-        Tenants take turns: one with much to be freed keeps no other waiting."""
+        Tenants take turns, so that a tenant with a large backlog does not delay the others.
+        """
         lock_table = self._lock_table
         while lock_table.unfreed and lock_table.budget > 0:
             numbers = sorted(lock_table.unfreed)
             first = bisect_right(numbers, lock_table.served)
             for number in numbers[first:] + numbers[:first]:
                 before = lock_table.budget
-                # At level 1 there is one queue, and its turn lasts as long as the budget.
+                # Level 1 has a single queue, whose turn lasts for the whole budget.
                 self._free(
                     lock_table.unfreed[number], max(before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING else 0
                 )
@@ -156,7 +158,7 @@ class Expiry:
                     return
 
     def _free(self, queue: deque[Lease | Hold | Waiter], left: int) -> None:
-        """What stands in ``queue``, until no more than ``left`` of the budget is there."""
+        """Free the items in ``queue`` until the budget has dropped to ``left``."""
         while queue and self._lock_table.budget > left:
             item = queue[0]
             if isinstance(item, Lease):
@@ -170,8 +172,10 @@ class Expiry:
             queue.popleft()
 
     def _drain(self, lease: Lease, left: int) -> bool:
-        """Free what a lease has that is dead, or of one that is being ended the waiters; False when the turn was over
-        first."""
+        """Free the holds and waiters of an ended lease, or only the waiters of a revoked session.
+
+        Return False if the tenant's turn ended before all of them were freed.
+        """
         if isinstance(lease, Session):
             self._lock_table.end_if_due(lease)
             item = lease.next_over()

@@ -1,4 +1,4 @@
-"""Reads: what there is to see of locks, leases, tickets and sessions. Nothing here changes a row."""
+"""Read operations on locks, leases, tickets and sessions. Nothing in this module changes a row."""
 
 from __future__ import annotations
 
@@ -48,20 +48,20 @@ from .rows import CACHE, PERMITS, POOLS, Answer, Client, DelegatedHold, Hold, Le
 
 WHY = ("free", "queued", "stolen")
 SLOTS_PER_ROW = 16
-"""To see that a tenant has nothing in a slot costs so much less than to look at a row."""
+"""The number of empty slots that can be skipped for the cost of reading one row."""
 ROW_BYTES = 96
-"""What a row takes besides its texts, at most."""
+"""An upper bound on the encoded size of a row, excluding its variable-length fields."""
 
 
 Place = tuple[int, int, str]
-"""(tenant, slot, name) of a lock."""
+"""The (tenant, slot, name) that identifies a lock."""
 
 
 class Inspection:
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
         self.wanted: dict[Place, None] = {}
-        """Locks whose delegated holds somebody looked at, and that were not recalled."""
+        """The locks with delegated holds that a read has encountered and that still have to be recalled."""
 
     def answer(
         self,
@@ -75,7 +75,10 @@ class Inspection:
         options: Options,
         budget: ReadBudget,
     ) -> Answer:
-        """The token of what may look at many rows says at how many it did: its tenant is charged for them."""
+        """Execute one read.
+
+        A read that can scan many rows returns their count in the token field, so that its tenant can be charged.
+        """
         before = budget.rows_used
         budget.rows_left -= 1
         match kind:
@@ -110,12 +113,13 @@ class Inspection:
                 return _counted((int(Status.OK), 0, 0, held), before, budget)
             case Kind.TICKETS if client is not None:
                 return (int(Status.OK), 0, 0, self._ticket(client, lease, token, name))
-        return (int(Status.INVALID), 0, 0, "no such read")
+        return (int(Status.INVALID), 0, 0, "unknown kind of read operation")
 
     # Locks.
 
     def look(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> LockView:
-        """What a delegated hold shows is that it is one; it is recalled, so that more can be shown soon."""
+        """Return the view of a lock. A delegated hold is shown as such and scheduled for recall, so that a later read
+        can show its user."""
         lock = self._lock_table.find(tenant, slot, name)
         if lock is None:
             return LockView(name, 0, 0, [])
@@ -141,7 +145,7 @@ class Inspection:
         budget.rows_left -= len(lock.holders)
         capacity = lock.capacity
         if capacity and not (lock.holders and lock.holders[0].mode == PERMITS):
-            # Whoever waits for permits may be the last of the queue.
+            # This can scan the whole queue, because the only waiter for permits may be the last one.
             budget.rows_left -= len(lock.queue or ())
             capacity = capacity if lock.is_semaphore else 0
         marks = tuple(
@@ -188,7 +192,7 @@ class Inspection:
         return holds
 
     def _contended(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> list[Contention]:
-        """Longest waits first. A look at them recalls no delegated hold."""
+        """Return the most contended locks, longest total wait first. This read does not recall delegated holds."""
         clock = self._lock_table.clock
         sample = [row[1:] for row in tenant.account.contention or () if row[0] > clock - CONTENTION_MS]
         waiting = (
@@ -197,7 +201,7 @@ class Inspection:
             if lock.queue is not None and lock.slot != POOLS
             for waiter in lock.queue.values()
         )
-        # The other half is for the views.
+        # Leave half of the budget for the lock views.
         sample += islice(waiting, max(budget.rows_left // 2, 0))
         budget.rows_left -= len(sample)
         found: dict[tuple[int, str], Contention] = {}
@@ -227,13 +231,14 @@ class Inspection:
         if lock is None or hold is None or self._lock_table.is_over(hold):
             return (int(Status.NOT_HELD), 0, 0, None)
         if isinstance(hold, DelegatedHold):
-            # Also when its client has been silent for long: which of its tokens has the lock cannot be said.
+            # Even if the client has long been silent, the group cannot tell which token of the range is in use.
             self._want(lock)
             return ASK_AGAIN
         return (int(Status.OK), token, 0, None)
 
     def _list(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> Answer:
-        """Rows by slot, then by name; the cursor is the last of them. A page may be short, or even empty."""
+        """Return a page of locks, ordered by slot and name. The cursor is the last position read. A page may be short
+        or empty."""
         limit = _page_of(options)
         start, after = 0, ""
         if options.cursor:
@@ -243,17 +248,17 @@ class Inspection:
             start = int(place)
         found: list[LockView] = []
         tables, number = self._lock_table.tables, tenant.number
-        # Most tenants use few slots: to pass over the others costs little, and is all that an empty list costs.
+        # Most tenants use few slots. Skipping the others is cheap, and is the only cost of an empty list.
         used = [slot for slot in range(start, SLOTS) if number in tables[slot]]
         budget.rows_left -= (SLOTS - start) // SLOTS_PER_ROW
         for slot in used:
             if slot > start:
                 after = ""
-            if budget.spent and slot != used[0]:  # every page gets further than the one before
+            if budget.spent and slot != used[0]:  # read at least one slot, so that every page advances
                 return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{after}"))
             names = tables[slot][number]
             budget.rows_left -= len(names)
-            # One tag may put any number of names in a slot, so only those of this page are sorted and looked at.
+            # A hash tag can put any number of names in one slot, so sort and read only those on this page.
             matches = [name for name in names if name > after and name.startswith(prefix)]
             heapify(matches)
             rows_end, hidden = budget.rows_left - READ_ROWS_PER_GROUP_REQUEST_MAX, 0
@@ -272,7 +277,8 @@ class Inspection:
     # Leases and tickets.
 
     def _holds(self, lease: Lease | None, ended: tuple[int, int, str], budget: ReadBudget) -> HoldsView:
-        """``ended``: when and why, if there is no such lease."""
+        """Return the holds and waiters of a lease. If ``lease`` is None, report the (time, reason, text) in
+        ``ended``."""
         clock = self._lock_table.clock
         if lease is None:
             return HoldsView(0, ended[1], [], [], [], ended[2])
@@ -296,7 +302,7 @@ class Inspection:
         return view
 
     def _ticket(self, client: Client, number: int, seq: int, name: str) -> TicketRow:
-        """The state of one acquire. Gone without a trace means released, or ended more than 60 s ago."""
+        """Return the state of one acquire. If no record exists, it was released or ended more than 60 s ago."""
         lease = client.leases.get(number or seq)
         has_ended = lease is None or lease.dead or lease.deadline <= self._lock_table.clock
         item = None if lease is None or has_ended else lease.find_seq(seq)
@@ -314,7 +320,7 @@ class Inspection:
     # Sessions.
 
     def _sessions(self, tenant: Tenant, options: Options, budget: ReadBudget) -> Answer:
-        """By session id; the cursor is the last id, as hex."""
+        """Return a page of sessions, ordered by id. The cursor is the last id in hexadecimal."""
         limit = _page_of(options)
         try:
             after = bytes.fromhex(options.cursor)
@@ -343,8 +349,8 @@ class Inspection:
 
 
 _ENDED = (0, int(Reason.RELEASED), "")
-"""Of a lease of which nothing is known any more."""
-_NO_CURSOR: Answer = (int(Status.INVALID), 0, 0, "this cursor was not given by a list")
+"""The (time, reason, text) reported for a lease of which no record remains."""
+_NO_CURSOR: Answer = (int(Status.INVALID), 0, 0, "cursor must be a value returned by a previous page")
 
 
 def _counted(answer: Answer, before: int, budget: ReadBudget) -> Answer:
@@ -362,7 +368,7 @@ def _page_of(options: Options) -> int:
 
 
 def _end_of(hold: Hold) -> tuple[int, int]:
-    """(reason, when): what it is being revoked for, if it is, and the last deadline its holder was told."""
+    """Return the hold's revocation reason (0 if it is not revoked) and the last deadline sent to its holder."""
     if hold.revocation is not None:
         return hold.revocation.reason, hold.revocation.until
     return hold.lease.revoked, hold.lease.deadline

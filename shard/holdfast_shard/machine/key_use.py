@@ -1,4 +1,4 @@
-"""What routers report of tenants and keys, added up. Part of the meta machine from level 4 on."""
+"""Usage totals per tenant and API key, summed from router reports. The meta machine keeps them from level 4 on."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from holdfast.protocol.usage import (
 )
 
 RATE_VALID_MS: Final = REPORT_EVERY_MS * 3 // 2
-"""A router reports nothing of an idle tenant, so its last rate has to run out."""
+"""How long a reported rate stays valid. Rates must expire, because routers do not report idle tenants."""
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True):
-    """Replaced, never changed: a snapshot may still have to encode it."""
+    """One tenant's usage. Rows are immutable, because a snapshot in progress may still have to encode them."""
 
     tenant: int
     counts: Counts = NO_COUNTS
-    """Of all keys that the tenant has had."""
+    """The totals of all keys that the tenant has ever had."""
     keys: list[KeyCounts] = []
     rates: dict[str, tuple[int, int]] = {}
-    """By router: operations per second, and until when that is valid on the group clock."""
+    """For each router, the operations per second and the group clock time at which that rate expires."""
 
 
 _decode_reporters = decoder(dict[str, int])
@@ -46,11 +46,11 @@ _decode_row = decoder(_Row)
 class KeyUse:
     def __init__(self) -> None:
         self._reporters: dict[str, int] = {}
-        """The last seq of each router; the one that was silent longest comes first."""
+        """The latest report seq of each router, least recently reporting router first."""
         self._rows: dict[int, _Row] = {}
 
     def add(self, report: RouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:
-        """A report that was added before changes nothing."""
+        """Add a router's report. A duplicate report is ignored."""
         if report.seq <= self._reporters.get(report.router, 0):
             return
         self._reporters.pop(report.router, None)
@@ -82,12 +82,12 @@ class KeyUse:
         return Reported(row.counts, rate, row.keys if with_keys else [])
 
     def rows(self) -> list[object]:
-        """Everything, as of now."""
+        """Return the current state as snapshot rows."""
         return [self._reporters.copy(), *self._rows.values()]
 
     @classmethod
     def restored(cls, chunks: Iterable[bytes]) -> KeyUse:
-        """From what :meth:`rows` gave, encoded one by one."""
+        """Rebuild the state from the individually encoded results of :meth:`rows`."""
         reporters, *rows = chunks
         found = cls()
         found._reporters = _decode_reporters(reporters)

@@ -25,23 +25,25 @@ RELEASED: Final = int(Reason.RELEASED)
 TIMED_OUT: Final = int(Reason.TIMED_OUT)
 REFUSED: Final = int(Reason.REFUSED)
 
-REMEMBERED_MAX = 1000  # no Final: as FREED_PER_ENTRY_MAX
-"""Reasons of lost holds or ended leases kept for one lease or client, whatever their age."""
+REMEMBERED_MAX = 1000  # not Final, so that tests can lower it in compiled code
+"""The maximum number of loss records kept per session, and of end reasons kept per client, regardless of their age."""
 
 
 class LeaseTable(RowTable):
     def __init__(self, clock: int, level: int, stamp: int) -> None:
         super().__init__(clock, level, stamp)
         self.unfreed: dict[int, deque[Lease | Hold | Waiter]] = {}
-        """Over, and still to be freed, by tenant (at level 1 all under 0): dead leases, holds and waiters whose
-        deadline has passed, and sessions that are being ended, for their waiters. What was freed meanwhile may still
-        stand here, which decides nothing."""
+        """The items that have ended but are not freed yet, by tenant (all under key 0 at level 1).
+
+        They are ended leases, expired holds and waiters, and revoked sessions that still have waiters. A queue may
+        still list items that were freed in the meantime, which is harmless.
+        """
         self.served = 0
-        """The tenant of which something was freed last: the next one is next."""
+        """The tenant whose items were freed most recently. The next turn goes to the following tenant."""
         self.events: list[Event] = []
 
     def open_lease(self, client: Client, seq: int, ttl: int) -> Lease:
-        """A plain lease; its client's piece has been touched by the batch."""
+        """Create a plain lease. The dispatcher has already notified any snapshot in progress about the client."""
         lease = Lease(client, seq, self.clock + ttl)
         client.leases[seq] = lease
         client.tenant.timers.add(lease, lease.deadline)
@@ -67,7 +69,8 @@ class LeaseTable(RowTable):
             lease.client.tenant.timers.postpone(lease, deadline)
 
     def revoke_session(self, lease: Session, reason: int, text: str) -> None:
-        """Another ends the session: it is told, and ends at the last deadline it was told. It awaits nothing more."""
+        """Revoke a session: notify its owner and drop its waiters. The session ends at the last deadline sent to its
+        owner."""
         self.touch_lease(lease)
         self._count_out_waiters(lease)
         lease.revoked, lease.text = reason, text
@@ -79,8 +82,9 @@ class LeaseTable(RowTable):
             self.over(lease)
 
     def end_lease(self, lease: Lease, reason: int, text: str = "") -> None:
-        """Mark: from here on the lease holds nothing. What it held is freed by ``Expiry.settle``."""
-        assert not lease.dead, "a lease ends once"
+        """Flag a lease as ended, so that it holds nothing from now on. ``Expiry.settle`` frees its holds and waiters
+        later."""
+        assert not lease.dead, "the lease has already ended"
         self.touch_lease(lease)
         tenant = lease.client.tenant
         tenant.work += 1
@@ -99,7 +103,7 @@ class LeaseTable(RowTable):
         self.over(lease)
 
     def end_if_due(self, lease: Lease) -> None:
-        """Mark a lease whose deadline has passed, if the budget of deadlines has not reached it yet."""
+        """End a lease whose deadline has passed but has not been processed yet."""
         if lease.deadline <= self.clock and not lease.dead:
             self.end_lease(lease, lease.revoked or EXPIRED)
 
@@ -121,7 +125,7 @@ class LeaseTable(RowTable):
             self._emit(lease, EventKind.LOST, 0, "", 0, 0, reason, lease.text)
 
     def remove_lease(self, lease: Lease) -> None:
-        """The lease has nothing left: its row goes."""
+        """Remove a lease that has no holds or waiters left."""
         client = lease.client
         self.touch_lease(lease)
         client.tenant.timers.discard(lease)
@@ -129,7 +133,7 @@ class LeaseTable(RowTable):
         client.seen = self.clock
 
     def over(self, item: Lease | Hold | Waiter) -> None:
-        """To be freed when it is its tenant's turn."""
+        """Queue an ended item to be freed in its tenant's turn."""
         number = 0
         if self.level >= REVOKING:
             number = item.client.tenant.number if isinstance(item, Lease) else item.lock.tenant.number
@@ -138,10 +142,10 @@ class LeaseTable(RowTable):
             queue = self.unfreed[number] = deque()
         queue.append(item)
 
-    # Telling a client what it has lost.
+    # Notifying clients of lost holds.
 
     def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
-        """Why the lease or ticket ``number`` ended otherwise than its owner said."""
+        """Record why the lease or ticket ``number`` ended without its owner's request."""
         self.touch_client(client)
         ended = client.ended
         ended.pop(number, None)
@@ -150,7 +154,10 @@ class LeaseTable(RowTable):
             del ended[next(iter(ended))]
 
     def lose(self, hold: Hold, reason: int, text: str = "") -> None:
-        """Tell a holder that its hold is gone or going. A cacher is not told: what it has ends within a second."""
+        """Notify a holder that its hold has ended or is being revoked.
+
+        Negative cache entries get no notification, because they expire within a second.
+        """
         if hold.mode == CACHE:
             return
         lease = hold.lease
@@ -166,7 +173,8 @@ class LeaseTable(RowTable):
         self._emit(lease, EventKind.LOST, hold.seq, hold.lock.name, hold.token, 0, reason, text)
 
     def acknowledge(self, lease: Session, change: int) -> None:
-        """Its owner knows of all that it lost up to ``change``; its row has been touched."""
+        """Drop the loss records up to ``change``, which the session's owner has seen. The caller must touch the session
+        first."""
         lost = lease.lost
         if lost and lost[0][0] <= change:
             self._forget_losses(lease, sum(row[0] <= change for row in lost))

@@ -44,12 +44,15 @@ from .rows import (
 
 
 class Leases:
+    """The handlers for OPEN, SEAL, KEEPALIVE, END, RENEW and PROCLAIM."""
+
     __slots__ = ("_lock_table",)
 
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
 
     def open(self, client: Client, lease_number: int, ttl: int, options: Options) -> Answer:
+        """Open this group's part of the session ``options.session`` as the client's lease ``lease_number``."""
         lock_table = self._lock_table
         tenant = client.tenant
         if len(options.session) != SESSION_ID_BYTES:
@@ -68,7 +71,8 @@ class Leases:
         return (OK, 0, ttl, None)
 
     def seal(self, client: Client, opener: int, lease_number: int, ttl: int, session_id: bytes) -> Answer:
-        """Give the part that client ``opener`` opened as its lease ``lease_number`` an incarnation, and extend it."""
+        """Set the incarnation of the session that client ``opener`` opened as ``lease_number``, and extend the
+        session."""
         if len(session_id) != SESSION_ID_BYTES + INCARNATION_BYTES:
             return invalid(f"session must have {SESSION_ID_BYTES + INCARNATION_BYTES} bytes, got {len(session_id)}")
         part = self._lock_table.session(client.tenant, session_id[:SESSION_ID_BYTES])
@@ -78,6 +82,10 @@ class Leases:
         return self.keepalive(client, 0, session_id, 0, ttl)
 
     def keepalive(self, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int) -> Answer:
+        """Extend a lease, identified by ``session_id`` or, if that is empty, by ``lease_number``.
+
+        The status is ``CHANGED`` if the lease's change number differs from ``known_change``.
+        """
         lease = self._lock_table.session(client.tenant, session_id) if session_id else client.leases.get(lease_number)
         if lease is None or lease.dead or lease.revoked:
             return lease_ended(client, lease_number, lease)
@@ -85,17 +93,17 @@ class Leases:
         if wrong is not None:
             if wrong[0] != Status.QUOTA_TTL:
                 return wrong
-            # A limit that was lowered takes nothing away: the lease goes on in shorter steps.
+            # A lowered TTL quota must not end existing leases, so extend this one by the new maximum.
             ttl = client.tenant.ttl_max
         only = lease.only
         if isinstance(only, Hold):
-            # A plain lease is its one hold: nothing of it may outlive what the holder was told.
+            # A revoked hold must end at the deadline that its holder was given, so do not extend its plain lease.
             if only.revocation is not None:
                 return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
             if only.mode == CACHE:
                 return invalid("a cached 'not held' is not extended")
             if isinstance(only, DelegatedHold) and only.answer_until:
-                # Its client may not have heard that others wait for its answer: now it looks.
+                # The client may have missed the recall event. CHANGED makes it read the state of its hold.
                 return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
             if only.kept is not None:
                 self._lock_table.touch_lease(lease)
@@ -107,6 +115,7 @@ class Leases:
         return (status, 0, lease.deadline - self._lock_table.clock, None)
 
     def end(self, client: Client, lease_number: int, options: Options) -> Answer:
+        """End the client's own lease, or end the session ``options.session`` regardless of which client opened it."""
         lock_table = self._lock_table
         if not options.session:
             lease = client.leases.get(lease_number)
@@ -128,13 +137,16 @@ class Leases:
         return DONE
 
     def renew(self, client: Client, slot: int, name: str, token: int, ttl: int, session_id: bytes) -> Answer:
-        """Extend a plain lease by what it holds, whoever's it is; or hand what it holds over to a session."""
+        """Extend the plain lease of the hold with this token, or hand the hold over to the session ``session_id``.
+
+        Any client of the tenant may do this.
+        """
         lock_table = self._lock_table
         wrong = None if session_id else wrong_ttl(ttl, client.tenant)
         if wrong is not None:
             if wrong[0] != Status.QUOTA_TTL:
                 return wrong
-            # As with a keepalive.
+            # A lowered TTL quota must not end existing leases, so extend this one by the new maximum.
             ttl = client.tenant.ttl_max
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:

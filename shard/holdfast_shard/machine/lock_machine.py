@@ -1,4 +1,4 @@
-"""The lock machine: batches of operations in, columns of answers and events out."""
+"""The state machine of a lock group. It applies batches of operations and produces responses and events."""
 
 from __future__ import annotations
 
@@ -44,19 +44,20 @@ from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
 from .work import UNLIMITED
 
 SHOWN_PER_ENTRY_MAX = 1000
-"""Locks of revoked sessions of which one entry tells the observer."""
+"""The maximum number of locks of revoked sessions that one entry reports to the observer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Genesis:
-    """What a group is born with; the same on every replica. ``slots`` are the numbers of the slots it owns."""
+    """The initial state of a group, which is the same on every replica. ``slots`` lists the slots that the group
+    owns."""
 
     cluster: str
     group: int
     slots: tuple[int, ...]
     quota_shares: tuple[QuotaShare, ...] = ()
     level: int = NEWEST
-    """With which its log begins."""
+    """The level at which the group's log starts."""
 
 
 class LockMachine(BaseMachine):
@@ -68,8 +69,8 @@ class LockMachine(BaseMachine):
             self._owned[slot] = 1
         self._observer: Observer | None = None
         self.noteworthy: set[int] = set()
-        """Tenants that found a share used up, or were given another one, since a leader took them: no part of the
-        state."""
+        """The tenants that exhausted a quota share or received a new one since the last :meth:`take_noteworthy`. Not
+        replicated."""
         self._use(LockTable(level=genesis.level))
         for quota_share in genesis.quota_shares:
             self._lock_table.tenant(quota_share.tenant).allot(quota_share)
@@ -84,7 +85,7 @@ class LockMachine(BaseMachine):
         self._inspection = Inspection(lock_table)
         self._dispatcher = Dispatcher(lock_table, bytes(self._owned))
 
-    # BaseMachine.
+    # The implementation of BaseMachine.
 
     def _advance(self, clock_ms: int) -> None:
         lock_table = self._lock_table
@@ -128,8 +129,10 @@ class LockMachine(BaseMachine):
         return lock_table.timers.has_due(lock_table.clock)
 
     def work_of(self, number: int) -> int:
-        """Return how many rows entries have marked, freed, dequeued or examined for a tenant on this replica so far.
-        The count is the same in every run, so tests can bound an entry's work without timing it."""
+        """Return how many rows this replica has expired, freed, dequeued or examined for a tenant.
+
+        The count is deterministic, so tests can bound an entry's work without timing it.
+        """
         tenant = self._lock_table.tenants.get(number)
         return 0 if tenant is None else tenant.work
 
@@ -152,7 +155,10 @@ class LockMachine(BaseMachine):
         return self._dispatcher.apply(client, stamped)
 
     def _register(self, tenant: int, batch: OperationBatch) -> Answers:
-        """Batches without a client number register, nothing else; a repeated one is an idle row that runs out."""
+        """Handle a batch without a client number, which may contain only a REGISTER.
+
+        A duplicate REGISTER creates an idle client that later expires.
+        """
         if batch.kinds == bytes([Kind.REGISTER]):
             row = self._lock_table.tenant(tenant)
             if not row.is_gone:
@@ -160,7 +166,7 @@ class LockMachine(BaseMachine):
         return all_answered(len(batch.kinds), Status.UNREGISTERED)
 
     def _system(self, batch: OperationBatch, slots: memoryview) -> Answers:
-        """Tenant 0 is the service itself."""
+        """Apply a batch from tenant 0, which stands for the service itself."""
         statuses = bytearray()
         for position, kind in enumerate(batch.kinds):
             quota_share = batch.options.get(position, PLAIN_OPTIONS).quota_share
@@ -168,7 +174,7 @@ class LockMachine(BaseMachine):
                 self._lock_table.allot(quota_share)
                 statuses.append(Status.OK)
             elif kind == Kind.RECALL and self.level >= DELEGATING:
-                # ``tokens`` names the tenant.
+                # The ``tokens`` column carries the tenant number.
                 self._recall(batch.tokens[position], slots[position], batch.names[position])
                 statuses.append(Status.OK)
             else:
@@ -183,14 +189,16 @@ class LockMachine(BaseMachine):
             self._lock_table.recall(hold)
 
     def take_recalls(self) -> list[bytes]:
-        """Group requests that recall the delegated holds that reads have met since this was asked last. Whoever leads
-        proposes them; what was read is no part of the state."""
+        """Return group requests that recall the delegated holds that reads have encountered since the last call.
+
+        The leader must propose these requests, because a read cannot change the replicated state.
+        """
         wanted = list(self._inspection.wanted)
         self._inspection.wanted.clear()
         parts = [wanted[at : at + OPERATIONS_PER_BATCH_MAX] for at in range(0, len(wanted), OPERATIONS_PER_BATCH_MAX)]
         return [encode([_recalling(part)]) for part in parts]
 
-    # Usage, for whoever leads; what is counted for it is no part of the state.
+    # Usage reporting for the leader. The counters used only for it are not replicated.
 
     def take_noteworthy(self) -> set[int]:
         taken = set(self.noteworthy)
@@ -201,37 +209,37 @@ class LockMachine(BaseMachine):
         return list(self._lock_table.tenants)
 
     def usage_of(self, number: int) -> Amounts:
-        """What the tenant uses here as of the last entry."""
+        """Return the tenant's held locks, waiters and sessions in this group."""
         tenant = self._lock_table.tenants.get(number) or Tenant(number)
         return (tenant.held, tenant.waiters, tenant.sessions)
 
     def take_usage(self, number: int) -> Usage:
-        """The same, with what was refused since this was asked last."""
+        """Return the tenant's usage and the number of quota rejections since the last call."""
         tenant = self._lock_table.tenants.get(number) or Tenant(number)
         held, waiters, sessions = tenant.refused
         tenant.refused = [0, 0, 0]
         return Usage(number, tenant.version, self.usage_of(number), (held, waiters, sessions))
 
     def totals_of(self, number: int) -> Totals:
-        """What the tenant has done here, as of the last entry. Nothing is counted below level 4."""
+        """Return the tenant's cumulative usage in this group. All totals are 0 below level 4."""
         tenant = self._lock_table.tenants.get(number)
         return (tenant.account if tenant and self.level >= COORDINATING else Account()).totals(self.clock_ms)
 
     def share_of(self, number: int) -> Amounts:
-        """What the tenant may use here."""
+        """Return the tenant's quota share of held locks, waiters and sessions in this group."""
         tenant = self._lock_table.tenants.get(number) or Tenant(number)
         return (tenant.held_max, tenant.waiters_max, tenant.sessions_max)
 
     # Watching.
 
     def observe(self, observer: Observer | None) -> None:
-        """Tell ``observer`` of every lock that changes from now on. What it does changes nothing here."""
+        """Notify ``observer`` of every lock that changes from now on. The observer does not affect the state."""
         self._observer = self._lock_table.observer = observer
 
     def view(self, tenant: int, slot: int, name: str, budget: ReadBudget) -> LockView:
-        """A name as an inspector sees it now."""
+        """Return the current view of a lock, in the form that reads return."""
         budget.rows_left -= 1
-        found = self._lock_table.tenants.get(tenant)  # a look leaves no row
+        found = self._lock_table.tenants.get(tenant)  # a read must not create a row
         return self._inspection.look(found, slot, name, budget) if found is not None else LockView(name, 0, 0, [])
 
     # Reads.
@@ -275,7 +283,10 @@ class LockMachine(BaseMachine):
     # Snapshots.
 
     def export(self) -> Iterator[bytes]:
-        """Chunks of the state as of now; apply may go on between them. One export at a time."""
+        """Return the chunks of a snapshot of the current state.
+
+        Entries may be applied between chunks. Only one export may be in progress at a time.
+        """
         known = (
             self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index,
             bytes(self._owned),
@@ -288,11 +299,14 @@ class LockMachine(BaseMachine):
         return iter(Export(self._lock_table, head))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state. Raises ``ValueError`` on anything that :meth:`export` did not write, and
-        :class:`NewerRelease` on what a later one did; the state stays."""
+        """Replace the state with a snapshot from :meth:`export`.
+
+        Raise ``ValueError`` if the snapshot is malformed and :class:`NewerRelease` if a newer release wrote it. In both
+        cases the state is unchanged.
+        """
         lock_table, head = snapshot.read(chunks)
         if len(head.owned) != SLOTS:
-            raise ValueError("the head of this snapshot is damaged")
+            raise ValueError(f"the snapshot is corrupt: its header must list {SLOTS} slots, got {len(head.owned)}")
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
@@ -300,7 +314,7 @@ class LockMachine(BaseMachine):
         self._use(lock_table)
 
     def rows_digest(self) -> bytes:
-        """A digest of every row, equal on replicas of equal state however they came to it. As dear as a snapshot."""
+        """Return a digest of all rows, which depends only on the current state. This costs as much as a snapshot."""
         digest = blake2b(digest_size=16)
         for chunk in canonical(self._lock_table):
             digest.update(chunk)

@@ -1,8 +1,12 @@
-"""Clients, leases, holds and queues, and the few primitives that change them; ``grant`` draws the fencing token.
+"""The lock table: the state of a lock group, and the primitives that change it.
 
-Every change of a hold, a queue or a lease goes through here, so that counts, timers, events and a snapshot that is
-being written stay true. What an operation is answered is the business of ``operations``; what time does, of ``expiry``.
-A client's row outlives what it held by ten minutes, a tenant's stays until it is deleted and nothing of it is left.
+The table is built in layers, each of which uses only those before it: ``client_table``, ``row_table``, ``lease_table``
+and this module, which adds holds and queues. ``grant`` issues the fencing tokens.
+
+Every change goes through these primitives, which keep the counts, timers, events and any snapshot in progress
+consistent. The handlers that ``dispatch`` calls decide the responses, and ``expiry`` processes deadlines. A client's
+row is kept for ten minutes after its last lease. A tenant's row is kept until the tenant is deleted and has no other
+rows.
 """
 
 from __future__ import annotations
@@ -51,28 +55,31 @@ Keeper = SnapshotObserver
 """The name of ``SnapshotObserver`` in earlier releases."""
 
 TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
-"""So fast, at most, do ranges of delegated holds use up a tenant's tokens: half of what a second has room for."""
+"""The maximum rate at which delegated holds may reserve a tenant's tokens. It is half of the token space per unit of
+time."""
 
 
 class LockTable(LeaseTable):
     def __init__(self, clock: int = 0, level: int = NEWEST, stamp: int = 0) -> None:
         super().__init__(clock, level, stamp)
         self.handed_over: dict[tuple[int, int, int], Hold] = {}
-        """What sessions hold that others acquired for them, by (tenant, client, seq) of that acquire; as their
-        ``origins`` say."""
+        """The holds that were handed over to sessions, by the (tenant, client, seq) of the original acquire. This is
+        the inverse of ``Session.origins``."""
         self.work = Work()
         self.caller = ""
-        """Of the operation that is being applied."""
-        # All three are empty between entries. To serve them at once would remove rows that an operation still uses.
+        """The caller of the operation that is being applied."""
+        # The next three collections are empty between entries. Their work is postponed to the end of the entry, because
+        # it could remove rows that the current operation still uses.
         self.woken: dict[tuple[int, int, str], None] = {}
-        """(tenant, slot, name) that a claim may get, in the order in which they became free."""
+        """The (tenant, slot, name) of the locks that claims may now get, in the order in which they became free."""
         self.unblocked: dict[Lock, None] = {}
-        """Folders whose first waiter may have waited for a tree lock below them that has ended."""
+        """The folders whose first waiter may have been blocked by a tree lock below them that has now ended."""
         self.sweeps: dict[tuple[int, int, str], Span] = {}
-        """(tenant, slot, name) of tree locks that have ended while others waited below them."""
+        """The (tenant, slot, name) of tree locks that ended while other requests waited below them."""
 
     def wall_ms(self) -> int:
-        """Roughly the time since ``levels.EPOCH_S``. Unlike the clock it goes on while the group is down."""
+        """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
+        downtime."""
         return self.stamp * 1000 + self.clock - self.lifted_ms
 
     def wake(self, lock: Lock) -> None:
@@ -81,7 +88,7 @@ class LockTable(LeaseTable):
         self.woken[place] = None
 
     def rise(self) -> None:
-        """The state is one level higher now."""
+        """Upgrade the state by one level."""
         self.level += 1
         if self.level == DELEGATING:
             self.lifted_ms = self.clock
@@ -103,10 +110,10 @@ class LockTable(LeaseTable):
             for lease in sessions.values():
                 if lease.lost:
                     self.touch_lease(lease)
-                    # Of each it is not known any more which change it was.
+                    # Level 1 did not record the change number of each loss, so use the current one.
                     lease.lost = [(lease.change, name, token, reason) for _, name, token, reason in lease.lost]
 
-    # Quotas: delegated holds that nobody uses make room.
+    # Quotas. Recalling delegated holds frees the quota of those that are unused.
 
     def allot(self, quota_share: QuotaShare) -> None:
         super().allot(quota_share)
@@ -125,7 +132,7 @@ class LockTable(LeaseTable):
         for hold in list(islice(tenant.delegated, max(self.work.steps_left, 0))):
             self.work.steps_left -= 1
             self.recall(hold)
-        # Holds that are over stay in the list until they are freed, so the task may have to wait for that.
+        # Ended holds stay in ``delegated`` until they are freed, so the task may have to wait for that.
         if tenant.delegated and self.work.steps_left <= 0:
             self.work.defer(tenant.number, (RECALL, 0, ""))
 
@@ -136,6 +143,7 @@ class LockTable(LeaseTable):
     # Holds.
 
     def grant(self, lock: Lock, lease: Lease, seq: int, mode: int, permits: int) -> Hold:
+        """Create a hold with the tenant's next fencing token."""
         tenant = lock.tenant
         tenant.last_token = token = tenant.last_token + 1
         hold = Hold(lock, lease, seq, token, mode, permits, self.clock)
@@ -155,7 +163,8 @@ class LockTable(LeaseTable):
         return hold
 
     def delegate(self, lock: Lock, lease: Lease, seq: int, tokens: int) -> DelegatedHold:
-        """Grant a free lock with as many tokens, or as there is room for before the next second."""
+        """Grant a free lock as a delegated hold with ``tokens`` tokens, or fewer if the token rate limit requires
+        it."""
         tenant = lock.tenant
         first = tenant.last_token + 1
         room = (self.stamp + 1 << TOKENS_PER_SECOND_BITS) + (self.clock - self.lifted_ms) * TOKENS_AHEAD_PER_MS
@@ -175,7 +184,7 @@ class LockTable(LeaseTable):
         return hold
 
     def recall(self, hold: DelegatedHold) -> None:
-        """Somebody needs to know who has it. Its client is told, once, and answers by releasing or settling it."""
+        """Send one recall event to the client of a delegated hold, which responds by releasing or settling the hold."""
         if hold.answer_until or self.is_over(hold):
             return
         lock, lease = hold.lock, hold.lease
@@ -186,14 +195,14 @@ class LockTable(LeaseTable):
         self._emit(lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
 
     def unsettled(self, lock: Lock) -> DelegatedHold | None:
-        """What has the lock, if its client is still to say who uses it: until then nobody is told anything of it."""
+        """Return the lock's delegated hold if the group is still waiting to learn who uses it, otherwise None."""
         held = lock.held
         if not isinstance(held, DelegatedHold) or held.revocation is not None:
             return None
         return held if not held.answer_until or self.clock < held.answer_until else None
 
     def settle(self, hold: DelegatedHold, token: int, since: int, metadata: bytes) -> Hold:
-        """An ordinary hold takes its place, under the token that its user has. Those who only tried have not got it."""
+        """Replace a delegated hold with an ordinary hold under ``token``, and fail the queued non-blocking acquires."""
         lock, lease = hold.lock, hold.lease
         self.touch(lock)
         self.touch_lease(lease)
@@ -212,7 +221,7 @@ class LockTable(LeaseTable):
         return settled
 
     def note_renewer(self, hold: Hold, client: Client) -> None:
-        """``client`` is about to extend the lease of the hold, by its token."""
+        """Record that ``client`` is about to renew the hold by its token."""
         if hold.lease.client is client:
             hold.kept = None
         elif hold.flags & SDK_HELD:
@@ -221,8 +230,10 @@ class LockTable(LeaseTable):
             hold.kept = (client.number, until)
 
     def hand_over(self, hold: Hold, session: Session) -> None:
-        """The hold of a plain lease becomes the session's, and is no ticket any more. It ends no sooner than before:
-        somebody may count on it."""
+        """Move a hold from its plain lease to a session. The hold no longer belongs to its ticket.
+
+        The session is extended to the hold's old deadline if necessary, because a caller may rely on that deadline.
+        """
         lease = hold.lease
         self.touch_lease(lease)
         self.touch_lease(session)
@@ -239,12 +250,12 @@ class LockTable(LeaseTable):
         self.show(hold.lock)
 
     def note_origin(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
-        """``origin``: (client, seq) of the acquire that got what the session holds now."""
+        """Record the (client, seq) of the acquire that obtained a hold that the session now owns."""
         session.origins[hold.token] = origin
         self.handed_over[(hold.lock.tenant.number, *origin)] = hold
 
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
-        """End a hold; the lock is not yet passed on."""
+        """Remove a hold. The caller must call :meth:`pass_on` afterwards."""
         lock, lease = hold.lock, hold.lease
         if self.snapshot_observer is not None:
             self.touch(lock)
@@ -276,7 +287,7 @@ class LockTable(LeaseTable):
             self.remove_lease(lease)
 
     def _remember_request(self, hold: Hold) -> None:
-        """Make later copies of the hold's request end as NOT_HELD."""
+        """Record the hold's request id, so that later copies of the request get NOT_HELD."""
         if self.level >= HARDENED:
             hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.name, self.clock, hold.token)
 
@@ -286,7 +297,7 @@ class LockTable(LeaseTable):
         account.lock_ms += self.clock
         if self.level < COORDINATING:
             return
-        # A holder that was told to let go did not release of its own accord.
+        # If a revoked hold is released, the history shows the reason for the revocation.
         if hold.revocation is not None:
             reason, text = hold.revocation.reason, hold.revocation.text
         elif isinstance(lease, Session) and (lease.revoked or lease.dead):
@@ -310,18 +321,19 @@ class LockTable(LeaseTable):
             self.sweeps[place] = widened(self.sweeps.get(place), (order, blocked_from))
 
     def _close(self, lock: Lock, delay: int) -> None:
-        """Nobody gets the name for ``delay`` milliseconds (lock delay: Chubby, OSDI'06, 2.4)."""
+        """Block all grants of the lock for ``delay`` milliseconds (the lock delay of Chubby, OSDI 2006, section
+        2.4)."""
         lock.delay = LockDelay(max(lock.closed_until, self.clock + delay), is_pending=True)
         lock.tenant.timers.postpone(lock, lock.closed_until)
 
     def reopen(self, lock: Lock) -> None:
-        """End a lock delay before its time."""
+        """End a lock delay early."""
         lock.delay = None
         lock.tenant.timers.discard(lock)
 
     def revoke(self, hold: Hold, reason: int, text: str, until: int = 0) -> None:
-        """The hold is not extended any more and ends at the last deadline its holder was told, ``until`` if that was
-        before its lease ends."""
+        """Revoke a hold, so that it cannot be extended. It ends at ``until`` or, if that is 0, at its lease's current
+        deadline."""
         if hold.revocation is not None or self.is_over(hold):
             return
         self.touch(hold.lock)
@@ -333,19 +345,22 @@ class LockTable(LeaseTable):
             self._remember_request(hold)
 
     def break_now(self, hold: Hold, reason: int, text: str) -> None:
-        """The hold ends at once, whatever its holder believes."""
+        """End a hold immediately, even if its holder still relies on it."""
         if hold.revocation is None:
             self.lose(hold, reason, text)
         self.free(hold, reason, text)
 
     def is_over(self, hold: Hold) -> bool:
-        """Return whether the hold has ended, whether or not it is marked or freed yet."""
+        """Return whether the hold has ended, even if its expiry has not been processed yet."""
         if hold.lease.dead != 0 or hold.lease.deadline <= self.clock:
             return True
         return hold.revocation is not None and hold.revocation.until <= self.clock
 
     def release_dead(self, hold: Hold) -> None:
-        """Free a hold that is over, and pass the lock on. The owner of a session is told of its end as a whole."""
+        """Free a hold that has ended and grant the lock to the next waiters.
+
+        A session's owner is notified once for the whole session, not for each hold.
+        """
         lock, lease = hold.lock, hold.lease
         self.end_if_due(lease)
         lock.tenant.work += 1
@@ -356,8 +371,10 @@ class LockTable(LeaseTable):
         self.pass_on(lock)
 
     def free_dead(self, lock: Lock) -> None:
-        """Free the holds of a name that are over, before an operation meets them. The row may go with them. What the
-        budget does not cover stands in the operation's way until its turn comes."""
+        """Free the lock's ended holds before an operation uses the lock. This may remove the row.
+
+        Holds that exceed the budget keep blocking the lock until a later entry frees them.
+        """
         if not self.unfreed and not lock.tenant.is_strained:
             return
         holders = lock.holders[: work.CROWD_MAX] if self.level >= HARDENED else lock.holders
@@ -389,7 +406,7 @@ class LockTable(LeaseTable):
             self.recall_unused(lock)
 
     def recall_unused(self, lock: Lock) -> None:
-        """Somebody wants the name: ask it back from negative caches, or from the agent that has it."""
+        """Recall the lock from negative caches, or from the agent that holds it by delegation."""
         for hold in lock.holders:
             if hold.mode != CACHE:
                 if isinstance(hold, DelegatedHold):
@@ -399,12 +416,13 @@ class LockTable(LeaseTable):
         self.work.charge_crowd(lock.tenant, len(lock.holders), 1)
 
     def is_void(self, waiter: Waiter) -> bool:
-        """Whether the waiter is to get nothing any more."""
+        """Return whether the waiter can no longer be granted, because it timed out or its lease ended or was
+        revoked."""
         lease = waiter.lease
         return lease.dead != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
 
     def dequeue(self, waiter: Waiter) -> None:
-        """Take a waiter from its queue; the lock is not yet passed on, nor the lease removed."""
+        """Remove a waiter from its queue. The caller must call :meth:`pass_on` and remove a plain lease afterwards."""
         lock, lease = waiter.lock, waiter.lease
         self.touch(lock)
         self.touch_lease(lease)
@@ -430,7 +448,10 @@ class LockTable(LeaseTable):
         lease.detach(waiter)
 
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
-        """A waiter leaves without a grant, and is told, unless its owner said so or is told of the session's end."""
+        """Remove a waiter without a grant and notify its client.
+
+        No event is sent if the client ended the lease itself or is notified that the whole session has ended.
+        """
         lease = waiter.lease
         self.end_if_due(lease)
         reason = lease.dead or reason
@@ -444,7 +465,8 @@ class LockTable(LeaseTable):
             self.remove_lease(lease)
 
     def pass_on(self, lock: Lock) -> None:
-        """Grant to the living at the head of the queue, as far as it fits; then drop the row if it is free."""
+        """Grant the lock to as many live waiters at the head of the queue as fit, then remove the row if the lock is
+        free."""
         if lock.queue is not None and lock.closed_until <= self.clock:
             self._serve_queue(lock)
         if lock.queue is None and lock.held is None:
@@ -454,14 +476,17 @@ class LockTable(LeaseTable):
         self.drop_if_free(lock)
 
     def _serve_queue(self, lock: Lock) -> None:
-        """Grant or refuse waiters until one has to wait. The first costs no step, so that one tenant's backlog never
-        delays the plain handover of another tenant's lock."""
+        """Grant or reject waiters until one has to keep waiting.
+
+        The first waiter costs no budget, so that one tenant's backlog never delays a simple handover for another
+        tenant.
+        """
         tenant, is_first = lock.tenant, True
         while lock.queue is not None:
             waiter = next(iter(lock.queue.values()))
             if self.is_void(waiter):
                 if self.budget <= 0:
-                    # It stands among the unfreed, or soon will: the entry that frees it passes on from there.
+                    # The waiter is in ``unfreed`` or soon will be. The entry that frees it continues with the queue.
                     return
                 self.budget -= 1
                 self.end_ticket(waiter, TIMED_OUT)
@@ -472,7 +497,7 @@ class LockTable(LeaseTable):
             if not fits and (waiter.patient or lock.holders[0].mode == CACHE or self.unsettled(lock) is not None):
                 return
             is_full = fits and tenant.held >= tenant.held_max
-            # Deadlines that are not marked yet may be about to make room.
+            # Deadlines that have passed but are not processed yet may be about to free quota.
             if (not is_first and self.work.steps_left <= 0) or (is_full and tenant.timers.has_due(self.clock)):
                 self.work.defer(tenant.number, (PASS_ON, lock.slot, lock.name))
                 return
@@ -494,12 +519,13 @@ class LockTable(LeaseTable):
         return self.fits(waiter.lock, waiter.mode, waiter.permits)
 
     def _is_blocked(self, waiter: Waiter) -> bool:
-        """Whether it waits for another name than that of its row: a claim, or a tree lock."""
+        """Return whether the waiter is waiting for a different name than that of its row, as a claim or a tree lock
+        can."""
         lock = waiter.lock
         return lock.slot == POOLS or lock.tenant.tree.blocks(lock.name, waiter.order, waiter.mode == EXCLUSIVE)
 
     def fits(self, lock: Lock, mode: int, permits: int) -> bool:
-        """Whether such a hold can stand beside those there are."""
+        """Return whether a hold with this mode and number of permits is compatible with the current holders."""
         if lock.held is None:
             return True
         holders = lock.holders
@@ -511,7 +537,7 @@ class LockTable(LeaseTable):
         lease = waiter.lease
         order = 0
         if waiter.order and waiter.lock is lock:
-            # The hold takes over its place in the tree.
+            # The hold inherits the waiter's position in the tree index.
             self.touch(lock)
             order, waiter.order = waiter.order, 0
             lock.tenant.tree.stop_waiting(order)

@@ -22,12 +22,13 @@ class Marks:
         self._release = release
 
     def mark(self, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
+        """Create or raise a mark. Respond with ``BUSY`` and the current value if ``value`` is too low."""
         lock_table, tenant = self._lock_table, client.tenant
         wrong = wrong_name(name) or _wrong_mark(name, mark_kind, value, ttl)
         if wrong is not None:
             return wrong
         if mark_kind == OFFER:
-            # Whoever holds the name by now may have missed what it is offered for.
+            # Store the latest token, because a current holder may not have seen the work that this offer announces.
             value = tenant.last_token
         until = lock_table.clock + ttl if ttl else 0
         lock = lock_table.find(tenant, slot, name)
@@ -48,7 +49,10 @@ class Marks:
         return (OK, 1, 0, None)
 
     def withdraw(self, client: Client, slot: int, name: str, token: int) -> Answer:
-        """With a token, the holder says that the work is done. An offer that came after the grant stays."""
+        """Remove the offer of a name.
+
+        A holder passes its token to report that the work is done. In that case an offer made after its grant is kept.
+        """
         lock_table = self._lock_table
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
@@ -64,7 +68,8 @@ class Marks:
         return DONE
 
     def finish(self, client: Client, slot: int, name: str, token: int, mark_kind: int, window: int, ttl: int) -> Answer:
-        """Record the window or withdraw the offer, and release the hold. Do neither if the token holds nothing."""
+        """Record the window or withdraw the offer, and release the hold. Do neither if the token does not hold the
+        lock."""
         lock_table = self._lock_table
         if mark_kind not in (WINDOW, OFFER):
             return invalid(f"the kind of mark to finish must be {WINDOW} or {OFFER}, got {mark_kind}")
@@ -85,7 +90,8 @@ class Marks:
         return self._release.release(client, slot, name, token, on_behalf=0)
 
     def _record_window(self, lock: Lock, window: int, until: int) -> None:
-        """Set or raise the mark whatever the quota: it takes the place of the hold that is being released."""
+        """Create or raise the window mark. The quota is not checked, because the mark replaces the hold being
+        released."""
         mark = lock.mark(WINDOW)
         if mark is None:
             self._lock_table.touch(lock)

@@ -1,5 +1,8 @@
-"""The meta machine: members of every group, the slot table, tenants and their keys, which routers watch; how the
-tenants' totals are split over the groups; and what keys were used for."""
+"""The state machine of the meta group.
+
+It stores the cluster record that routers watch (group members, the slot table, tenants and API keys), the quota share
+of each group, and the usage of each key.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ from .tenancy import Tenancy
 from .text_rules import TextRules
 
 META_GROUP = 0
-"""Its own number; every other group holds locks."""
+"""The number of the meta group. All other groups store locks."""
 SNAPSHOT_VERSION = 4
 SNAPSHOT_VERSION_OF_LEVEL_1 = 3
 ADDRESS_BYTES_MAX = 256
@@ -48,7 +51,7 @@ _PLAIN = Options()
 
 
 class MetaHead(msgspec.Struct, array_like=True):
-    """What a snapshot says besides the rows; the version comes first for good."""
+    """The header of a meta snapshot. The version must always remain the first field."""
 
     version: int
     index: int
@@ -62,7 +65,7 @@ class MetaHead(msgspec.Struct, array_like=True):
     stamp: int = 0
     # From level 4 on:
     key_use_rows: int = 0
-    """They come last."""
+    """The number of key usage rows, which are at the end of the snapshot."""
 
 
 _decode_head = decoder(MetaHead)
@@ -72,18 +75,19 @@ replace = msgspec.structs.replace
 
 class MetaMachine(BaseMachine):
     def __init__(self, record: MetaRecord, level: int = NEWEST, python: str | None = None) -> None:
-        """``python``: as in :class:`TextRules`. Without it, ``apply`` may raise :class:`PythonUnknown`."""
+        """Create a meta machine. See :class:`TextRules` for ``python``. Without it, ``apply`` may raise
+        :class:`PythonUnknown`."""
         super().__init__(encode(record), level)
         self._python = python
         self._record = replace(record, tenants=())
-        """All but the tenants; its version is that of the whole."""
+        """The cluster record without its tenants. Its version also covers the tenants."""
         self.tenancy = Tenancy(record.tenants, level, python)
         self.quota_shares = QuotaShares(*_shared_out(record, self.tenancy))
         self._key_use = KeyUse()
 
     @property
     def version(self) -> int:
-        """Of the record; it only grows."""
+        """The version of the cluster record, which never decreases."""
         return self._record.version
 
     @property
@@ -92,12 +96,12 @@ class MetaMachine(BaseMachine):
 
     @property
     def record(self) -> MetaRecord:
-        """As applied here, put together anew at every call."""
+        """The current cluster record, including the tenants. Each access builds a new one."""
         tenants = self.tenancy.tenants
         return replace(self._record, tenants=tuple(tenants[number] for number in sorted(tenants)))
 
     def _advance(self, clock_ms: int) -> None:
-        """Nothing in the record runs out."""
+        """Do nothing, because the meta machine has no deadlines."""
 
     def _raised(self) -> None:
         self.tenancy.rules = TextRules(self.level, self._python)
@@ -105,7 +109,7 @@ class MetaMachine(BaseMachine):
             self.tenancy.rise()
 
     def _lifted(self) -> None:
-        """It gives no tokens."""
+        """Do nothing, because the meta machine issues no tokens."""
 
     def _finish(self) -> list[Event]:
         return []
@@ -138,7 +142,7 @@ class MetaMachine(BaseMachine):
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), details)
 
     def _announce(self, node: int, address: str) -> int:
-        """A node says where it listens. Saying it again changes nothing, so it needs no client and no seq."""
+        """Record a node's address. This is idempotent, so it needs no client or sequence number."""
         host, _, port = address.rpartition(":")
         record = self._record
         known = {entry.node: entry for entry in record.nodes}
@@ -155,7 +159,7 @@ class MetaMachine(BaseMachine):
         try:
             change = decode_change(encoded)
         except UNREADABLE as error:
-            # The answer enters the digest, and the wording of the error depends on the version of msgspec.
+            # The response is part of the digest, and the wording of the error depends on the msgspec version.
             message = "the change cannot be decoded" if self.level >= HARDENED else f"this is no change: {error}"
             return Changed(0, 0, int(Code.BAD_MESSAGE), message)
         version = self._record.version + 1
@@ -204,8 +208,11 @@ class MetaMachine(BaseMachine):
         return replace(all_answered(len(found), Status.OK), details=found)
 
     def _audit(self, batch: OperationBatch) -> Answers:
-        """AUDIT: ``leases`` names the tenant that asks, ``tokens`` the seq below which to go on, options the limit and
-        what is wanted."""
+        """Return a page of the audit log.
+
+        The ``leases`` column carries the requesting tenant, and ``tokens`` the seq below which the page starts. The
+        options carry the limit and the filter.
+        """
         options = batch.options.get(0, _PLAIN)
         try:
             wanted = decode_audit_filter(options.change) if options.change else ALL
@@ -230,8 +237,11 @@ class MetaMachine(BaseMachine):
         return self._key_use.rows() if self.level >= COORDINATING else []
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state. Raises ``ValueError`` on anything that :meth:`export` did not write, and
-        :class:`NewerRelease` on what a later one did; the state stays."""
+        """Replace the state with a snapshot from :meth:`export`.
+
+        Raise ``ValueError`` if the snapshot is malformed and :class:`NewerRelease` if a newer release wrote it. In both
+        cases the state is unchanged.
+        """
         try:
             first, second, third, *rows = chunks
             check_version(first, SNAPSHOT_VERSION_OF_LEVEL_1, SNAPSHOT_VERSION)
@@ -244,7 +254,7 @@ class MetaMachine(BaseMachine):
             key_use = KeyUse.restored(rows[end:]) if head.level >= COORDINATING else KeyUse()
             quota_shares = QuotaShares.restored(*_shared_out(record, tenancy), shares)
         except (*UNREADABLE, ValueError, LookupError) as error:
-            raise ValueError(f"this is not a snapshot of a meta machine: {error}") from error
+            raise ValueError(f"the data is not a valid snapshot of a meta machine: {error}") from error
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
@@ -263,7 +273,7 @@ class MetaMachine(BaseMachine):
 
 
 def _shared_out(record: MetaRecord, tenancy: Tenancy) -> tuple[list[int], dict[int, Quotas], int]:
-    """The groups, the tenants whose totals are split over them, and the next tenant's number; the operator takes no
+    """Return the lock groups, each tenant's quotas and the next tenant number. The operator is omitted: it takes no
     locks."""
     quotas = {number: tenant.quotas for number, tenant in tenancy.tenants.items() if number != OPERATOR}
     return [entry.group for entry in record.groups if entry.group != META_GROUP], quotas, tenancy.next_number

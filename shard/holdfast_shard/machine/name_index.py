@@ -1,6 +1,6 @@
 """An index that finds the earliest of many numbered names under a prefix.
 
-Names are kept in sorted order, where those with a common prefix are adjacent. So a name has one entry however many
+Names are kept in sorted order, so names with a common prefix are adjacent. A name needs only one entry however many
 folders it has, and the index shares the string with the name's row.
 """
 
@@ -16,9 +16,9 @@ Entry = tuple[str, int]
 """A name and its number in the order of arrival. Numbers are positive and unique; names may repeat."""
 
 NONE: Final = 1 << 62
-"""Later than every number."""
-PAGE_MAX = 512  # no Final: compiled code would have the number in it, and tests could not lower it
-"""A page with more entries is split. A page with less than an eighth of them is joined with its neighbour."""
+"""The result of a search that finds nothing. It is greater than every real number in the index."""
+PAGE_MAX = 512  # not Final, so that tests can lower it in compiled code
+"""The maximum number of entries in a page. A page with less than an eighth of this is merged with its neighbour."""
 
 
 class NameIndex:
@@ -27,13 +27,13 @@ class NameIndex:
     def __init__(self) -> None:
         self._pages: list[list[Entry]] = []
         """All entries in sorted order. No page is empty."""
-        # For each page:
+        # The next three lists have one item per page.
         self._bounds: list[Entry] = []
-        """Its first entry."""
+        """The first entry of each page."""
         self._orders: list[list[int]] = []
-        """Its numbers in sorted order."""
+        """The numbers in each page, sorted."""
         self._earliest: list[int] = []
-        """Its lowest number."""
+        """The lowest number in each page."""
 
     def add(self, entry: Entry) -> None:
         if not self._pages:
@@ -52,7 +52,7 @@ class NameIndex:
         self._changed(at)
 
     def earliest_at(self, name: str) -> int:
-        """Return the lowest number of this very name, or ``NONE``."""
+        """Return the lowest number stored for exactly this name, or ``NONE``."""
         if not self._pages:
             return NONE
         at, position = self._locate(name)
@@ -71,7 +71,7 @@ class NameIndex:
         return min(orders) if orders else NONE
 
     def between(self, prefix: str, low: int, high: int, limit: int) -> list[int]:
-        """Return the lowest ``limit`` numbers between ``low`` and ``high``, both excluded, of the names that begin with
+        """Return up to ``limit`` of the lowest numbers strictly between ``low`` and ``high`` for names under
         ``prefix``."""
         orders, begin, end = self._under(prefix)
         orders.sort()
@@ -81,7 +81,8 @@ class NameIndex:
         return list(islice(merge(*runs), limit))
 
     def _under(self, prefix: str) -> tuple[list[int], int, int]:
-        """Return the numbers under ``prefix`` on the pages that it covers in part, and the range of the other pages."""
+        """Return the numbers under ``prefix`` from partly matching pages, and the index range of the fully matching
+        pages."""
         if not self._pages:
             return [], 0, 0
         first, begin = self._locate(prefix)
@@ -101,7 +102,7 @@ class NameIndex:
         return bisect_right(self._bounds, entry, 1) - 1
 
     def _locate(self, name: str) -> tuple[int, int]:
-        """Return the page and the position in it before which all lower names stand."""
+        """Return the page and position at which ``name`` would be inserted."""
         at = self._page_of((name, 0))
         return at, bisect_left(self._pages[at], (name, 0))
 
@@ -116,7 +117,7 @@ class NameIndex:
             self._bounds[at], self._earliest[at] = page[0], self._orders[at][0]
 
     def _replace(self, begin: int, end: int, entries: list[Entry]) -> None:
-        """Replace a range of pages by as many as ``entries`` need: none, one or two."""
+        """Replace a range of pages with the zero, one or two pages that ``entries`` needs."""
         half = len(entries) // 2
         pages = [entries[:half], entries[half:]] if len(entries) > PAGE_MAX else [entries] if entries else []
         orders = [sorted([entry[1] for entry in page]) for page in pages]

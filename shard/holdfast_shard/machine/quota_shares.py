@@ -1,9 +1,8 @@
-"""How a tenant's totals are split over the groups: quota shares, moved by demand, whose sum never exceeds the total.
+"""The division of each tenant's quotas among the groups. Shares follow demand, and their sum never exceeds the total.
 
-A group that is told of a lower share may hold more until it says how much it holds; until it has said so under the
-lower share, what it was reserved before counts against the total. So the sum of what groups may hold stays within the
-total, whatever is lost, repeated or reordered on the way (``docs/internals/quotas.md``). Part of the meta machine:
-pure.
+A group may use its old share until it learns of a lower one. The old share therefore stays reserved until the group
+reports its usage under the new version. This keeps the groups within the total even if messages are lost, duplicated or
+reordered (``docs/internals/quotas.md``). This module is part of the meta machine and is deterministic.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ from holdfast.protocol.tenants import Quotas
 
 GENESIS_VERSION = 1
 RESOURCES = 3
-"""Held locks, waiters, sessions: what is shared out, in the order of the columns here."""
+"""The number of resources that are divided: held locks, waiters and sessions, in that order."""
 
 Amounts = tuple[int, int, int]
 NOTHING: Amounts = (0, 0, 0)
 
 
 class Usage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """What a group says of a tenant: under which version of its quota share it uses how much, and how much more was
-    asked of it within the last second and refused."""
+    """A group's report about one tenant: the version of its quota share, the amounts in use, and the amounts rejected
+    within the last second."""
 
     tenant: int
     version: int
@@ -39,7 +38,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class ShareRow(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One share in a snapshot of the meta machine; with version ``GONE``, that the group is still to be told so."""
+    """One share in a meta snapshot. Version ``GONE`` means that the group has yet to confirm the tenant's deletion."""
 
     tenant: int
     group: int
@@ -56,44 +55,44 @@ decode_share_rows = decoder(list[ShareRow])
 
 
 class Share:
-    """What one group may use of one tenant's totals."""
+    """One group's share of one tenant's quotas."""
 
     __slots__ = ("reported", "reserved", "target", "used", "version", "wanted")
 
     def __init__(self, target: Sequence[int]) -> None:
         self.version = GENESIS_VERSION
         self.reported = 0
-        """The last version that the group has said to have."""
+        """The latest version that the group has confirmed."""
         self.target = list(target)
-        """What the version says."""
+        """The amounts that the current version allows."""
         self.reserved = list(target)
-        """Invariant: the group uses no more than this, nor ever will before it is reserved more."""
+        """An upper bound on what the group uses now, or can use before this reservation is raised."""
         self.used = [0] * RESOURCES
         self.wanted = [0] * RESOURCES
 
 
 class QuotaShares:
     def __init__(self, groups: Iterable[int], tenants: Mapping[int, Quotas], next_number: int = 1) -> None:
-        """``tenants`` stand with their even shares in the genesis of every group. Numbers below ``next_number`` were
-        given before."""
+        """Start with even shares for ``tenants``, as in each group's genesis. Tenant numbers below ``next_number`` are
+        already used."""
         self.groups = tuple(sorted(groups))
         self._next_number = next_number
         self._quotas: dict[int, Quotas] = {}
         self._shares: dict[int, dict[int, Share]] = {}
         self._unreported: dict[int, dict[int, None]] = {group: {} for group in self.groups}
-        """Group -> tenants whose newest version it has not said to have, oldest first."""
+        """For each group, the tenants whose latest share it has not confirmed, oldest first."""
         self._leaving: dict[int, dict[int, None]] = {group: {} for group in self.groups}
-        """Group -> tenants that are gone, while it has not said to know that. Nothing else is kept of those."""
+        """For each group, the deleted tenants whose deletion it has not confirmed. Nothing else is kept about them."""
         for number, quotas in tenants.items():
             self.set_quotas(number, quotas)
             for group, share in self._shares[number].items():
                 share.reported = share.version
                 del self._unreported[group][number]
 
-    # What is asked of it.
+    # Updates and queries.
 
     def set_quotas(self, tenant: int, quotas: Quotas) -> None:
-        """A new tenant, or other quotas of one. A lowered total takes nothing away."""
+        """Add a tenant or change its quotas. Lowering a quota does not revoke anything that is in use."""
         known, self._quotas[tenant] = self._quotas.get(tenant), quotas
         if known is None:
             self._next_number = max(self._next_number, tenant + 1)
@@ -102,10 +101,13 @@ class QuotaShares:
             for group in self.groups:
                 self._unreported[group][tenant] = None
         elif known != quotas:
-            self._rebalance(tenant, told=_told(known) != _told(quotas), anew=_totals(known) != _totals(quotas))
+            self._rebalance(
+                tenant, new_limits=_limits(known) != _limits(quotas), new_totals=_totals(known) != _totals(quotas)
+            )
 
     def remove(self, tenant: int) -> None:
-        """It is gone, and its number is never used again. Its groups are told, and forget it when nothing is left."""
+        """Remove a deleted tenant, whose number is never reused. Each group is notified and drops the tenant once it
+        has no rows."""
         if self._quotas.pop(tenant, None) is not None:
             del self._shares[tenant]
             for group in self.groups:
@@ -113,7 +115,7 @@ class QuotaShares:
                 self._leaving[group][tenant] = None
 
     def report(self, report: Report) -> None:
-        """A group has said what it uses. Any report may come late, twice or never."""
+        """Apply a group's usage report. Reports may be late, duplicated or lost."""
         for use in report.uses:
             share = self._shares.get(use.tenant, {}).get(report.group)
             if share is None:
@@ -123,7 +125,10 @@ class QuotaShares:
                 self._rebalance(use.tenant)
 
     def _note_gone(self, group: int, use: Usage) -> None:
-        """A group that speaks of a tenant that is gone, as if it were not, is told: a late word may have made a row."""
+        """Track whether a group knows that a tenant is deleted.
+
+        A group that reports the tenant as live is notified again, because a delayed message may have recreated its row.
+        """
         if not self._is_gone(group, use.tenant):
             return
         if use.version == GONE:
@@ -140,15 +145,15 @@ class QuotaShares:
             return
         share.reported = share.version
         self._unreported[group].pop(use.tenant, None)
-        # From the reading of this report on the group had no more than it shows or its target, whichever is more. An
-        # older report of the same version cannot raise what a newer one has lowered.
+        # Since this report, the group has used at most the greater of its reported usage and its target. An older
+        # report of the same version cannot raise a reservation that a newer report has lowered.
         share.reserved = [
             min(reserved, max(target, used))
             for reserved, target, used in zip(share.reserved, share.target, share.used, strict=True)
         ]
 
     def unreported(self, group: int) -> Iterator[QuotaShare]:
-        """What the group has to be told, until it says that it was."""
+        """Yield the quota shares that the group has not confirmed yet."""
         for tenant in self._unreported.get(group, ()):
             yield self.quota_share(tenant, group)
         for tenant in self._leaving.get(group, ()):
@@ -163,7 +168,7 @@ class QuotaShares:
         )  # fmt: skip
 
     def is_news(self, group: int, use: Usage) -> bool:
-        """Whether a report of it would change anything here."""
+        """Return whether reporting this usage would change the state."""
         share = self._shares.get(use.tenant, {}).get(group)
         if share is None:
             return self._is_gone(group, use.tenant) and (use.version == GONE) == (use.tenant in self._leaving[group])
@@ -172,16 +177,20 @@ class QuotaShares:
         same = tuple(share.used) == use.used and tuple(share.wanted) == use.wanted
         return not same or share.reported < use.version == share.version
 
-    # Moving.
+    # Rebalancing.
 
-    def _rebalance(self, tenant: int, *, told: bool = False, anew: bool = False) -> None:
-        """Move shares to where they are wanted. ``told``: other limits have to be told; ``anew``: the total is new."""
+    def _rebalance(self, tenant: int, *, new_limits: bool = False, new_totals: bool = False) -> None:
+        """Move a tenant's shares to the groups that need them.
+
+        ``new_limits`` means that a per-request limit has changed, so every group needs a new version. ``new_totals``
+        means that a total has changed.
+        """
         shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
         before = {group: list(share.target) for group, share in shares.items()}
         for resource, total in enumerate(totals):
-            _move(list(shares.values()), resource, total, anew)
+            _move(list(shares.values()), resource, total, new_totals)
         for group, share in shares.items():
-            if told or share.target != before[group]:
+            if new_limits or share.target != before[group]:
                 share.version += 1
                 self._unreported[group][tenant] = None
 
@@ -204,7 +213,8 @@ class QuotaShares:
     def restored(
         cls, groups: Iterable[int], tenants: Mapping[int, Quotas], next_number: int, rows: Iterable[ShareRow]
     ) -> QuotaShares:
-        """Of a snapshot. Raises ``ValueError`` when the rows are not those of these tenants and groups."""
+        """Rebuild the shares from snapshot rows. Raise ``ValueError`` if the rows do not match the tenants and
+        groups."""
         made = cls(groups, tenants, next_number)
         wanted = {(tenant, group) for tenant in made._shares for group in made.groups}
         for row in rows:
@@ -221,24 +231,24 @@ class QuotaShares:
             if share.reported < share.version:
                 made._unreported[row.group][row.tenant] = None
         if wanted:
-            raise ValueError(f"this snapshot lacks the shares {sorted(wanted)[:3]}")
+            raise ValueError(f"the snapshot has no quota share for these (tenant, group) pairs: {sorted(wanted)[:3]}")
         return made
 
 
-def _move(shares: list[Share], resource: int, total: int, anew: bool) -> None:
-    """New targets of one resource. What is raised beyond its promise comes out of what nobody was reserved."""
+def _move(shares: list[Share], resource: int, total: int, new_totals: bool) -> None:
+    """Set new targets for one resource. A reservation grows only out of the unreserved part of the total."""
     free = total - sum(share.reserved[resource] for share in shares)
     if free < 0:
-        # The total was lowered. Whoever holds too much keeps it, so nobody gets more before all is known to fit again.
+        # The total was lowered. Groups keep what they hold, so no group gets more until the reservations fit again.
         for share in shares:
             share.target[resource] = 0
         return
     short = [_is_short(share, resource) for share in shares]
-    if not (anew or any(short)):
+    if not (new_totals or any(short)):
         return
     ideal = _ideal(shares, resource, total, short)
     raised = [
-        anew or (needs and _is_worth_it(share, resource, wish))
+        new_totals or (needs and _is_worth_it(share, resource, wish))
         for share, wish, needs in zip(shares, ideal, short, strict=True)
     ]
     lacking = sum(
@@ -248,8 +258,8 @@ def _move(shares: list[Share], resource: int, total: int, anew: bool) -> None:
     )
     for share, wish, needs in zip(shares, ideal, raised, strict=True):
         target, reserved = share.target[resource], share.reserved[resource]
-        if share.reported < share.version and not anew:
-            # One change at a time: with the next on top, no report would ever be of the newest version.
+        if share.reported < share.version and not new_totals:
+            # Wait for the group to confirm its last change. Otherwise its reports might never match the latest version.
             continue
         if wish < target and lacking > free:
             share.target[resource] = wish
@@ -261,23 +271,25 @@ def _move(shares: list[Share], resource: int, total: int, anew: bool) -> None:
 
 
 def _is_short(share: Share, resource: int) -> bool:
-    """Refused lately, or nearly used up."""
+    """Return whether the group recently rejected requests or has nearly used up its share."""
     return share.wanted[resource] > 0 or is_nearly_used(share.used[resource], share.target[resource])
 
 
 def is_nearly_used(used: int, target: int) -> bool:
-    """More than three quarters."""
+    """Return whether more than three quarters of ``target`` is used."""
     return 4 * used > 3 * target
 
 
 def _is_worth_it(share: Share, resource: int, wish: int) -> bool:
-    """Where nobody was refused, small differences are left alone: every move costs an entry in three logs."""
+    """Return whether to raise a share. Small raises are skipped unless requests were rejected, because each move costs
+    an entry in three logs."""
     target = share.target[resource]
     return wish > target and (share.wanted[resource] > 0 or wish - target > target // 8)
 
 
 def _ideal(shares: list[Share], resource: int, total: int, short: list[bool]) -> list[int]:
-    """A split of the total by need. Of what is over, half goes to those that are short, for they may go on growing."""
+    """Split the total by demand. Half of the surplus goes to the groups that are short, because their demand may keep
+    growing."""
     used = [share.used[resource] for share in shares]
     need = [share.used[resource] + share.wanted[resource] for share in shares]
     spare = total - sum(need)
@@ -294,13 +306,14 @@ def _ideal(shares: list[Share], resource: int, total: int, short: list[bool]) ->
 
 
 def even_split(total: int, parts: int) -> list[int]:
-    """Shares of as equal size as can be; what remains goes to the first."""
+    """Split ``total`` as evenly as possible. The first parts get the remainder."""
     share, rest = divmod(total, parts) if parts else (0, 0)
     return [share + (at < rest) for at in range(parts)]
 
 
 def max_min_fair(total: int, asked: Sequence[int]) -> list[int]:
-    """Nobody gets more than it asks, and nobody less than another unless it asks for less (max-min fairness)."""
+    """Split ``total`` with max-min fairness: no part gets more than it requests, or less than another part unless it
+    requests less."""
     given = [0] * len(asked)
     order = sorted(range(len(asked)), key=lambda at: (asked[at], at))
     for done, at in enumerate(order):
@@ -310,7 +323,7 @@ def max_min_fair(total: int, asked: Sequence[int]) -> list[int]:
 
 
 def first_shares(tenant: int, quotas: Quotas, groups: Iterable[int]) -> dict[int, QuotaShare]:
-    """What each group is given when nobody knows yet where it will be wanted: as it stands in its genesis."""
+    """Return each group's initial share, which is an even split. These shares go into the groups' genesis."""
     split = QuotaShares(groups, {tenant: quotas})
     return {group: split.quota_share(tenant, group) for group in split.groups}
 
@@ -319,8 +332,8 @@ def _totals(quotas: Quotas) -> Amounts:
     return (quotas.held, quotas.waiters, quotas.sessions)
 
 
-def _told(quotas: Quotas) -> Amounts:
-    """What every group is told alike."""
+def _limits(quotas: Quotas) -> Amounts:
+    """Return the limits that are the same in every group."""
     return (quotas.waiters_per_lock, quotas.ttl_ms, quotas.metadata_bytes)
 
 

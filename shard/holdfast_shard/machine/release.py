@@ -44,12 +44,18 @@ from .rows import (
 
 
 class Release:
+    """The handlers for RELEASE, FORCE, SETTLE and CANCEL."""
+
     __slots__ = ("_lock_table",)
 
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
 
     def release(self, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
+        """Release the hold with this token, or revoke it if an SDK's lock object elsewhere still relies on it.
+
+        ``on_behalf`` is ``BY_HOLDER``, ``FOR_OTHER`` or 0 (see ``holdfast.protocol.frames``).
+        """
         lock_table = self._lock_table
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
@@ -62,7 +68,8 @@ class Release:
             return NOT_HELD
         is_own = hold.lease.client is client and on_behalf != FOR_OTHER
         if isinstance(hold, DelegatedHold) and not is_own and hold.revocation is None:
-            # Whether this very token has it is not known, however long its client is silent.
+            # The group cannot tell whether this token is the one in use, however long the hold's client has been
+            # silent.
             lock_table.recall(hold)
             return ASK_AGAIN
         if on_behalf == FOR_OTHER:
@@ -78,13 +85,14 @@ class Release:
             lock_table.show(lock)
             return DONE
         if hold.lease.client is not client or not hold.seq:
-            # Also what was handed over to a session: whoever opened it may act for many.
+            # Notify the owner. This includes holds handed over to a session, whose client may act for many callers.
             lock_table.lose(hold, Reason.RELEASED)
         lock_table.free(hold, RELEASED)
         lock_table.pass_on(lock)
         return DONE
 
     def force(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
+        """Break the hold with this token or, if ``token`` is 0, all holds of the name."""
         lock_table = self._lock_table
         wrong = wrong_texts(options, client.tenant)
         if wrong is not None:
@@ -137,7 +145,7 @@ class Release:
         if hold.revocation is not None:
             return being_revoked(hold.revocation, lock_table.clock)
         if isinstance(hold, DelegatedHold):
-            # Who uses it is not to lose it because of what it says of itself.
+            # Drop metadata that exceeds the quota, so that the holder keeps the lock.
             fits = len(metadata) <= client.tenant.metadata_max
             since = max(lock_table.clock - max(held_ms, 0), hold.since)
             hold = lock_table.settle(hold, token, since, metadata if fits else b"")
@@ -188,18 +196,19 @@ class Release:
         return DONE
 
     def _handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
-        """What the acquire ``seq`` got, if a session has it now."""
+        """Return the hold that the acquire ``seq`` obtained, if it has been handed over to a session."""
         hold = self._lock_table.handed_over.get((client.tenant.number, client.number, seq))
         return hold if hold is not None and hold.lock is self._lock_table.find(client.tenant, slot, name) else None
 
     def _find(self, lease: Lease, seq: int, response: Answer | None, slot: int, name: str) -> Hold | Waiter | None:
-        """What the acquire ``seq`` got through ``lease``; by its name where that finds it, for leases may be large."""
+        """Return the hold or waiter of the acquire ``seq`` in ``lease``. Search by name first, because a lease can be
+        large."""
         lock = self._lock_table.find(lease.client.tenant, slot, name)
         if lock is not None:
             waiter = lock.queue.get((lease.client.number, seq)) if lock.queue is not None else None
             if waiter is not None:
                 return waiter if waiter.lease is lease else None
-            # An acquire that found the lock held by its own session, ``reentrant``, was answered that hold's token.
+            # A reentrant acquire has no hold of its own. Its response carries the token of the session's existing hold.
             hold = None if response is None else lock.hold_of(response[1])
             if response is not None and hold is not None and hold.lease is lease and hold.token == response[1]:
                 return hold
@@ -207,11 +216,11 @@ class Release:
 
 
 _AWAITING_RENEWER: Final = (0, 0)
-"""As ``kept`` of a hold: whoever takes it over keeps it alive, and nobody else relies on it."""
+"""The value of ``Hold.kept`` after a SETTLE with ``LEFT``: only the client that takes the hold over will rely on it."""
 
 
 def _relied_on_until(hold: Hold, client: Client) -> int:
-    """Until when anybody may rely on the hold that ``client`` lets go of; 0 if nobody else does."""
+    """Return the time until which another client may rely on a hold that ``client`` releases, or 0 if none does."""
     if not hold.flags & SDK_HELD or hold.lease.client is client:
         return 0
     return hold.kept[1] if hold.kept is not None and hold.kept[0] == client.number else hold.lease.deadline

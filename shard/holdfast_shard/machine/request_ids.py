@@ -15,13 +15,14 @@ class PastRequest(NamedTuple):
     when: int
     is_steal: bool
     has_robbed: bool
-    """Whether a copy of the request has taken the lock from a holder."""
+    """Whether a copy of the request has already stolen the lock from a holder."""
     token: int
-    """The token of the hold that the request got and that has ended, or 0."""
+    """The token of the request's hold if that hold has ended, otherwise 0."""
 
 
 class RequestIds:
-    """The recent requests of one tenant. Steals have their own room, so that ordinary traffic cannot displace them."""
+    """The recent request ids of one tenant. Steals are stored separately, so that ordinary requests cannot displace
+    them."""
 
     __slots__ = ("_others", "_steals")
 

@@ -36,7 +36,8 @@ DONE: Final[Answer] = (OK, 0, 0, None)
 NOT_HELD: Final[Answer] = (int(Status.NOT_HELD), 0, 0, None)
 CANCELLED: Final[Answer] = (int(Status.CANCELLED), 0, 0, None)
 ASK_AGAIN: Final[Answer] = (int(Status.MOVED), 0, 0, None)
-"""Whoever has a delegated hold is to say first who uses it. Every SDK repeats what is answered so."""
+"""The response that makes a client resend the operation, for example while a delegated hold is being recalled. Its
+status is MOVED, which every SDK release retries."""
 
 
 def refused(status: Status, detail: object = None) -> Answer:
@@ -48,9 +49,9 @@ def invalid(what: str) -> Answer:
 
 
 def wrong_name(name: str) -> Answer | None:
-    """Asked only where no row has the name: rows have good names alone."""
+    """Return an error response if the name is invalid, otherwise None. A name that has a row needs no check."""
     if 0 < len(name) * 4 <= NAME_BYTES_MAX and name.isprintable():
-        return None  # most names, without a call out of compiled code
+        return None  # a fast path for most names that avoids calling interpreted code
     try:
         check_name(name)
     except InvalidName as error:
@@ -77,7 +78,8 @@ def wrong_texts(options: Options, tenant: Tenant) -> Answer | None:
 
 
 def lease_ended(client: Client, number: int, lease: Lease | None) -> Answer:
-    """``LEASE_ENDED`` with [reason, text]; the reason is NONE when it is not known, or not any more."""
+    """Return a ``LEASE_ENDED`` response with the detail [reason, text]. The reason is NONE if no record of it
+    exists."""
     if lease is not None:
         return refused(Status.LEASE_ENDED, [lease.dead or lease.revoked, lease.text])
     _, reason, text = client.ended.get(number, (0, int(Reason.NONE), ""))
@@ -85,5 +87,5 @@ def lease_ended(client: Client, number: int, lease: Lease | None) -> Answer:
 
 
 def being_revoked(revocation: Revocation, clock: int) -> Answer:
-    """To whoever would renew the hold."""
+    """Return the response to an attempt to renew a revoked hold."""
     return (CHANGED, 0, revocation.until - clock, [revocation.reason, revocation.text])

@@ -22,18 +22,18 @@ from .rows import (
 from .timers import NEVER
 
 Table = dict[int, dict[str, Lock]]
-"""Tenant number -> name -> row."""
+"""The lock rows of one slot, by tenant number and name."""
 
 _SLOT_NUMBERS: Final = tuple(range(POOLS + 1))
-"""One object for each, however many rows have it."""
+"""One shared integer object for each slot number, which saves memory in every row."""
 
 
 NAMES_PER_STEP: Final = 16
-"""So many names of a pool are forgotten for the price of freeing one waiter."""
+"""The number of a pool's names that can be removed for the cost of freeing one waiter."""
 
 
 class Observer(Protocol):
-    """Somebody outside who is told of locks that look different now. No part of the state, and none of its business."""
+    """A listener that is notified when a lock visibly changes. It is not part of the state and must not change it."""
 
     def touched(self, lock: Lock) -> None: ...
 
@@ -43,13 +43,13 @@ class RowTable(ClientTable):
         super().__init__(clock, level, stamp)
         self.tables: list[Table] = [{} for _ in _SLOT_NUMBERS]
         self.budget = 0
-        """Holds and waiters whose time is over that this entry may still free; the rest waits for the next."""
+        """The number of expired holds and waiters that this entry may still free. The rest wait for the next entry."""
         self.observer: Observer | None = None
         self.unshown: deque[list[Hold]] = deque()
-        """Holds of revoked sessions of which the observer has not been told yet. No part of the state."""
+        """The holds of revoked sessions that have not been reported to the observer yet. Not replicated."""
 
     def show(self, lock: Lock) -> None:
-        """The lock looks different now, or is about to. What runs by itself (ages, remaining times) is not told."""
+        """Notify the observer that the lock has changed or is about to. The mere passing of time is not reported."""
         if self.observer is not None and lock.slot != POOLS:
             self.observer.touched(lock)
 
@@ -70,7 +70,8 @@ class RowTable(ClientTable):
         return None if names is None else names.get(name)
 
     def row(self, tenant: Tenant, slot: int, name: str) -> Lock:
-        """The name's row, made when there is none. The caller may change it."""
+        """Return the row of a name, creating it if necessary. The caller may change the row without touching it
+        first."""
         if self.snapshot_observer is not None:
             self.snapshot_observer.lock(tenant.number, slot, name)
         table = self.tables[slot]
@@ -83,7 +84,7 @@ class RowTable(ClientTable):
         return lock
 
     def pool(self, tenant: Tenant, key: str) -> Lock:
-        """The row at which claims wait, made when there is none."""
+        """Return the row at which the claims with this key wait, creating it if necessary."""
         pool = self.row(tenant, POOLS, key)
         if key not in tenant.pools:
             tenant.add_pool(pool)
@@ -93,11 +94,11 @@ class RowTable(ClientTable):
         return lock.held is None and lock.queue is None and not lock.is_closed
 
     def is_claimable(self, lock: Lock) -> bool:
-        """Whether the name is offered, or a claim waits for it."""
+        """Return whether the name is offered or a claim waits for it."""
         return lock.name in lock.tenant.wanted or (lock.marks is not None and OFFER in lock.marks)
 
     def drop_if_free(self, lock: Lock) -> None:
-        """A free lock without marks leaves no row."""
+        """Remove the row if the lock is free and has no marks."""
         if not self.is_free(lock):
             return
         if lock.slot == POOLS:
@@ -124,7 +125,7 @@ class RowTable(ClientTable):
         self.show(lock)
 
     def raise_mark(self, mark: Mark, value: int, until: int) -> None:
-        """Its life never gets shorter: an earlier caller relies on it."""
+        """Update a mark's value and expiry. The expiry never moves earlier, because a previous caller relies on it."""
         self.touch(mark.lock)
         if value != mark.value:
             self.show(mark.lock)
@@ -143,7 +144,8 @@ class RowTable(ClientTable):
         lock.marks = lock.marks or None
         lock.tenant.work += 1
         lock.tenant.held -= 1
-        # Only a claim's hold relies on its offer, and that is exclusive.
+        # A hold that shared the offer's quota now needs its own. Such a hold comes from a claim, so it is the only
+        # holder.
         for hold in lock.holders[:1] if mark.kind == OFFER else []:
             if not hold.counted and hold.mode != CACHE:
                 hold.counted = True
@@ -155,7 +157,7 @@ class RowTable(ClientTable):
         self.drop_if_free(lock)
 
     def enlist(self, offer: Mark, order: int) -> None:
-        """Claims get the name after those that were free before."""
+        """Make an offer available to claims, behind the offers that became free earlier."""
         self.touch(offer.lock)
         offer.order = order
         offer.lock.tenant.offers[order] = offer

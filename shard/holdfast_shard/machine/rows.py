@@ -1,4 +1,4 @@
-"""Rows of the lock machine: plain data that ``lock_table`` changes. Times are milliseconds of the group clock."""
+"""The rows of the lock machine: plain data that the lock table changes. Times are milliseconds on the group clock."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .timers import NEVER, Key, Timed, Timers
 from .tree import Tree
 
 Answer = tuple[int, int, int, Any]
-"""(status, token, deadline relative to the operation's own reading, detail)."""
+"""The response to one operation: (status, token, deadline relative to the clock of the operation's entry, detail)."""
 
 KIND_LEASE: Final = 0
 KIND_WAITER: Final = 1
@@ -29,7 +29,7 @@ KIND_TENANT: Final = 5
 KIND_MARK: Final = 6
 
 POOLS: Final = SLOTS
-"""The slot of the rows at which claims wait. No name has it."""
+"""The extra slot that stores the rows at which claims wait. No lock name hashes to it."""
 OFFER: Final = int(MarkKind.OFFER)
 
 EXCLUSIVE: Final = int(Mode.EXCLUSIVE)
@@ -38,25 +38,30 @@ PERMITS: Final = int(Mode.PERMITS)
 CACHE: Final = int(Mode.CACHE)
 
 OF_HELD, OF_WAITERS, OF_SESSIONS = 0, 1, 2
-"""What a tenant has shares of."""
+"""The indexes of the three resources in a quota share."""
 
 token_of = attrgetter("token")
 
 FREE: Final = 0
 QUEUED: Final = 1
 STOLEN: Final = 2
-"""How a hold was had (``Hold.why``)."""
+"""The values of ``Hold.why``, which records how a hold was obtained."""
 
 TOLD: Final = 2
-"""A flag of a hold, beside ``SDK_HELD``: another copy of its request was answered with it, so no copy takes it back.
+"""The bit in ``Hold.flags`` that is set once a repeated request has been given the hold. After that, no copy of the
+request can cancel it.
 
-``SDK_HELD`` (``holdfast.protocol.frames``): an object of its client believes in it, and nobody else ends it before that
-has been told, or can believe no more."""
+The other bit is ``SDK_HELD`` (``holdfast.protocol.frames``): a lock object in the hold's client relies on the hold.
+Other clients cannot free such a hold until that client releases it or its deadline passes.
+"""
 
 
 class Tenant(Timed):
-    """Exact counts of one tenant in this group, and its quota share: nothing until it is told. What is marked as over
-    is not counted, also before its row is gone; cache holds never are. Marks count as held."""
+    """One tenant's exact usage counts and quota share in this group. The share is zero until the group receives one.
+
+    Items flagged as expired are not counted, even before they are freed. Negative cache entries are never counted.
+    Marks count as held locks.
+    """
 
     __slots__ = (
         "account", "awaited", "clients", "crowd_steps", "delegated", "held", "held_max", "is_strained", "last_client",
@@ -70,49 +75,53 @@ class Tenant(Timed):
         self.timers = Timers(group_timers, number)
         """The deadlines of the tenant's rows, and of the tenant itself once it is deleted."""
         self.is_strained = False
-        """Whether in this entry it has deadlines that are not marked yet, or has been charged ``crowd_steps``."""
+        """Whether the tenant has unprocessed deadlines or has been charged ``crowd_steps`` in the current entry."""
         self.crowd_steps = 0
-        """The cost, in this entry, of the tenant's operations on crowded names."""
+        """The cost, in the current entry, of the tenant's operations on names with many holders or waiters."""
         self.work = 0
-        """Rows that were marked, freed, dequeued, revoked or examined for it so far. No part of the state."""
+        """The number of rows expired, freed, dequeued, revoked or examined for the tenant so far. Not replicated."""
         self.last_token = stamp << TOKENS_PER_SECOND_BITS
-        """Invariant: never falls, so that tokens rise for every name. The tenant's own, so that no gap tells it of
-        others; the same of the next."""
+        """The latest fencing token. It never decreases, so tokens increase for every name. Each tenant has its own
+        token and client counters, so that gaps reveal nothing about other tenants."""
         self.last_client = stamp << CLIENTS_PER_SECOND_BITS
         self.held = self.waiters = self.sessions = 0
         self.delegated: dict[DelegatedHold, None] = {}
-        """Those that are not recalled, in the order of their tokens."""
+        """The delegated holds that have not been recalled, in token order."""
         self.clients = 0
-        """Rows of clients. Invariant: when there are none, only marks are left: a client outlives what it had, and a
-        lock delay is shorter than that."""
+        """The number of registered clients. When it is 0, only marks can remain, because a client is kept for longer
+        than its holds and their lock delays."""
         self.seen = 0
-        """Of one that is gone: when it was told so, or had clients last."""
+        """The time at which a deleted tenant was deleted or last had clients."""
         self.bucket = None
-        """Timed only when it is gone."""
+        """The tenant's timer bucket. Only a deleted tenant has a timer."""
         self.version = 0
         self.held_max = self.waiters_max = self.sessions_max = 0
         self.waiters_per_lock = WAITERS_PER_LOCK_MAX
         self.ttl_max = TTL_MS_MAX
-        """Milliseconds. Invariant: this and the two beside it never exceed the service's own limits."""
+        """The maximum TTL in milliseconds. Like ``waiters_per_lock`` and ``metadata_max``, it never exceeds the
+        service-wide limit."""
         self.metadata_max = METADATA_BYTES_MAX
         self.refused = [0, 0, 0]
-        """Locks, waiters and sessions that found the share used up, since a leader asked last: no part of the state."""
+        """The number of locks, waiters and sessions rejected by the quota share since the last usage report. Not
+        replicated."""
         self.account = Account()
         self.request_ids = RequestIds()
         self.last_order = 0
-        """Numbers tree locks, waiting claims and free offers in the order in which they came."""
-        # Indexes, which follow from the rows.
+        """The counter that numbers tree locks, waiting claims and free offers in arrival order."""
+        # The remaining fields are indexes derived from the rows.
         self.tree = Tree()
         self.offers: dict[int, Mark] = {}
-        """Offers whose names are free, by their numbers."""
+        """The offers whose names are free, by arrival number."""
         self.offered = NameIndex()
-        """The same by name."""
+        """An index of ``offers`` by name."""
         self.pools: dict[str, Lock] = {}
-        """By a prefix of offers, or by names with a line end before each."""
+        """The rows at which claims wait. The key is an offer prefix, or the claimed names with a newline before
+        each."""
         self.wanted: dict[str, Lock | dict[Lock, None]] = {}
-        """The pools that have a name. Mostly one, and a dict would be several times the size of the name."""
+        """The pools that wait for each name. A single pool is stored directly, because a dict would be several times
+        the size of the name."""
         self.awaited: dict[Lock, None] = {}
-        """Rows with a queue."""
+        """The rows that have waiters."""
 
     def pools_wanting(self, name: str) -> list[Lock]:
         found = self.wanted.get(name)
@@ -141,12 +150,13 @@ class Tenant(Timed):
         return self.last_order
 
     def lift(self, stamp: int) -> None:
-        """Above every token and number that the group gave before ``stamp``, also if its state was put back since."""
+        """Raise the counters above all values issued before ``stamp``, even if the group was restored from a backup
+        since."""
         self.last_token = max(self.last_token, stamp << TOKENS_PER_SECOND_BITS)
         self.last_client = max(self.last_client, stamp << CLIENTS_PER_SECOND_BITS)
 
     def allot(self, quota_share: QuotaShare) -> None:
-        """Only a higher version counts."""
+        """Apply a quota share, unless the tenant already has the same or a newer version."""
         if quota_share.version <= self.version:
             return
         self.version = quota_share.version
@@ -158,7 +168,8 @@ class Tenant(Timed):
 
     @property
     def is_gone(self) -> bool:
-        """Deleted: it gets nothing any more, and its row goes when nothing is left of it."""
+        """Whether the tenant has been deleted. A deleted tenant gets no grants, and its row is removed after all its
+        other rows."""
         return self.version == GONE
 
     def due_key(self) -> Key:
@@ -173,8 +184,10 @@ class Tenant(Timed):
 
 
 class Client(Timed):
-    """Known by its tenant and its number. Invariant: ``answers`` holds exactly the answered operations from
-    ``watermark`` on; at most 4,096."""
+    """A registered client, identified by its tenant and number.
+
+    ``answers`` holds the responses to exactly the operations from ``watermark`` on that were applied, at most 4,096.
+    """
 
     __slots__ = ("answers", "caller", "ended", "leases", "number", "seen", "tenant", "watermark")
 
@@ -185,11 +198,12 @@ class Client(Timed):
         self.answers: dict[int, Answer] = {}
         self.leases: dict[int, Lease] = {}
         self.ended: dict[int, tuple[int, int, str]] = {}
-        """Number of a lease, or seq of a ticket, that ended otherwise than its owner said -> (when, reason, text)."""
+        """The (time, reason, text) for each lease or ticket that ended without the client's request, by lease number or
+        seq."""
         self.seen = seen
-        """When it last sent an operation or lost its last lease."""
+        """The time at which the client last sent an operation or had a lease removed."""
         self.caller = ""
-        """Of its last batch, so that its holds share one string. Not part of the state."""
+        """The caller of the client's latest batch, kept so that its holds share one string. Not replicated."""
         self.bucket = None
 
     def due_key(self) -> Key:
@@ -197,16 +211,16 @@ class Client(Timed):
 
 
 class Lease(Timed):
-    """A plain lease: that of one lock, numbered by its acquire's seq. It goes with the hold or the waiter it has.
+    """A plain lease, which covers a single hold or waiter and ends with it. Its number is the seq of the acquire.
 
-    Most leases are plain and live for one hold, so what only a session needs is a constant here.
+    Most leases are plain, so the fields that only sessions need are class constants here to save memory.
     """
 
     __slots__ = ("change", "client", "dead", "deadline", "number", "only")
 
     session = b""
     revoked = 0
-    """Reason once another is ending the session: it is not extended any more, and gets nothing."""
+    """The reason why the session was revoked, or 0. A revoked session cannot be extended and gets no grants."""
     text = ""
     metadata = b""
 
@@ -216,7 +230,8 @@ class Lease(Timed):
         self.deadline = deadline
         self.change = 0
         self.dead = 0
-        """Reason once it has ended. Invariant: a dead lease gets nothing and extends nothing."""
+        """The reason why the lease ended, or 0 while it is live. An ended lease cannot be extended and gets no
+        grants."""
         self.only: Hold | Waiter | None = None
         self.bucket = None
 
@@ -230,7 +245,7 @@ class Lease(Timed):
         return [self.only] if isinstance(self.only, Waiter) else []
 
     def size(self) -> int:
-        """Holds and waiters together."""
+        """Return the number of holds and waiters."""
         return 0 if self.only is None else 1
 
     def attach(self, item: Hold | Waiter) -> None:
@@ -240,12 +255,12 @@ class Lease(Timed):
         self.only = None
 
     def find_seq(self, seq: int) -> Hold | Waiter | None:
-        """What the acquire ``seq`` got."""
+        """Return the hold or waiter that the acquire ``seq`` created, if any."""
         return self.only if self.only is not None and self.only.seq == seq else None
 
 
 class Session(Lease):
-    """One lease over any number of holds and waiters; this group's part of it."""
+    """This group's part of a session, which is one lease for any number of holds and waiters."""
 
     __slots__ = (
         "forgotten", "held", "held_by_seq", "incarnation", "lost", "metadata", "origins", "over", "revoked", "session",
@@ -260,39 +275,42 @@ class Session(Lease):
         self.text = ""
         self.metadata = b""
         self.held: dict[int, Hold] = {}
-        """By token, in no order that means anything: rows of a snapshot come by slot."""
+        """The holds by token. Their order is arbitrary, because a snapshot restores rows by slot."""
         self.held_by_seq: dict[int, Hold] = {}
-        """Without what was handed over to it, which is nobody's ticket."""
+        """The holds by the seq of their acquire. Holds that were handed over have no seq and are not included."""
         self.waiting: dict[int, Waiter] = {}
-        """By seq."""
+        """The waiters by the seq of their acquire."""
         self.uncounted_holds = self.uncounted_waiters = 0
-        """Those that use none of the tenant's quota although the session lives, so that its end need not read all."""
+        """The numbers of holds and waiters that use no quota. They let the session end without a scan of all its
+        items."""
         self.lost: list[tuple[int, str, int, int]] = []
-        """(change number, name, token, reason) of holds that it lost while it lived, until its owner has said to know
-        that change; at level 1 the first is when it was lost, and the loss is kept for 60 s."""
+        """The (change number, name, token, reason) of each lost hold, kept until the owner acknowledges that change. At
+        level 1 the first field is the time of the loss, and the record is kept for 60 s."""
         self.forgotten = 0
         """The change number of the latest loss that was removed from ``lost``. From level 5 on."""
         self.incarnation = b""
-        """Set once, by SEAL."""
+        """The value that distinguishes this session from others with the same id. SEAL sets it once."""
         self.origins: dict[int, tuple[int, int]] = {}
-        """Token of a hold that was handed over to it -> (client, seq) of the acquire that got it. From level 2 on."""
+        """The (client, seq) of the original acquire of each hold that was handed over, by token (level 2 and later)."""
         self.over: list[int] | None = None
-        """The seqs or tokens that :meth:`next_over` has still to return, last first. The list is derived from the state
-        and is not part of it. It may name items that have been freed since."""
+        """The seqs or tokens that :meth:`next_over` has yet to return, in reverse order. The list is a cache derived
+        from the state, and may include items that are already freed."""
 
     def holds(self) -> list[Hold]:
         return [self.held[token] for token in sorted(self.held)]
 
     def waiters(self) -> list[Waiter]:
-        # By seq: the order of arrival would not survive a snapshot.
+        # Sort by seq, because the arrival order does not survive a snapshot.
         return [self.waiting[seq] for seq in sorted(self.waiting)]
 
     def size(self) -> int:
         return len(self.held) + len(self.waiting)
 
     def next_over(self) -> Hold | Waiter | None:
-        """Return what is to be freed next of a session that is dead or revoked: its waiters by seq, and then, if it is
-        dead, its holds by token."""
+        """Return the next item to free from an ended or revoked session.
+
+        Waiters come first, by seq. If the session has ended, its holds follow, by token.
+        """
         if not self.waiting and not (self.dead and self.held):
             return None
         while True:
@@ -336,11 +354,11 @@ class Semaphore:
         self.capacity = 0
         """The number of permits. It keeps its last value when the lock stops being a semaphore."""
         self.used = 0
-        """The permits of all holders together."""
+        """The total number of permits that the holders have."""
 
 
 class LockDelay:
-    """The time during which a name is granted to no client."""
+    """A period during which a lock cannot be granted."""
 
     __slots__ = ("is_pending", "until")
 
@@ -351,7 +369,7 @@ class LockDelay:
 
 
 class Lock(Timed):
-    """A name that is held, awaited, closed or marked; other names have no row."""
+    """The row of a name that has holders, waiters, a lock delay or marks. Other names have no row."""
 
     __slots__ = ("delay", "held", "marks", "name", "queue", "requests", "semaphore", "slot", "tenant")
 
@@ -360,15 +378,16 @@ class Lock(Timed):
         self.slot = slot
         self.name = name
         self.held: Hold | list[Hold] | None = None
-        """None when it is free. Mostly one: a list would be an eighth of what a held lock costs."""
+        """The holders, or None if there are none. A single holder is stored directly, because a list would add an
+        eighth to the memory of a held lock."""
         self.queue: OrderedDict[tuple[int, int], Waiter] | None = None
-        """By (client, seq), head first; None when nobody waits."""
+        """The waiters in queue order, keyed by (client, seq), or None if there are none."""
         self.semaphore: Semaphore | None = None
         self.delay: LockDelay | None = None
         self.requests: dict[bytes, Hold | Waiter] | None = None
-        """Holds and waiters that can be asked for again, by their request ids; None when there was none."""
+        """The holds and waiters that have a request id, by that id. None until the first one is added."""
         self.marks: dict[int, Mark] | None = None
-        """By kind; None when it has none."""
+        """The marks by kind, or None if there are none."""
         self.bucket = None
 
     def as_semaphore(self) -> Semaphore:
@@ -397,8 +416,8 @@ class Lock(Timed):
 
     @property
     def holders(self) -> list[Hold]:
-        """Invariant: all of one mode, one alone when that is exclusive, in the order of their tokens. Changed by
-        :meth:`add` and :meth:`remove` alone."""
+        """The holds in token order. They all have the same mode, and an exclusive hold is the only one. Only
+        :meth:`add` and :meth:`remove` change them."""
         held = self.held
         if isinstance(held, list):
             return held
@@ -406,11 +425,11 @@ class Lock(Timed):
 
     @property
     def crowd(self) -> int:
-        """Its holders and waiters together."""
+        """The total number of holders and waiters."""
         return len(self.holders) + (0 if self.queue is None else len(self.queue))
 
     def hold_of(self, token: int) -> Hold | None:
-        """A delegated hold has all tokens of its range."""
+        """Return the hold with this token, if any. A delegated hold matches every token in its range."""
         held = self.held
         if isinstance(held, list):
             at = bisect_left(held, token, key=token_of)
@@ -420,7 +439,7 @@ class Lock(Timed):
         return held if isinstance(held, DelegatedHold) and held.token < token <= held.last_token else None
 
     def add(self, hold: Hold) -> None:
-        """``hold`` has the highest token."""
+        """Add a hold, whose token must be higher than those of the current holders."""
         held = self.held
         if held is None:
             self.held = hold
@@ -449,13 +468,13 @@ class Lock(Timed):
             self.requests[item.request] = item
 
     def forget_request(self, item: Hold | Waiter) -> None:
-        # A hold that is being revoked may have been asked for again: then its id is a younger one's.
+        # If a revoked hold's request was repeated, the id now belongs to the newer hold or waiter.
         if self.requests is not None and self.requests.get(item.request) is item:
             del self.requests[item.request]
 
     @property
     def is_semaphore(self) -> bool:
-        """Whether anybody holds or awaits permits of it."""
+        """Whether any holder or waiter uses the lock as a semaphore."""
         if self.held is not None and self.holders[0].mode == PERMITS:
             return True
         return self.queue is not None and any(waiter.mode == PERMITS for waiter in self.queue.values())
@@ -465,7 +484,8 @@ class Lock(Timed):
 
 
 class Mark(Timed):
-    """See ``MarkKind``. The value of an offer is the last token that was given before it."""
+    """A gate, window or offer (see ``MarkKind``). An offer's value is the latest token issued before the offer was
+    made."""
 
     __slots__ = ("kind", "lock", "order", "until", "value")
 
@@ -474,9 +494,10 @@ class Mark(Timed):
         self.kind = kind
         self.value = value
         self.until = until
-        """0: for ever. Such a mark is timed too, so that the timers list all marks of a deleted tenant in order."""
+        """The expiry time, or 0 for a permanent mark. Permanent marks also have a timer, so that the timers list all
+        marks of a deleted tenant in order."""
         self.order = 0
-        """Of an offer, while it stands in ``Tenant.offered``."""
+        """The arrival number of an offer while it is in ``Tenant.offered``, otherwise 0."""
         self.bucket = None
 
     def due_key(self) -> Key:
@@ -485,22 +506,8 @@ class Mark(Timed):
 
 class Waiter(Timed):
     __slots__ = (
-        "asked",
-        "caller",
-        "capacity",
-        "lease",
-        "lock",
-        "lock_delay",
-        "metadata",
-        "mode",
-        "order",
-        "patient",
-        "permits",
-        "request",
-        "sdk_held",
-        "seq",
-        "steals",
-        "until",
+        "asked", "caller", "capacity", "lease", "lock", "lock_delay", "metadata", "mode", "order", "patient",
+        "permits", "request", "sdk_held", "seq", "steals", "until",
     )  # fmt: skip
 
     def __init__(self, lock: Lock, lease: Lease, seq: int, asked: int, until: int) -> None:
@@ -508,7 +515,7 @@ class Waiter(Timed):
         self.lease = lease
         self.seq = seq
         self.asked = asked
-        """Reading of the entry that carried the acquire: deadlines told to the client count from it."""
+        """The clock of the entry that carried the acquire. Deadlines sent to the client are relative to it."""
         self.until = until
         self.mode = 0
         self.permits = 1
@@ -518,17 +525,19 @@ class Waiter(Timed):
         self.steals = False
         self.request = b""
         self.sdk_held = False
-        """As of the hold that it may become."""
+        """Whether the resulting hold gets the ``SDK_HELD`` flag."""
         self.patient = True
-        """False for a try: it waits for cachers alone."""
+        """False for a non-blocking acquire, which waits only for negative cache entries and delegated holds to be
+        recalled."""
         self.caller = ""
         self.order = 0
-        """Of a tree lock or a claim."""
+        """The arrival number of a tree lock or claim, otherwise 0."""
         self.bucket = None
 
     @property
     def uses_quota(self) -> bool:
-        """Whether it is counted in ``Tenant.waiters``: neither it nor its lease is marked as over."""
+        """Whether the waiter counts in ``Tenant.waiters``. It stops counting when it or its lease is flagged as
+        ended."""
         return self.bucket is not None and not self.lease.dead and not self.lease.revoked
 
     def due_key(self) -> Key:
@@ -536,7 +545,7 @@ class Waiter(Timed):
 
 
 class Revocation:
-    """That a hold is being revoked, why, and the last deadline its holder was told: then it is over."""
+    """The reason why a hold is being revoked, and the time at which it ends: the last deadline sent to its holder."""
 
     __slots__ = ("reason", "text", "until")
 
@@ -561,29 +570,29 @@ class Hold(Timed):
         self.permits = permits
         self.since = self.asked = since
         self.count = 1
-        """How often a session holds it (``reentrant``)."""
+        """The number of times that the session has acquired the lock reentrantly."""
         self.metadata = b""
         self.lock_delay = 0
         self.request = b""
-        """Given by whoever asked, so that the same request through another client finds this hold."""
+        """The caller's request id, which lets a retry through another client find this hold."""
         self.flags = 0
-        """``SDK_HELD`` and ``TOLD``; from level 2 on."""
+        """A combination of the bits ``SDK_HELD`` and ``TOLD`` (level 2 and later)."""
         self.why = FREE
         self.counted = mode != CACHE
-        """Whether it uses the tenant's quota. A claimed name does not, as long as its offer does."""
+        """Whether the hold needs its own unit of quota. A claimed hold does not while its offer exists."""
         self.caller = ""
         self.order = 0
-        """Of a tree lock."""
+        """The arrival number of a tree lock, otherwise 0."""
         self.revocation: Revocation | None = None
         self.kept: tuple[int, int] | None = None
-        """Of a hold that is ``SDK_HELD``: the number of another client that keeps it alive, and the last deadline that
-        anybody else was told. From level 3 on."""
+        """The number of another client that renews this ``SDK_HELD`` hold, and the last deadline sent to any client
+        other than that one (level 3 and later)."""
         self.bucket = None
-        """Timed only while it is being revoked."""
+        """The hold's timer bucket. Only a revoked hold has a timer."""
 
     @property
     def uses_quota(self) -> bool:
-        """Whether it is counted in ``Tenant.held``: neither it nor its lease is marked as over."""
+        """Whether the hold counts in ``Tenant.held``. It stops counting when it or its lease is flagged as ended."""
         return self.counted and not self.lease.dead and (self.revocation is None or self.bucket is not None)
 
     def due_key(self) -> Key:
@@ -592,10 +601,11 @@ class Hold(Timed):
 
 
 class DelegatedHold(Hold):
-    """Its client may let one user after the other have the lock, under the tokens from ``token`` to ``last_token``: the
-    group does not know who has it, or whether anybody does. When it is settled, an ordinary hold takes its place.
+    """A hold whose client grants the lock to local users in turn, with the tokens from ``token`` to ``last_token``.
 
-    Always exclusive, and of a plain lease."""
+    The group does not know which user has the lock, or whether any does. Settling replaces it with an ordinary hold. A
+    delegated hold is always exclusive and has a plain lease.
+    """
 
     __slots__ = ("answer_until", "last_token")
 
@@ -603,5 +613,5 @@ class DelegatedHold(Hold):
         super().__init__(lock, lease, seq, token, EXCLUSIVE, 1, since)
         self.last_token = last_token
         self.answer_until = 0
-        """Until when others wait for what its client says of it; 0 as long as it was not recalled. From the recall on
-        its lease is not extended."""
+        """The time until which other requests wait for the client to respond to a recall, or 0 before a recall. A
+        recalled hold's lease cannot be extended."""

@@ -1,10 +1,11 @@
-"""Snapshots of the lock table: the form of their rows, how they are written while entries are applied, and read.
+"""Snapshots of the lock table: the row formats, writing a snapshot while entries are applied, and reading one.
 
-A snapshot has globals, what is still to be freed, 256 buckets of clients with their sessions, 4,096 slots, the pools of
-claims, and the history and the request ids of each tenant. Chunks are cut by size, because one tag may put any number
-of names in a slot and one client may have any number of sessions. A row that is about to change meanwhile is encoded
-first (the table's ``keeper``), so that the whole is the state of one index. Plain leases are written with their lock.
-Counts, indexes and timers are not written: they follow from the rows.
+A snapshot contains the globals, the items still to be freed, 256 buckets of clients with their sessions, 4,096 slots,
+the claim pools, and each tenant's history and request ids. Chunks are split by size, because a hash tag can put any
+number of names in one slot and a client can have any number of sessions.
+
+A row that is about to change is encoded first (see ``SnapshotObserver``), so the snapshot shows the state at a single
+log index. Plain leases are written with their lock. Counts, indexes and timers are rebuilt from the rows.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ VERSION: Final = 4
 VERSION_OF_LEVEL_1: Final = 3
 
 GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY, REQUEST_IDS, UNFREED = 0, 1, 2, 3, 4, 5, 6
-"""Kinds of chunks."""
+"""The kinds of chunk."""
 
 
 class Row(msgspec.Struct, array_like=True, gc=False):
@@ -57,7 +58,7 @@ class Row(msgspec.Struct, array_like=True, gc=False):
 
 
 class Head(Row):
-    """What a snapshot says of the machine besides its rows; the version comes first for good."""
+    """The header of a snapshot. The version must always remain the first field."""
 
     version: int
     index: int
@@ -86,8 +87,11 @@ class TenantRow(Row):
 
 
 class UnfreedRow(Row):
-    """A lease when ``name`` is empty; else its hold or its waiter of that name, by token or by seq. With
-    the slot ``POOLS`` the claim that waits under the lease: the name of a pool may be long."""
+    """A reference to an item that has ended but is not freed yet.
+
+    The item is the lease if ``name`` is empty, and otherwise the lease's hold (by token) or waiter (by seq) for that
+    name. With the slot ``POOLS`` it is the lease's waiting claim. The pool's name is omitted because it can be long.
+    """
 
     tenant: int
     client: int
@@ -103,7 +107,7 @@ class GlobalsRow(Row):
     clock: int
     tenants: list[TenantRow]
     unfreed: list[UnfreedRow]
-    """From level 5 on they have chunks of their own."""
+    """The items still to be freed. From level 5 on this list is empty, and they have their own chunks."""
     # From level 5 on:
     deferred: list[tuple[int, list[tuple[Task, Span]]]] = []
 
@@ -136,8 +140,10 @@ class ClientRow(Row):
 
 
 class LeaseRow(Row):
-    """Of the lock's tenant. ``plain`` is (deadline, change, dead) of a plain lease, which travels with what it has; a
-    session has a row."""
+    """A reference to a lease of the lock's tenant.
+
+    ``plain`` is the (deadline, change, dead) of a plain lease. It is None for a session, which has its own row.
+    """
 
     client: int
     number: int
@@ -162,10 +168,10 @@ class HoldRow(Row):
     sdk_held: bool = False
     told: bool = False
     origin: tuple[int, int] | None = None
-    # Of a delegated hold:
+    # For a delegated hold:
     last_token: int = 0
     answer_until: int = 0
-    # Of one that another client keeps alive:
+    # For a hold that another client renews:
     kept: tuple[int, int] | None = None
     # From level 4 on:
     caller: str = ""
@@ -214,18 +220,18 @@ class LockRow(Row):
 
 
 CHUNK_BYTES: Final = 1 << 20
-"""A chunk ends with the row that makes it this large; the largest row (10,000 holders, 10,000 waiters) has 30 MiB."""
-CHUNK_ROWS = 2000  # no Final: tests lower it
-"""A chunk also ends when so many rows, holds, waiters and answers have been looked at for it."""
+"""The size at which a chunk is closed. The largest possible row (10,000 holders and 10,000 waiters) adds 30 MiB."""
+CHUNK_ROWS = 2000  # not Final, so that tests can lower it
+"""The number of rows, holds, waiters and responses examined at which a chunk is closed."""
 
 _Fields = tuple[Any, ...]
-"""Of a row, in their order: encoded, it is the same."""
+"""The fields of a row as a plain tuple, which has the same encoding as the row's struct."""
 
 _number_of = attrgetter("number")
 
 
 class _Chunks:
-    """Encodes rows, and cuts them into chunks of one kind and number each."""
+    """An encoder that groups rows into chunks. All rows in a chunk have the same kind and number."""
 
     def __init__(self) -> None:
         self.ready: deque[bytes] = deque()
@@ -234,7 +240,7 @@ class _Chunks:
         self._size = self._count = 0
 
     def add(self, kind: int, number: int, row: Row | _Fields | None, count: int = 1) -> None:
-        """``count``: the work that the row took. Without a row, that work found nothing to write."""
+        """Add a row that took ``count`` units of work. ``row`` is None if that work found nothing to write."""
         if self._piece != (kind, number):
             self.cut()
             self._piece = (kind, number)
@@ -243,7 +249,7 @@ class _Chunks:
             self._size += len(self._rows[-1])
         self._count += count
         if self._size >= CHUNK_BYTES or self._count >= CHUNK_ROWS:
-            # Also without rows: the node serves requests between two chunks.
+            # Close the chunk even if it is empty, because the node serves requests only between chunks.
             self._finish()
 
     def cut(self) -> None:
@@ -260,24 +266,26 @@ class _Chunks:
 
 
 class Export:
-    """One snapshot under way; iterate it for its chunks. Registers itself as the lock table's keeper until it ends.
+    """A snapshot in progress, which yields its chunks when iterated. It is the table's snapshot observer until it ends.
 
-    When a slot, a bucket or a client is first written or changed, the references to its rows are copied. Each row is
-    taken from that copy when it is encoded, so rows that were added later are left out and none is written twice."""
+    When a slot, bucket or client is first written or changed, the references to its rows are copied. Each row is
+    removed from that copy when it is encoded, so rows added later are omitted and no row is written twice.
+    """
 
     def __init__(self, lock_table: LockTable, head: _Fields) -> None:
-        """``head``: the fields of a :class:`Head`."""
+        """Start a snapshot. ``head`` contains the fields of a :class:`Head`."""
         self._lock_table = lock_table
         self._level = lock_table.level
-        """Of the moment that the snapshot shows; the lock table's may rise meanwhile."""
+        """The level when the snapshot started. The table may be upgraded while the snapshot is written."""
         self._buckets: list[dict[tuple[int, int], Client] | None] = [None if b else {} for b in lock_table.clients]
         self._slots: list[dict[int, dict[str, Lock]] | None] = [None if table else {} for table in lock_table.tables]
-        """As ``_buckets``: the rows that are not written yet, or None before they are copied."""
+        """The unwritten rows of each slot, or None before they are copied. ``_buckets`` works the same way."""
         self._leases: dict[Client, dict[int, Lease]] = {}
         """For each client that has been written, the leases that may include sessions still to be written."""
         self._unfreed: list[Lease | Hold | Waiter] = []
         self._were_there: set[Lease | Hold | Waiter] = set()
-        """Rows that changed while ``_unfreed`` was written, and so may have been freed since the snapshot began."""
+        """The items that changed while ``_unfreed`` was being written, and so may have been freed since the snapshot
+        started."""
         self._chunks = _Chunks()
         row: _Fields = (head, lock_table.clock, _tenant_rows(lock_table))
         if self._level >= HARDENED:
@@ -290,7 +298,7 @@ class Export:
         self._request_ids = _request_id_rows(lock_table)
         lock_table.snapshot_observer = self
 
-    # The keeper: each writes a row unless it is written already.
+    # The SnapshotObserver methods. Each writes a row unless it has already been written.
 
     def client(self, client: Client) -> None:
         number = bucket_of(client.tenant.number, client.number)
@@ -349,10 +357,11 @@ class Export:
             if self._lock_table.snapshot_observer is self:
                 self._lock_table.snapshot_observer = None
 
-    # Each of these yields after every row: entries may be applied there.
+    # These generators yield after every row, so that entries can be applied in between.
 
     def _write_unfreed(self) -> Iterator[None]:
-        """Write these first: as long as nothing else is written, the keeper sees every row that changes."""
+        """Write the items still to be freed. They come first, because the observer sees every change only while no
+        other row has been written."""
         for at, item in enumerate(self._unfreed):
             was_there = item in self._were_there or _is_there(self._lock_table, item)
             self._chunks.add(UNFREED, 0, (at, _unfreed_row(item)) if was_there else None)
@@ -364,7 +373,7 @@ class Export:
             for client in list(self._bucket(number).values()):
                 self.client(client)
                 yield
-            # Also those of other buckets that were written early.
+            # This includes the sessions of clients in other buckets that were written early.
             while self._leases:
                 for client in list(self._leases):
                     for lease in list(self._leases[client].values()):
@@ -395,7 +404,7 @@ def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
 
 
 def _history_rows(lock_table: LockTable) -> list[tuple[int, list[EndedHold]]]:
-    """By tenant. The records never change, so copies of the lists can be encoded later."""
+    """Return each tenant's history. The records are immutable, so these copied lists can be encoded later."""
     tenants = sorted(lock_table.tenants.items())
     return [(number, tenant.account.ended_holds()) for number, tenant in tenants if tenant.account.history]
 
@@ -418,7 +427,7 @@ def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
 
 
 def _is_there(lock_table: LockTable, item: Lease | Hold | Waiter) -> bool:
-    """Return whether something that is over has not been freed yet. What was freed never comes back."""
+    """Return whether an ended item has not been freed yet. A freed item never reappears."""
     if isinstance(item, Lease):
         return item.client.leases.get(item.number) is item
     if isinstance(item, Hold):
@@ -459,7 +468,8 @@ def _session_row(lease: Session, level: int) -> _Fields:
 
 
 def _lock_row(lock: Lock, level: int) -> _Fields:
-    """Of a :class:`LockRow`; holds and waiters are most of a snapshot, and those of level 1 have fewer fields."""
+    """Return the fields of a :class:`LockRow`. Tuples are used because holds and waiters dominate a snapshot and have
+    fewer fields at level 1."""
     queue = lock.queue.values() if lock.queue is not None else ()
     row = (
         lock.tenant.number,
@@ -511,7 +521,7 @@ def _waiter_row(waiter: Waiter, level: int) -> _Fields:
 
 
 def canonical(lock_table: LockTable) -> Iterator[bytes]:
-    """Every row in an order that depends on the state alone."""
+    """Yield every encoded row, in an order that depends only on the state."""
     yield encode([lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table)])
     yield from map(encode, _deferred_rows(lock_table))
     for bucket in lock_table.clients:
@@ -542,31 +552,35 @@ _decode_request_ids = decoder(list[PastRequest])
 
 
 def read(chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
-    """The lock table of a snapshot, and its head. Raises :class:`NewerRelease` on a snapshot of a later version, and
-    ``ValueError`` on anything else."""
+    """Return the lock table and header of a snapshot.
+
+    Raise :class:`NewerRelease` if a newer release wrote the snapshot, and ``ValueError`` if it is malformed.
+    """
     try:
         return _Import().run(chunks)
     except (*UNREADABLE, LookupError) as error:
-        raise ValueError(f"this is not a snapshot of a lock machine: {error!r}") from error
+        raise ValueError(f"the data is not a valid snapshot of a lock machine: {error!r}") from error
 
 
 def check_version(head: bytes | msgspec.Raw, *known: int) -> None:
-    """Of the encoded head of a snapshot, whatever else it says: the version comes first for good."""
+    """Check the version in an encoded snapshot header. It is the first field in every format, so the rest is not
+    decoded."""
     version = _decode_number(_decode_fields(head)[0])
     if version > max(known):
-        raise NewerRelease(f"a snapshot has version {version}, and this release reads {max(known)} at most")
+        raise NewerRelease(f"the snapshot has version {version}, but this release supports up to {max(known)}")
     if version not in known:
-        raise ValueError(f"snapshots of version {version} are not known here")
+        raise ValueError(f"the snapshot has version {version}, but this release supports only {known}")
 
 
 def check_level(level: int) -> None:
-    """Of the state that a snapshot shows: a later level may be written in formats that are known."""
+    """Reject a snapshot with an unsupported level. A newer level can use a format version that this release knows."""
     if level > NEWEST:
-        raise NewerRelease(f"a snapshot is of level {level}, and this release knows {NEWEST} at most")
+        raise NewerRelease(f"the snapshot has level {level}, but this release supports up to {NEWEST}")
 
 
 class _Import:
-    """Locks may arrive before the clients they name, so rows are kept until all are there."""
+    """The reader of one snapshot. It buffers all rows first, because a lock can arrive before the clients it refers
+    to."""
 
     def __init__(self) -> None:
         self._lock_table = LockTable()
@@ -576,12 +590,13 @@ class _Import:
         self._history: dict[int, list[EndedHold]] = {}
         self._request_ids: dict[int, list[PastRequest]] = {}
         self._unfreed: dict[int, UnfreedRow] = {}
-        """By their places in the order of freeing."""
-        self._marked: set[tuple[int, int, int, int]] = set()
-        """(tenant, client, token, seq) of the same. Holds and waiters whose time is over may not be among them yet."""
+        """The items still to be freed, by their position in the freeing order."""
+        self._unfreed_keys: set[tuple[int, int, int, int]] = set()
+        """The (tenant, client, token, seq) of the items still to be freed. Expired items whose deadline has not been
+        processed are not included."""
         self._delegated: list[DelegatedHold] = []
         self._ordered: list[Hold | Waiter | Mark] = []
-        """Tree locks and free offers: their indexes are filled in the order of their numbers."""
+        """The tree locks and free offers, which must be added to their indexes in arrival order."""
 
     def run(self, chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
         found: GlobalsRow | None = None
@@ -604,12 +619,12 @@ class _Import:
             elif kind == REQUEST_IDS:
                 self._request_ids[number] = _decode_request_ids(rows)
             else:
-                raise ValueError(f"pieces of kind {kind} of a snapshot are not known here")
+                raise ValueError(f"the snapshot has a chunk of unknown kind {kind}")
         if found is None:
-            raise ValueError("a snapshot has a piece of globals")
+            raise ValueError("the snapshot is incomplete: its header chunk is missing")
         self._globals(found)
         unfreed = found.unfreed + [self._unfreed[at] for at in sorted(self._unfreed)]
-        self._marked = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
+        self._unfreed_keys = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
         for client in self._clients:
             self._client(client)
         for session in self._sessions:
@@ -617,7 +632,7 @@ class _Import:
         for slot, lock in self._locks:
             self._lock(slot, lock)
         for row in unfreed:
-            self._lock_table.over(self._dying(row))
+            self._lock_table.over(self._find_unfreed(row))
         self._fill_indexes()
         for tenant in found.tenants:
             self._account(tenant)
@@ -645,13 +660,13 @@ class _Import:
     def _globals(self, row: GlobalsRow) -> None:
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
         lock_table.served, lock_table.lifted_ms = row.head.served, row.head.lifted_ms
-        for told in row.tenants:
-            tenant = lock_table.tenant(told.quota_share.tenant)
-            tenant.allot(told.quota_share)
-            tenant.last_token, tenant.last_client = told.last_token, told.last_client
-            tenant.last_order = told.last_order
+        for saved in row.tenants:
+            tenant = lock_table.tenant(saved.quota_share.tenant)
+            tenant.allot(saved.quota_share)
+            tenant.last_token, tenant.last_client = saved.last_token, saved.last_client
+            tenant.last_order = saved.last_order
             if tenant.is_gone:
-                lock_table.watch_gone(tenant, told.seen)
+                lock_table.watch_gone(tenant, saved.seen)
         for number, tasks in row.deferred:
             lock_table.work.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
 
@@ -677,7 +692,7 @@ class _Import:
     def _client_of(self, tenant: int, number: int) -> Client:
         client = self._lock_table.client(tenant, number)
         if client is None:
-            raise ValueError(f"this snapshot names client {number} of tenant {tenant}, whose row it lacks")
+            raise ValueError(f"the snapshot refers to client {number} of tenant {tenant}, but has no row for it")
         return client
 
     def _lease(self, tenant: int, row: LeaseRow) -> Lease:
@@ -695,9 +710,9 @@ class _Import:
         lock_table = self._lock_table
         tenant = lock_table.tenant(row.tenant)
         lock = lock_table.pool(tenant, row.name) if slot == POOLS else lock_table.row(tenant, slot, row.name)
-        for told in row.marks:
-            mark = Mark(lock, told.kind, told.value, told.until)
-            mark.order = told.order
+        for saved in row.marks:
+            mark = Mark(lock, saved.kind, saved.value, saved.until)
+            mark.order = saved.order
             lock_table.add_mark(mark)
             if mark.order:
                 self._ordered.append(mark)
@@ -741,7 +756,7 @@ class _Import:
         lease.attach(hold)
         if row.revocation is not None:
             hold.revocation = Revocation(*row.revocation)
-            if (lock.tenant.number, lease.client.number, hold.token, 0) not in self._marked:
+            if (lock.tenant.number, lease.client.number, hold.token, 0) not in self._unfreed_keys:
                 lock.tenant.timers.add(hold, hold.revocation.until)
         if hold.uses_quota:
             lock.tenant.held += 1
@@ -758,19 +773,19 @@ class _Import:
         if waiter.order and lock.slot != POOLS:
             self._ordered.append(waiter)
         if not self._lock_table.is_void(waiter):
-            # A younger copy of the request may stand before it, which counts.
+            # Skip ended waiters, so that they do not replace a newer copy of the request that is ahead in the queue.
             lock.note_request(waiter)
         assert lock.queue is not None
         lock.queue[(lease.client.number, waiter.seq)] = waiter
         lease.attach(waiter)
-        if (lock.tenant.number, lease.client.number, 0, waiter.seq) not in self._marked:
+        if (lock.tenant.number, lease.client.number, 0, waiter.seq) not in self._unfreed_keys:
             lock.tenant.timers.add(waiter, waiter.until)
         if waiter.uses_quota:
             lock.tenant.waiters += 1
         elif isinstance(lease, Session):
             lease.uncounted_waiters += 1
 
-    def _dying(self, row: UnfreedRow) -> Lease | Hold | Waiter:
+    def _find_unfreed(self, row: UnfreedRow) -> Lease | Hold | Waiter:
         client = self._client_of(row.tenant, row.client)
         if row.slot == POOLS:
             return client.leases[row.lease].waiters()[0]
@@ -783,5 +798,5 @@ class _Import:
         elif lock.queue is not None:
             found = lock.queue.get((row.client, row.seq))
         if found is None:
-            raise ValueError(f"this snapshot names a row that it lacks: {row}")
+            raise ValueError(f"the snapshot refers to a hold or waiter that it does not contain: {row}")
         return found

@@ -1,7 +1,7 @@
-"""Tenants and their keys: what they may look like, and every change of them, once, with the record that it leaves.
+"""Tenants and API keys: validation, exactly-once changes, and the audit record of each change.
 
-Part of the meta machine. Who may do what is decided here, by the state that the change meets: a key that was revoked an
-entry before makes nothing any more, whatever the router that took its request knew.
+This module is part of the meta machine. It checks permissions against the state at the time the change is applied, so a
+key revoked in an earlier entry is rejected even if the router still considered it valid.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ QUOTA_RANGES: Final[dict[str, tuple[int, int]]] = {
 
 
 def check_tenant_id(text: str) -> None:
-    """All of these raise :class:`InvalidArgument`."""
+    """Raise :class:`InvalidArgument` if the tenant id is invalid."""
     if len(text) > TENANT_ID_CHARS_MAX or _ID.fullmatch(text) is None:
         raise InvalidArgument(f"a tenant's id is 1 to {TENANT_ID_CHARS_MAX} of a-z, 0-9 and hyphen, a hyphen not first")
 
@@ -95,7 +95,7 @@ def check_display(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool =
 
 
 def check_plan(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
-    """Which plans there are is the routers' business."""
+    """Validate the form of a plan name. Only routers know which plans exist."""
     check_text("a plan's name", text, PLAN_BYTES_MAX, rules, stored=stored)
 
 
@@ -122,7 +122,7 @@ def check_key(key: ApiKey, rules: TextRules = _NEWEST_RULES, *, stored: bool = F
 
 replace = msgspec.structs.replace
 ID_SHOWN: Final = 64
-"""Of a name that does not exist: callers may send any text."""
+"""The maximum number of characters of an unknown name that an error repeats, because callers can send any string."""
 
 
 class _NextRow(msgspec.Struct, array_like=True, tag=0):
@@ -150,21 +150,22 @@ class _AnswerRow(msgspec.Struct, array_like=True, tag=3):
 
 
 _Row = _NextRow | _TenantRow | _AuditRow | _AnswerRow
-_decode_row: Callable[[bytes], _Row] = decoder(_Row)  # type: ignore[arg-type]  # a union is one to msgspec
+_decode_row: Callable[[bytes], _Row] = decoder(_Row)  # type: ignore[arg-type]  # msgspec accepts unions
 
 
 @dataclass(frozen=True, slots=True)
-class _Making:
-    """A change that is being made."""
+class _Context:
+    """The context of a change that is being applied."""
 
     change: Change
     version: int
-    """Of the record that will have it."""
+    """The version of the cluster record that will include the change."""
     key: ApiKey | None
-    """The actor's; None when it is gone."""
+    """The actor's API key, or None if it no longer exists."""
     home: int
     home_id: str
-    """The actor's tenant; -1 when its key is gone."""
+    """The id of the actor's tenant, whose number is ``home``. They are "" and -1 if the actor's key no longer
+    exists."""
 
 
 class Tenancy:
@@ -173,16 +174,16 @@ class Tenancy:
         self.rules = TextRules(level, python)
         self.tenants: dict[int, Tenant] = {}
         self.next_number = 1
-        """Above every number that was ever given."""
+        """The next tenant number. Numbers are never reused."""
         self._answers: dict[bytes, tuple[int, Changed]] = {}
-        """By change id, oldest first: the tenant for which it is remembered, and the answer."""
+        """The (tenant charged for the entry, response) of recent changes by change id, oldest first."""
         self._retention = _retention_of_answers()
         self._more_keys = 0
-        """Beside each tenant's first."""
+        """The total number of keys, not counting each tenant's first key."""
         self._touched_any = False
         self._by_id: dict[str, int] = {}
         self._by_key: dict[str, int] = {}
-        self._makers: dict[type, Callable[[Any, Any, _Making], None]] = {
+        self._handlers: dict[type, Callable[[Any, Any, _Context], None]] = {
             CreateTenant: self._create_tenant,
             SetTenant: self._set_tenant,
             SuspendTenant: self._suspend,
@@ -199,9 +200,9 @@ class Tenancy:
         self.audit = Audit(level, counted=dict.fromkeys(self.tenants, 0))
 
     def rise(self) -> None:
-        """The state is at level 2 now. Numbers that tenants have seen go on from where they are."""
-        self._level = 2
-        self.audit = Audit(2, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
+        """Upgrade the state to level 2. Each tenant's audit numbers continue from those that it has already seen."""
+        self._level = REVOKING
+        self.audit = Audit(REVOKING, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
         answers, self._answers = self._answers, {}
         self._retention = _retention_of_answers()
         for number, (_, answer) in answers.items():
@@ -210,12 +211,13 @@ class Tenancy:
     def ids(self) -> dict[int, str]:
         return {number: text for text, number in self._by_id.items()}
 
-    # Changing.
+    # Applying changes.
 
     def change(self, change: Change, version: int) -> tuple[Changed, bool]:
-        """Make it, once, and say whether a tenant changed: the record has this ``version`` then.
+        """Apply a change exactly once. Return the response and whether any tenant changed.
 
-        A refusal is remembered like a success: what was refused once is not done by a late copy.
+        If a tenant changed, the cluster record gets this ``version``. Rejections are remembered too, so that a late
+        copy of a rejected change does not take effect.
         """
         if len(change.id) != CHANGE_ID_BYTES:
             return Changed(0, 0, int(Code.INVALID), f"a change id has {CHANGE_ID_BYTES} bytes"), False
@@ -236,7 +238,7 @@ class Tenancy:
         return answer, self._touched_any
 
     def _reached(self, number: int, version: int) -> int:
-        """The version of the record that a router has to know to show what this change came to."""
+        """Return the version of the cluster record that a router needs in order to show the result of the change."""
         if self._level >= REVOKING:
             return version if self._touched_any else version - 1
         tenant = self.tenants.get(number)
@@ -244,7 +246,8 @@ class Tenancy:
         return tenant.version if tenant is not None else gone
 
     def _actor_of(self, change: Change) -> int:
-        """The tenant in whose memory it is kept; at level 1 all have one."""
+        """Return the tenant whose retention limit the response counts against. At level 1 all tenants share one
+        limit."""
         if self._level < REVOKING:
             return 0
         home = self._by_key.get(change.key)
@@ -259,20 +262,20 @@ class Tenancy:
             del self._answers[dropped]
 
     def _make(self, change: Change, version: int) -> int:
-        """Returns the number of the tenant that it is about. Checks all before it touches anything."""
+        """Apply a change and return the number of the affected tenant. All checks run before any state is modified."""
         action = change.action
         number = self._subject(change)
         home = self._by_key.get(change.key, -1)
         home_id = self.tenants[home].id if home in self.tenants else ""
-        making = _Making(change, version, self._right_of(change, number), home, home_id)
+        context = _Context(change, version, self._authorize(change, number), home, home_id)
         tenant = self.tenants.get(number)
         if tenant is not None and change.expected not in (0, tenant.version):
             raise Conflict(f"tenant {tenant.id} has changed since: its version is {tenant.version}")
-        self._makers[type(action)](action, tenant, making)
+        self._handlers[type(action)](action, tenant, context)
         return number
 
     def _subject(self, change: Change) -> int:
-        """The number of the tenant that is changed."""
+        """Return the number of the tenant that the change affects."""
         action = change.action
         if isinstance(action, CreateTenant):
             return self.next_number
@@ -290,11 +293,14 @@ class Tenancy:
         return number
 
     def _sees(self, change: Change, number: int) -> bool:
-        """Nobody but the operator is told whether another tenant exists."""
+        """Return whether the actor may know that the tenant exists. Only the operator may see other tenants."""
         return self._by_key.get(change.key) in (OPERATOR, number)
 
-    def _right_of(self, change: Change, number: int) -> ApiKey | None:
-        """The actor's key. None when it is gone, and only what it began is told to its end."""
+    def _authorize(self, change: Change, number: int) -> ApiKey | None:
+        """Check the actor's permission and return its key.
+
+        Return None if the key no longer exists and the change only records the outcome of an action that it started.
+        """
         action = change.action
         home = self._by_key.get(change.key)
         if isinstance(action, Note) and action.outcome:
@@ -311,7 +317,7 @@ class Tenancy:
             raise Forbidden("this is the operator's to do")
         return key
 
-    def _create_tenant(self, action: CreateTenant, tenant: Tenant | None, making: _Making) -> None:
+    def _create_tenant(self, action: CreateTenant, tenant: Tenant | None, context: _Context) -> None:
         check_tenant_id(action.id)
         check_display(action.display, self.rules)
         check_plan(action.plan, self.rules)
@@ -325,17 +331,17 @@ class Tenancy:
         if action.key is not None:
             self._check_new(action.key)
             keys = (action.key,)
-        number, now = self.next_number, making.change.when_ms
+        number, now = self.next_number, context.change.when_ms
         new = Tenant(
             number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas, keys,
-            now, now, making.version if self._level < REVOKING else 1,
+            now, now, context.version if self._level < REVOKING else 1,
         )  # fmt: skip
         self.next_number += 1
         self.audit.counted[number] = 0
         self._put(new)
-        self._record(making, number, f"tenant {action.id}", {}, view_of(new))
+        self._record(context, number, f"tenant {action.id}", {}, view_of(new))
 
-    def _set_tenant(self, action: SetTenant, tenant: Tenant | None, making: _Making) -> None:
+    def _set_tenant(self, action: SetTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         unknown = action.quotas.keys() - set(tenant.quotas.__struct_fields__)
         if unknown:
@@ -351,62 +357,62 @@ class Tenancy:
         check_plan(after.plan, self.rules, stored=after.plan == tenant.plan)
         check_weight(after.weight)
         check_quotas(after.quotas)
-        self._replace(tenant, after, making)
+        self._replace(tenant, after, context)
 
-    def _suspend(self, action: SuspendTenant, tenant: Tenant | None, making: _Making) -> None:
+    def _suspend(self, action: SuspendTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         if tenant.number == OPERATOR:
             raise Conflict("the operator cannot be suspended: nobody could undo it")
-        self._replace(tenant, replace(tenant, state=TenantState.SUSPENDED), making)
+        self._replace(tenant, replace(tenant, state=TenantState.SUSPENDED), context)
 
-    def _resume(self, action: ResumeTenant, tenant: Tenant | None, making: _Making) -> None:
+    def _resume(self, action: ResumeTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
-        self._replace(tenant, replace(tenant, state=TenantState.ACTIVE), making)
+        self._replace(tenant, replace(tenant, state=TenantState.ACTIVE), context)
 
-    def _delete(self, action: DeleteTenant, tenant: Tenant | None, making: _Making) -> None:
+    def _delete(self, action: DeleteTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         if tenant.state != TenantState.SUSPENDED:
             raise Conflict(f"tenant {tenant.id} is {tenant.state}: suspend it first")
         self._forget(tenant)
         del self.audit.counted[tenant.number]
-        self._record(making, tenant.number, f"tenant {tenant.id}", view_of(tenant), {})
+        self._record(context, tenant.number, f"tenant {tenant.id}", view_of(tenant), {})
 
-    def _create_key(self, action: CreateKey, tenant: Tenant | None, making: _Making) -> None:
+    def _create_key(self, action: CreateKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         self._check_new(action.key)
-        self._check_prefix(making.key, action.key.prefix)
+        self._check_prefix(context.key, action.key.prefix)
         self._check_room(tenant)
         if tenant.number == OPERATOR and (action.key.role == KeyRole.LOCKS or action.key.prefix):
             raise InvalidArgument("the operator's keys take no locks: their role is admin or read, without a prefix")
-        self._put(self._touched(replace(tenant, keys=(*tenant.keys, action.key)), making))
-        self._record(making, tenant.number, f"key {action.key.id}", {}, view_of_key(action.key))
+        self._put(self._touched(replace(tenant, keys=(*tenant.keys, action.key)), context))
+        self._record(context, tenant.number, f"key {action.key.id}", {}, view_of_key(action.key))
 
-    def _rotate_key(self, action: RotateKey, tenant: Tenant | None, making: _Making) -> None:
+    def _rotate_key(self, action: RotateKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         old = self._key(tenant.number, action.old)
-        new = replace(old, id=action.id, salt=action.salt, digest=action.digest, created_ms=making.change.when_ms)
+        new = replace(old, id=action.id, salt=action.salt, digest=action.digest, created_ms=context.change.when_ms)
         self._check_new(new, stored=True)
-        self._check_prefix(making.key, old.prefix)
+        self._check_prefix(context.key, old.prefix)
         keys = tuple(new if key.id == old.id else key for key in tenant.keys)
-        self._put(self._touched(replace(tenant, keys=keys), making))
-        self._record(making, tenant.number, f"key {old.id}", view_of_key(old), view_of_key(new))
+        self._put(self._touched(replace(tenant, keys=keys), context))
+        self._record(context, tenant.number, f"key {old.id}", view_of_key(old), view_of_key(new))
 
-    def _revoke_key(self, action: RevokeKey, tenant: Tenant | None, making: _Making) -> None:
+    def _revoke_key(self, action: RevokeKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         old = self._key(tenant.number, action.key)
-        self._check_prefix(making.key, old.prefix)
+        self._check_prefix(context.key, old.prefix)
         keys = tuple(key for key in tenant.keys if key.id != old.id)
         if tenant.number == OPERATOR and not any(key.role == KeyRole.ADMIN for key in keys):
             raise Conflict("this is the operator's last admin key: create another first, or nobody rules any more")
-        self._put(self._touched(replace(tenant, keys=keys), making))
-        self._record(making, tenant.number, f"key {old.id}", view_of_key(old), {})
+        self._put(self._touched(replace(tenant, keys=keys), context))
+        self._record(context, tenant.number, f"key {old.id}", view_of_key(old), {})
 
-    def _note(self, action: Note, tenant: Tenant | None, making: _Making) -> None:
+    def _note(self, action: Note, tenant: Tenant | None, context: _Context) -> None:
         after: View = {"outcome": action.outcome} if action.outcome else {}
         before: View = {**action.before}
-        self._record(making, action.tenant, action.target, before, {**action.detail, **after}, action.action)
+        self._record(context, action.tenant, action.target, before, {**action.detail, **after}, action.action)
 
-    # Parts.
+    # Helpers.
 
     def _check_new(self, key: ApiKey, *, stored: bool = False) -> None:
         check_key(key, self.rules, stored=stored)
@@ -423,19 +429,19 @@ class Tenancy:
         if actor is not None and not prefix.startswith(actor.prefix):
             raise Forbidden(f"this key manages only keys whose prefix begins with {quoted(actor.prefix)}")
 
-    def _replace(self, before: Tenant, after: Tenant, making: _Making) -> None:
+    def _replace(self, before: Tenant, after: Tenant, context: _Context) -> None:
         if after != before:
-            self._put(self._touched(after, making))
+            self._put(self._touched(after, context))
         was, is_ = view_of(before), view_of(after)
         changed = [name for name in was if was[name] != is_[name]]
         target = f"tenant {before.id}"
         self._record(
-            making, before.number, target, {name: was[name] for name in changed}, {name: is_[name] for name in changed}
+            context, before.number, target, {name: was[name] for name in changed}, {name: is_[name] for name in changed}
         )
 
-    def _touched(self, tenant: Tenant, making: _Making) -> Tenant:
-        version = making.version if self._level < REVOKING else tenant.version + 1
-        return replace(tenant, version=version, changed_ms=making.change.when_ms)
+    def _touched(self, tenant: Tenant, context: _Context) -> Tenant:
+        version = context.version if self._level < REVOKING else tenant.version + 1
+        return replace(tenant, version=version, changed_ms=context.change.when_ms)
 
     def _put(self, tenant: Tenant) -> None:
         before = self.tenants.get(tenant.number)
@@ -458,16 +464,16 @@ class Tenancy:
     def _key(self, number: int, key: str) -> ApiKey:
         return next(known for known in self.tenants[number].keys if known.id == key)
 
-    def _record(self, making: _Making, tenant: int, target: str, before: View, after: View, action: str = "") -> None:
-        change = making.change
+    def _record(self, context: _Context, tenant: int, target: str, before: View, after: View, action: str = "") -> None:
+        change = context.change
         self.audit.append(
             AuditRecord(
                 0,
                 change.when_ms,
-                making.home,
-                making.home_id,
+                context.home,
+                context.home_id,
                 change.key,
-                "" if making.key is None else making.key.name,
+                "" if context.key is None else context.key.name,
                 change.address,
                 action or str(type(change.action).__struct_config__.tag),
                 tenant,
@@ -480,7 +486,7 @@ class Tenancy:
     # Snapshots.
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
-        """Everything, as of now, in rows that are made one by one: the fields of each behind its tag."""
+        """Return the current state as lazily built snapshot rows. Each row is a tag followed by its fields."""
         head = (0, self.next_number, self.audit.seq)
         tenants, tail, answers = list(self.tenants.values()), list(self.audit.tail), self._answers.copy()
         if self._level < REVOKING:
@@ -500,7 +506,8 @@ class Tenancy:
 
     @classmethod
     def of(cls, rows: Iterable[bytes], level: int, python: str | None = None) -> Tenancy:
-        """What :meth:`rows` gave, encoded one by one. Raises ``ValueError`` on anything else."""
+        """Rebuild the state from the individually encoded results of :meth:`rows`. Raise ``ValueError`` if they are
+        malformed."""
         tenants: list[_TenantRow] = []
         records: list[_AuditRow] = []
         answers: list[_AnswerRow] = []
@@ -516,7 +523,7 @@ class Tenancy:
             else:
                 answers.append(row)
         if head is None:
-            raise ValueError("the row of the numbers is missing")
+            raise ValueError("the row with the tenant and audit counters is missing")
         found = cls([row.tenant for row in tenants], level, python)
         found.next_number = head.next_number
         kept = [Kept(row.record, row.number or row.record.seq) for row in records]

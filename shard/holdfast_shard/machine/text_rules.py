@@ -1,7 +1,8 @@
-"""How the meta machine checks and quotes strings, without asking the interpreter's Unicode tables.
+"""String validation and quoting for the meta machine that does not depend on the interpreter's Unicode tables.
 
-From level 5 on, labels follow the rule of lock names, and ports have ASCII digits. Below it, earlier releases asked the
-interpreter, so an entry with a character on which versions of Python disagree has the meaning that its Python gave it.
+From level 5 on, labels follow the same rule as lock names, and ports must have ASCII digits. Below level 5, earlier
+releases used the interpreter's tables. If Python versions disagree on a character in such an entry, the result must
+match that of the Python version that first applied it.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from holdfast.protocol.names import has_control_character
 
 
 class PythonUnknown(Exception):
-    """The meaning of an entry depends on the Python that applied it first, and the operator has not stated that.
+    """The result of an entry depends on the Python version that first applied it, and that version is not configured.
 
-    The entry is applied in part. The machine must not be used any more.
+    The entry has been partly applied, so the machine must not be used again.
     """
 
 
@@ -27,9 +28,9 @@ class TextRules:
     """The version under which earlier releases applied the entries below level 5, if the operator has stated it."""
 
     def is_label(self, text: str, *, stored: bool = False) -> bool:
-        """Return whether the characters of ``text`` are allowed in a label. Raises :class:`PythonUnknown`.
+        """Return whether the characters of ``text`` are allowed in a label. May raise :class:`PythonUnknown`.
 
-        ``stored``: the state has this label already, which shows that the Python in question accepted it.
+        ``stored`` means that the state already contains this label, which proves that the original Python accepted it.
         """
         if self.level >= HARDENED:
             return not has_control_character(text)
@@ -37,7 +38,7 @@ class TextRules:
         return bool(versions) if stored and self.python is None else self._verdict(text, versions)
 
     def is_port(self, text: str) -> bool:
-        """Return whether ``text`` consists of digits. Raises :class:`PythonUnknown`."""
+        """Return whether ``text`` consists of digits. May raise :class:`PythonUnknown`."""
         if self.level >= HARDENED:
             return bool(text) and all("0" <= character <= "9" for character in text)
         return self._verdict(text, decimal_in(text))

@@ -1,7 +1,7 @@
-"""Timers on the group clock: what runs out, and when.
+"""Timers for the deadlines on the group clock.
 
-Each tenant has its own timers, so that the deadlines of one tenant never queue behind those of another. No step costs
-more than sorting one bucket, however many items are timed or due.
+Each tenant has its own timers, so that one tenant's deadlines never queue behind another's. No step costs more than
+sorting one bucket, regardless of how many items are scheduled or due.
 """
 
 from __future__ import annotations
@@ -12,34 +12,34 @@ from operator import itemgetter
 from typing import Final
 
 Key = tuple[int, int, int, int, int, str]
-"""(due, kind, tenant, …): unique among timed items and made of state alone, so that every replica, restored or not,
-takes them in one order. It never falls while an item is timed."""
+"""The sort key of a timer: (due time, kind, tenant, ...). It is unique and derived only from replicated state, so all
+replicas process timers in the same order. It never decreases while the item is scheduled."""
 
 NEVER: Final = 1 << 62
 BUCKET_FULL: Final = 256
-"""A bucket of this size takes no item that is due later than all of its own."""
+"""The size at which a bucket stops accepting items that are due later than all of its own."""
 BUCKET_MAX: Final = 2048
-"""A bucket of this size is sorted and divided."""
+"""The size at which a bucket is sorted and split."""
 SCANNED_MAX: Final = 64
-"""The first bucket is read for every deadline that passes, so it is divided into buckets of this size."""
+"""The size to which the first bucket is split, because that bucket is scanned whenever a deadline passes."""
 
 _key_of: Final = itemgetter(0)
 
 
 class Timed:
-    """A base class, because compiled code looks up the attributes of a protocol by name."""
+    """An item that can have a timer. This is a base class because compiled code accesses protocol attributes slowly."""
 
     __slots__ = ("bucket",)
 
     bucket: Bucket | None
-    """Belongs to :class:`Timers`; None when the item is not timed."""
+    """The bucket that contains the item, or None if it is not scheduled. :class:`Timers` manages this field."""
 
     @abstractmethod
     def due_key(self) -> Key: ...
 
 
 class Bucket:
-    """The items whose keys lie between ``bound`` and the bound of the next bucket, in no order."""
+    """An unordered set of the items whose keys lie between ``bound`` and the next bucket's bound."""
 
     __slots__ = ("bound", "first_due", "items", "last_due", "shrink_at")
 
@@ -48,35 +48,36 @@ class Bucket:
         self.first_due = self.last_due = bound[0]
         self.items: dict[Timed, None] = {}
         self.shrink_at = 0
-        """A dict keeps the memory that it once needed, so it is copied when only this many items are left."""
+        """The size at which ``items`` is copied to release memory, because a dict does not shrink by itself."""
 
 
 class Timers(Timed):
-    """Items in the order of their keys, in buckets that are sorted only when they are divided or reached.
+    """A priority queue of items by key, stored in buckets that are sorted only when they are split or become due.
 
-    Adding and discarding an item usually take one dict operation each. How the items are divided into buckets differs
-    between replicas, and never changes what is taken when."""
+    Adding or discarding an item usually takes one dict operation. Replicas may split their buckets differently, which
+    never affects the order or time at which items are returned.
+    """
 
     __slots__ = ("_bounds", "_buckets", "_group", "_number", "_soonest", "quiet_until")
 
     def __init__(self, group: Timers | None = None, number: int = 0) -> None:
-        """The timers of the tenant ``number`` are themselves an item of the timers of their ``group``."""
+        """Create the timers of tenant ``number``. They are themselves scheduled as one item in ``group``."""
         self._group = group
         self._number = number
         self.bucket = None
         self.quiet_until = NEVER
-        """Nothing is due before."""
+        """A lower bound on the earliest deadline."""
         self._buckets = [Bucket(_before(-1))]
         self._bounds = [self._buckets[0].bound]
         """The lower bound of each bucket. The first bucket also takes the keys below its bound."""
         self._soonest: Timed | None = None
-        """The first item, as long as it is timed and due at ``quiet_until``."""
+        """The earliest item. It is valid only while it is still scheduled and due at ``quiet_until``."""
 
     def due_key(self) -> Key:
         return (self.quiet_until, 0, self._number, 0, 0, "")
 
     def add(self, item: Timed, due: int) -> None:
-        """Time an item that is not timed yet. ``due`` is the first field of its key."""
+        """Schedule an item that is not scheduled yet. ``due`` is the first field of its key."""
         at = len(self._buckets) - 1
         if at and due <= self._buckets[at].first_due:
             at = bisect_right(self._bounds, item.due_key(), 1) - 1
@@ -98,7 +99,7 @@ class Timers(Timed):
             self._note_soonest(item, due)
 
     def discard(self, item: Timed) -> None:
-        """Stop timing an item, if it is timed."""
+        """Cancel the item's timer, if it has one."""
         bucket = item.bucket
         if bucket is None:
             return
@@ -116,13 +117,16 @@ class Timers(Timed):
             bucket.shrink_at = size >> 2
 
     def postpone(self, item: Timed, due: int) -> None:
-        """Move an item whose deadline has risen to ``due``. Without this call it is moved when its old deadline is
-        reached, which only suits items that cannot reach it in large numbers."""
+        """Reschedule an item whose deadline has moved later, to ``due``.
+
+        Without this call, the item is moved when its old deadline is reached. That is acceptable only if few items can
+        reach their old deadline at once.
+        """
         self.discard(item)
         self.add(item, due)
 
     def next_due(self) -> int | None:
-        """Return the earliest deadline, or None if nothing runs out."""
+        """Return the earliest deadline, or None if there is none."""
         soonest = self._soonest
         if soonest is None or soonest.bucket is None or soonest.due_key()[0] != self.quiet_until:
             self.take(-1, 0)
@@ -159,8 +163,10 @@ class Timers(Timed):
                 self._group.add(self, due)
 
     def _divide(self, at: int, size: int) -> list[tuple[Key, Timed]]:
-        """Divide a bucket into buckets of ``size`` items, and return the first one's items in order. Items whose keys
-        have risen beyond the bucket move to where they belong."""
+        """Split a bucket into buckets of ``size`` items, and return the items of the first one in order.
+
+        Items whose keys have grown beyond the bucket's range move to the correct bucket.
+        """
         old = self._buckets[at]
         rows = [(item.due_key(), item) for item in old.items]
         rows.sort(key=_key_of)
@@ -176,20 +182,22 @@ class Timers(Timed):
 
 
 class GroupTimers(Timers):
-    """The timers of all tenants. Its items are the :class:`Timers` of each."""
+    """The timers of a whole group. Each item is the :class:`Timers` of one tenant."""
 
     __slots__ = ()
 
     def next_due(self) -> int | None:
         while True:
             due, first = super().next_due(), self._soonest
-            # What a tenant has discarded since may have been its earliest item.
+            # The tenant may have discarded its earliest item in the meantime.
             if not isinstance(first, Timers) or first.next_due() == due:
                 return due
 
     def take_of_all(self, clock: int, limit: int) -> list[Timed]:
-        """Remove and return items that are due at ``clock``, in the order of their keys. The tenants that have any
-        share ``limit`` equally, and each gets at least one."""
+        """Remove and return items that are due at ``clock``, in key order.
+
+        The tenants with due items share ``limit`` equally, and each gets at least one item.
+        """
         tenants = self._with_due(clock)
         rows: list[tuple[Key, Timed]] = []
         for each in tenants:

@@ -1,10 +1,10 @@
-"""Which tree locks stand in each other's way (``docs/internals/locks.md``, Tree locks).
+"""The index of conflicts between tree locks (``docs/internals/locks.md``, Tree locks).
 
-Every request for a tree lock, granted or waiting, has a number in the order of arrival. A request is granted when no
-earlier one above or below its name conflicts with it. So the order is fair, and requests cannot wait for each other in
-a circle. Requests for the very same name are left to its queue.
+Every tree lock request, granted or waiting, has an arrival number. A request is granted when no earlier request above
+or below its name conflicts with it. This order is fair and cannot deadlock. Requests for the same name are ordered by
+that name's queue.
 
-The index follows from the numbers of holds and waiters, so snapshots do not have it.
+The index is rebuilt from the holds and waiters, so snapshots do not contain it.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from .name_index import NONE, Entry, NameIndex
 
 
 class _Requests:
-    """Some of the requests, by name."""
+    """A set of tree lock requests, indexed by name."""
 
     __slots__ = ("earliest", "index")
 
     def __init__(self) -> None:
         self.index = NameIndex()
         self.earliest: dict[str, int] = {}
-        """The first request for each name. The index knows it too, but this is asked for every folder of a path."""
+        """The earliest request for each name. This duplicates ``index`` for speed, because every folder of a path is
+        looked up."""
 
     def add(self, entry: Entry) -> None:
         self.index.add(entry)
@@ -45,7 +46,7 @@ class Tree:
 
     def __init__(self) -> None:
         self.names: dict[int, str] = {}
-        """Of all requests, by their numbers."""
+        """The name of every request, by arrival number."""
         self._all, self._exclusive, self._waiting = _Requests(), _Requests(), _Requests()
 
     def blocks(self, name: str, order: int, exclusive: bool) -> bool:
@@ -56,7 +57,7 @@ class Tree:
         return any(rivals.earliest.get(folder, NONE) < order for folder in folders_of(name))
 
     def add(self, name: str, order: int, exclusive: bool, waits: bool) -> None:
-        """Note a request whose ``order`` is higher than all before."""
+        """Add a request. Its ``order`` must be higher than that of all earlier requests."""
         self.names[order] = name
         entry = (name, order)
         self._all.add(entry)
@@ -66,12 +67,15 @@ class Tree:
             self._waiting.add(entry)
 
     def stop_waiting(self, order: int) -> None:
-        """Note that a request has left its queue, with or without a grant."""
+        """Record that a request has left its queue, with or without a grant."""
         self._waiting.remove((self.names[order], order))
 
     def remove(self, order: int, exclusive: bool) -> int:
-        """Forget a request that does not wait. Return the number up to which later requests below its name may be free
-        to go now: those that came after another request of its kind stay blocked by that one."""
+        """Remove a request that is not waiting.
+
+        Return the arrival number up to which requests below its name may now be unblocked. Later requests remain
+        blocked by the next request of the same kind for that name.
+        """
         name = self.names.pop(order)
         self._all.remove((name, order))
         if exclusive:

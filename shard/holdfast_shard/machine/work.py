@@ -1,7 +1,6 @@
-"""The budget of work for one log entry, and the work that waits for later entries (``docs/internals/locks.md``, Work
-per entry).
+"""The work budget of a log entry, and the tasks deferred to later entries.
 
-Below level 5 the budget has no limit, so nothing ever waits.
+Below level 5 the budget is unlimited, so nothing is deferred. See "Work per entry" in ``docs/internals/locks.md``.
 """
 
 from __future__ import annotations
@@ -13,24 +12,24 @@ from .name_index import NONE
 from .rows import Tenant
 
 UNLIMITED: Final = 1 << 60
-CROWD_MAX = 32  # no Final: compiled code would have the number in it, and tests could not lower it
-"""So many holders, waiters or pools of one name may be read without a charge."""
+CROWD_MAX = 32  # not Final, so that tests can lower it in compiled code
+"""The number of holders, waiters or pools of one name that an operation may read without being charged."""
 TREE_STEPS: Final = 4
 """The cost of checking whether a tree lock can be granted, which looks up each of its folders."""
 
 PASS_ON: Final = 0
-"""Grant a name to the waiters that fit."""
+"""The task that grants a lock to the waiters at the head of its queue."""
 SWEEP: Final = 1
-"""Grant the tree locks below a name that nothing blocks any more."""
+"""The task that grants the tree locks below a name that are no longer blocked."""
 SERVE: Final = 2
-"""Give a free name to the oldest claim that wants it."""
+"""The task that grants a free name to the oldest claim that waits for it."""
 RECALL: Final = 3
-"""Recall the tenant's delegated holds."""
+"""The task that recalls a tenant's delegated holds."""
 
 Task = tuple[int, int, str]
-"""(one of the four kinds above, slot, name). It names its row, so it does no harm when the row is gone."""
+"""A deferred task: (kind, slot, name). It refers to its row by name, so it is harmless if the row has been removed."""
 Span = tuple[int, int]
-"""The numbers of tree locks between which a sweep looks."""
+"""The range of tree lock arrival numbers that a sweep examines."""
 EVERYTHING: Final = (0, NONE)
 
 
@@ -45,7 +44,7 @@ class Work:
     def __init__(self) -> None:
         self.steps_max = self.steps_left = UNLIMITED
         self.deferred: dict[int, OrderedDict[Task, Span]] = {}
-        """By tenant, in the order of their turns. Part of the replicated state."""
+        """The deferred tasks of each tenant, with the tenants in turn order. This is part of the replicated state."""
         self._strained: list[Tenant] = []
 
     def begin_entry(self, steps_max: int) -> None:
@@ -55,7 +54,7 @@ class Work:
             tenant.is_strained, tenant.crowd_steps = False, 0
 
     def defer(self, tenant: int, task: Task, span: Span = EVERYTHING) -> None:
-        """Leave a task for the tenant's next turn. A task that already waits keeps its place."""
+        """Defer a task to the tenant's next turn. A task that is already deferred keeps its position."""
         tasks = self.deferred.get(tenant)
         if tasks is None:
             tasks = self.deferred[tenant] = OrderedDict()
@@ -65,13 +64,14 @@ class Work:
         return tenant in self.deferred and task in self.deferred[tenant]
 
     def strain(self, tenant: Tenant) -> None:
-        """Make the tenant's operations take the careful path for the rest of this entry."""
+        """Make the tenant's remaining operations in this entry take the slow path, which checks deadlines and the
+        budget."""
         if not tenant.is_strained:
             tenant.is_strained = True
             self._strained.append(tenant)
 
     def charge_crowd(self, tenant: Tenant, rows: int, rows_per_step: int) -> None:
-        """Charge an operation that cannot be divided for the holders or waiters of one name that it goes through."""
+        """Charge the tenant for the holders or waiters that one indivisible operation iterates over."""
         if rows > CROWD_MAX:
             tenant.crowd_steps += rows // rows_per_step
             tenant.work += rows // rows_per_step
