@@ -107,8 +107,8 @@ def test_write_requires_token_and_read_does_not(total: Total) -> None:
     for token, said in (
         (None, "Holdfast-Token"),
         ("x", "Holdfast-Token, got 'x'"),
-        ("1, 2", "not '1, 2'"),
-        (2**63, "not"),
+        ("1, 2", "got '1, 2'"),
+        (2**63, "got"),
     ):
         refused = total.ask("PUT", token=token, content="7")
         assert (refused.status_code, refused.headers["content-type"]) == (428, "application/problem+json")
