@@ -1,5 +1,6 @@
 """Metrics and traces for nodes, routers and the agent. Importing this package does not import OpenTelemetry."""
 
-from .tracing import BUCKETS_MAX, BUSY_TENANTS, TraceBudget, exporting, standard_ratio
+from .export import exporting
+from .tracing import BUCKETS_MAX, BUSY_TENANTS, TraceBudget, standard_ratio
 
 __all__ = ["BUCKETS_MAX", "BUSY_TENANTS", "TraceBudget", "exporting", "standard_ratio"]
