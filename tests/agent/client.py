@@ -1,4 +1,4 @@
-"""A client of the agent's few messages, as a program in any language may have it. Run as a program it holds a lock."""
+"""A minimal client of the agent protocol, as it could be written in any language. Run as a script, it holds a lock."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from holdfast.protocol.stream import Splitter, pack
 
 
 class AgentClient:
-    """One request at a time."""
+    """A blocking agent client that sends one request at a time."""
 
     def __init__(self, path: Path, key: str, identity: str = "", timeout_s: float = 30.0) -> None:
         self.identity = identity or secrets.token_hex(8)
@@ -79,7 +79,7 @@ class AgentClient:
         self._unread += [(kind, request, body or b"") for kind, _, request, body in self._splitter.feed(data)]
 
     def lost(self) -> Lost:
-        """The next that is told, after a LISTEN."""
+        """Return the next loss notification. LISTEN must have been sent first."""
         while True:
             for at, (kind, _, body) in enumerate(self._unread):
                 if kind == AgentMsg.LOST:
@@ -90,7 +90,7 @@ class AgentClient:
     def acquire(
         self, name: str, ttl_ms: int = 30_000, wait_ms: int = 0, options: Options | None = None
     ) -> tuple[int, float]:
-        """The token, and until when it is valid."""
+        """Acquire a lock, and return its token and the time until which it is valid."""
         asked_ms = boottime_ms()
         held = decode_held(self.ask(AgentMsg.ACQUIRE, Acquire(self._number, name, ttl_ms, wait_ms, options=options)))
         return held.token, asked_ms + held.remaining_ms

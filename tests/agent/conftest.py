@@ -1,4 +1,4 @@
-"""A cluster for all tests of a process, and agents of it."""
+"""Fixtures: one cluster per test process, and agents that connect to it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def service() -> Iterator[LocalCluster]:
 
 
 def answers(path: Path) -> bool:
-    """Whether somebody listens there."""
+    """Return whether a process is listening on the socket."""
     with socket.socket(socket.AF_UNIX) as stream:
         return stream.connect_ex(str(path)) == 0
 
@@ -59,14 +59,14 @@ class RunningAgent:
         return self._output.read_text()
 
     def _await_start(self) -> None:
-        """One more than before."""
+        """Wait until the agent has logged one more start."""
         self._starts += 1
         said = f'"the agent listens", "level": "info", "path": "{self.path}"'
         wait_until(lambda: self.said().count(said) == self._starts or self.process.poll() is not None, "an agent")
         assert self.process.poll() is None, self.said()
 
     def reload(self, meanwhile: Callable[[], object] | None = None) -> None:
-        """``meanwhile`` is called again and again until it is over."""
+        """Reload the agent, calling ``meanwhile`` repeatedly until the reload has finished."""
         self.process.send_signal(signal.SIGHUP)
         while meanwhile is not None and self.said().count('"the agent listens"') == self._starts:
             meanwhile()

@@ -96,7 +96,7 @@ class Program:
         self.agent = None
 
     def deafen_agent(self, ms):
-        """Make it answer nothing for a while, as during a reload. Its leases go on."""
+        """Make the agent unresponsive for a while, as during a reload. It keeps its leases."""
         self.deaf_until_ms = self.world.now_ms + ms
 
     def pass_time(self, ms, *, is_stopped=False):
@@ -210,7 +210,7 @@ def test_timer_does_not_keep_a_lock_beyond_max_hold(program, is_agent_old):
     assert program.is_free()
 
 
-def test_timer_is_no_sign_of_life_to_the_agent(program):
+def test_timer_refresh_does_not_count_as_sign_of_life(program):
     program.acquire(listens=True)
     (lock,) = program.agent.processes["program"].held.values()
     alive_ms = lock.alive_ms
@@ -253,7 +253,7 @@ def test_passed_deadline_is_a_loss_only_after_the_timeout(program, deaf_ms, stat
 
 
 @pytest.mark.parametrize(("deaf_ms", "state"), [(0, HELD), (TTL_MS, LOST)])
-def test_stopped_program_that_listens_asks_the_agent_before_it_reports_a_loss(program, deaf_ms, state):
+def test_stopped_listener_queries_agent_before_reporting_loss(program, deaf_ms, state):
     hold = program.acquire(listens=True)
     program.pass_time(2 * TTL_MS, is_stopped=True)
     program.deafen_agent(deaf_ms)

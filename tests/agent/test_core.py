@@ -1,4 +1,4 @@
-"""The agent's rules, on a clock and a network that the test drives."""
+"""Tests for how the agent grants, renews and releases the locks of processes, on a simulated clock and network."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ A, B, C = name_in(1, "a"), name_in(1, "b"), name_in(2, "c")
 
 
 class Wire:
-    """A connection of a process."""
+    """A fake connection between a process and the agent."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
@@ -62,7 +62,7 @@ class Wire:
         return self.ask(AgentMsg.ACQUIRE, Acquire(self.number + 100, name, ttl_ms, wait_ms, **more))
 
     def answer(self, number: int = 0) -> Any:
-        """To the request, or to the latest. Raises what it was refused with."""
+        """Return the response to the given or latest request. Raise the error if it was rejected."""
         found = [(kind, body) for kind, request, body in self.got if request == (number or self.number)]
         assert len(found) == 1, found
         kind, body = found[0]
@@ -82,7 +82,7 @@ class Wire:
 
 
 class Machine:
-    """An agent with its client of the service, and processes."""
+    """A simulated machine: an agent, its client of the service, and its processes."""
 
     def __init__(self, world: World, instance: str = "first", settings: Settings = DEFAULTS) -> None:
         self.world = world
@@ -117,7 +117,7 @@ def held(wire: Wire, name: str = A, **more: Any) -> Held:
     return got
 
 
-def test_a_lock_is_held_until_it_is_released(machine: Machine) -> None:
+def test_lock_is_held_until_released(machine: Machine) -> None:
     first, second = machine.process("p"), machine.process("q")
     lock = held(first)
     assert 9_800 < lock.remaining_ms < 10_000
@@ -133,7 +133,7 @@ def test_a_lock_is_held_until_it_is_released(machine: Machine) -> None:
     assert held(second).token > lock.token
 
 
-def test_what_many_ask_for_leaves_together(machine: Machine) -> None:
+def test_requests_of_many_processes_share_one_batch(machine: Machine) -> None:
     machine.peer.register()
     wires = [machine.process(str(number)) for number in range(10)]
     before = machine.upstream.merged
@@ -146,7 +146,7 @@ def test_what_many_ask_for_leaves_together(machine: Machine) -> None:
     assert machine.upstream.merged == before + 10
 
 
-def test_the_time_of_a_lock_that_was_waited_for_counts_from_the_request(machine: Machine) -> None:
+def test_remaining_time_of_queued_grant_counts_from_request(machine: Machine) -> None:
     first, second = machine.process("p"), machine.process("q")
     lock = held(first)
     asked_ms = machine.world.now_ms
@@ -158,7 +158,7 @@ def test_the_time_of_a_lock_that_was_waited_for_counts_from_the_request(machine:
     assert machine.world.now_ms + 5_000 < until_ms < machine.world.now_ms + 10_000
 
 
-def test_the_agent_renews_and_a_look_tells_how_long_it_lasts(machine: Machine) -> None:
+def test_agent_renews_lock_and_look_reports_remaining_time(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire)
     machine.pass_time(60_000)
@@ -169,7 +169,7 @@ def test_the_agent_renews_and_a_look_tells_how_long_it_lasts(machine: Machine) -
     assert wire.answer().remaining_ms > 59_000
 
 
-def test_without_renewal_a_lock_ends_and_a_look_can_renew_it(machine: Machine) -> None:
+def test_unrenewed_lock_expires_unless_renewed_by_look(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire, renews=False)
     machine.pass_time(8_000)
@@ -182,7 +182,7 @@ def test_without_renewal_a_lock_ends_and_a_look_can_renew_it(machine: Machine) -
         wire.answer()
 
 
-def test_the_end_of_a_process_frees_its_locks_and_ends_what_it_awaits(machine: Machine) -> None:
+def test_process_exit_releases_locks_and_cancels_waiters(machine: Machine) -> None:
     first, second, third = (machine.process(key) for key in "pqr")
     held(first, ttl_ms=600_000)
     held(second, B)
@@ -196,7 +196,7 @@ def test_the_end_of_a_process_frees_its_locks_and_ends_what_it_awaits(machine: M
     assert [process.key for process in machine.agent.processes.values()] == ["q", "r"]
 
 
-def test_a_lock_without_renewal_outlives_its_process(machine: Machine) -> None:
+def test_unrenewed_lock_outlives_its_process(machine: Machine) -> None:
     first, second = machine.process("p"), machine.process("q")
     held(first, renews=False)
     second.acquire(A, wait_ms=60_000)
@@ -207,7 +207,7 @@ def test_a_lock_without_renewal_outlives_its_process(machine: Machine) -> None:
     assert second.answer().token
 
 
-def test_the_end_of_a_process_leaves_the_name_closed_for_the_lock_delay(machine: Machine) -> None:
+def test_process_exit_applies_lock_delay(machine: Machine) -> None:
     first, second = machine.process("p"), machine.process("q")
     held(first, ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
     second.acquire(A, wait_ms=60_000)
@@ -218,7 +218,7 @@ def test_the_end_of_a_process_leaves_the_name_closed_for_the_lock_delay(machine:
     assert second.answer().token
 
 
-def test_a_closed_connection_ends_only_what_was_asked_for_there(machine: Machine) -> None:
+def test_closed_connection_cancels_only_its_own_acquires(machine: Machine) -> None:
     wire, again, other = machine.process("p"), machine.process("p"), machine.process("q")
     lock = held(wire)
     taken = held(other, B)
@@ -236,7 +236,7 @@ def test_a_closed_connection_ends_only_what_was_asked_for_there(machine: Machine
 
 
 @pytest.mark.parametrize("end_is_seen", [True, False])
-def test_a_process_without_connections_keeps_its_locks_for_a_while(machine: Machine, end_is_seen: bool) -> None:
+def test_process_without_connections_keeps_locks_for_limited_time(machine: Machine, end_is_seen: bool) -> None:
     wire = machine.process(end_is_seen=end_is_seen)
     lock = held(wire, ttl_ms=300_000)
     wire.process.disconnected(wire)
@@ -299,8 +299,8 @@ def test_later_client_of_a_process_waits_for_the_lease_unless_an_exec_is_proven(
     assert machine.world.counts()["held"] == int(not hides_exec)
 
 
-def test_a_lock_that_its_process_may_not_know_of_is_not_kept_for_long(machine: Machine) -> None:
-    """Its caller was interrupted before it had read the answer, and could not say so."""
+def test_lock_with_unread_grant_is_renewed_only_for_limited_time(machine: Machine) -> None:
+    """The caller was interrupted before it read the response, and could not send a CANCEL."""
     wire, other = machine.process(), machine.process()
     known, unknown = held(wire, ttl_ms=100_000), held(wire, B, ttl_ms=100_000)
     wire.process.disconnected(wire, unread=True)
@@ -312,7 +312,7 @@ def test_a_lock_that_its_process_may_not_know_of_is_not_kept_for_long(machine: M
         other.answer()
 
 
-def test_a_silent_process_keeps_a_lock_for_max_hold(machine: Machine) -> None:
+def test_silent_process_keeps_lock_until_max_hold(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire, max_hold_ms=60_000)
     machine.pass_time(50_000)
@@ -325,7 +325,7 @@ def test_a_silent_process_keeps_a_lock_for_max_hold(machine: Machine) -> None:
     assert [(loss.name, loss.reason) for loss in wire.losses] == [(A, Reason.EXPIRED)]
 
 
-def test_a_cancelled_request_comes_to_nothing(machine: Machine) -> None:
+def test_cancelled_acquire_holds_nothing(machine: Machine) -> None:
     wire, other = machine.process(), machine.process("q")
     lock = held(other, B)
     wire.ask(AgentMsg.ACQUIRE, Acquire(1, A, 10_000, 0))  # granted, but the answer was not read
@@ -345,7 +345,7 @@ def test_a_cancelled_request_comes_to_nothing(machine: Machine) -> None:
     other.ask(AgentMsg.RELEASE, Release(B, lock.token))
 
 
-def test_a_stolen_lock_is_told_and_passes_on_when_it_is_released(machine: Machine) -> None:
+def test_stolen_lock_is_reported_and_passes_on_after_release(machine: Machine) -> None:
     wire, thief = machine.process(), machine.process("q")
     lock = held(wire, ttl_ms=600_000)
     listening = machine.process()
@@ -365,8 +365,8 @@ def test_a_stolen_lock_is_told_and_passes_on_when_it_is_released(machine: Machin
     assert thief.answer().token > lock.token
 
 
-def test_who_renews_a_lock_that_was_taken_is_told_why(machine: Machine) -> None:
-    """Although the word of it was lost."""
+def test_renewing_stolen_lock_reports_reason(machine: Machine) -> None:
+    """The reason is reported even though the loss event was dropped."""
     wire = machine.process()
     lock = held(wire)
     machine.world.lose_event = lambda event: True
@@ -380,8 +380,8 @@ def test_who_renews_a_lock_that_was_taken_is_told_why(machine: Machine) -> None:
         wire.answer()
 
 
-def test_a_lost_lock_is_free_when_its_process_does_not_rely_on_it_any_more(machine: Machine) -> None:
-    """Although the lease was renewed since the process was told of it."""
+def test_lost_lock_is_released_after_deadline_reported_to_process(machine: Machine) -> None:
+    """The lease was renewed after the process got its last deadline."""
     wire, thief = machine.process(), machine.process("q")
     held(wire, ttl_ms=30_000)
     machine.pass_time(29_000)
@@ -390,7 +390,7 @@ def test_a_lost_lock_is_free_when_its_process_does_not_rely_on_it_any_more(machi
     assert thief.answer().token
 
 
-def test_another_process_has_no_part_in_a_lock(machine: Machine) -> None:
+def test_process_cannot_use_lock_of_another_process(machine: Machine) -> None:
     lock = held(machine.process())
     other = machine.process("q")
     for kind, what in ((AgentMsg.RELEASE, Release(A, lock.token)), (AgentMsg.LOOK, Look(A, lock.token))):
@@ -399,8 +399,8 @@ def test_another_process_has_no_part_in_a_lock(machine: Machine) -> None:
             other.answer()
 
 
-def test_two_names_may_have_the_same_token(machine: Machine) -> None:
-    """Tokens are counted by group."""
+def test_locks_in_different_groups_may_share_token(machine: Machine) -> None:
+    """Each group has its own token counter."""
     wire = machine.process()
     elsewhere = name_in(2)
     here, there = held(wire), held(wire, elsewhere)
@@ -424,7 +424,7 @@ def release(wire: Wire, name: str, token: int) -> None:
 
 
 def came_back(machine: Machine, name: str = A, ttl_ms: int = 30_000) -> int:
-    """The service has delegated the name, and no process uses it. Returns its last token."""
+    """Leave the lock delegated to the agent and idle, and return its last token."""
     wire = machine.process("before")
     for _ in range(2):
         token = held(wire, name, ttl_ms=ttl_ms).token
@@ -434,7 +434,7 @@ def came_back(machine: Machine, name: str = A, ttl_ms: int = 30_000) -> int:
     return token
 
 
-def test_a_name_that_came_back_is_granted_at_once_to_any_process(machine: Machine) -> None:
+def test_reused_lock_is_granted_locally_to_any_process(machine: Machine) -> None:
     before = came_back(machine)
     machine.world.log.clear()
     for process in "pqr":
@@ -450,8 +450,10 @@ def test_a_name_that_came_back_is_granted_at_once_to_any_process(machine: Machin
     assert (machine.upstream.granted, machine.upstream.granted_here) == (5, 3)
 
 
-def test_a_process_is_answered_before_its_lock_goes_back(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that both leave together: the agent waits for what a process asks for next, once it has answered it."""
+def test_process_gets_response_before_lock_is_released_upstream(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The agent then waits for the process's next request, so that it shares a batch with the release."""
     wire = machine.process()
     lock = held(wire)
     answered: list[bool] = []
@@ -460,7 +462,7 @@ def test_a_process_is_answered_before_its_lock_goes_back(machine: Machine, monke
     assert answered == [True]
 
 
-def test_what_is_granted_at_once_is_valid_no_longer_than_its_lease(machine: Machine) -> None:
+def test_local_grant_is_not_valid_beyond_lease(machine: Machine) -> None:
     came_back(machine)
     machine.pass_time(1_500)
     wire = machine.process()
@@ -472,7 +474,7 @@ def test_what_is_granted_at_once_is_valid_no_longer_than_its_lease(machine: Mach
     assert wire.answer().remaining_ms > 19_000
 
 
-def test_other_terms_are_asked_of_the_service(machine: Machine) -> None:
+def test_acquire_with_different_options_goes_to_service(machine: Machine) -> None:
     for more in ({"ttl_ms": 20_000}, {"ttl_ms": 30_000, "options": Options(lock_delay_ms=1_000)}):
         came_back(machine)
         wire = machine.process()
@@ -484,9 +486,9 @@ def test_other_terms_are_asked_of_the_service(machine: Machine) -> None:
         machine.settle()
 
 
-def test_agent_that_hears_nothing_stops_granting_before_a_recall_could_time_out(machine: Machine) -> None:
+def test_disconnected_agent_stops_granting_before_recall_could_time_out(machine: Machine) -> None:
     came_back(machine)
-    machine.peer.flush_soon = lambda: None  # nothing leaves any more
+    machine.peer.flush_soon = lambda: None  # From now on no request is sent.
     wire, began_ms, granted_ms = machine.process(), machine.peer.core.clock(), []
     for _ in range(10):
         number = wire.acquire(A, ttl_ms=30_000)
@@ -507,7 +509,7 @@ def test_name_in_steady_use_is_always_granted_by_the_agent(machine: Machine) -> 
     assert machine.upstream.granted_here == 10
 
 
-def test_an_idle_lock_goes_back_in_time_and_is_not_renewed(machine: Machine) -> None:
+def test_idle_lock_is_released_in_time_and_not_renewed(machine: Machine) -> None:
     came_back(machine)
     assert machine.world.counts()["held"] == 1
     machine.world.log.clear()
@@ -516,7 +518,7 @@ def test_an_idle_lock_goes_back_in_time_and_is_not_renewed(machine: Machine) -> 
     assert machine.world.kinds() == [Kind.RELEASE]
 
 
-def test_too_many_idle_locks_go_back_together() -> None:
+def test_excess_idle_locks_are_released_in_one_batch() -> None:
     machine = Machine(World(), settings=Settings(idle_locks=20))
     for number in range(25):
         came_back(machine, name_in(1, f"many{number}-"))
@@ -524,7 +526,7 @@ def test_too_many_idle_locks_go_back_together() -> None:
     assert machine.world.counts()["held"] == len(machine.upstream.idle) > 15
 
 
-def test_without_idle_locks_nothing_is_delegated() -> None:
+def test_idle_limit_of_zero_disables_delegation() -> None:
     machine = Machine(World(), settings=Settings(idle_locks=0))
     wire = machine.process()
     for _ in range(3):
@@ -535,7 +537,7 @@ def test_without_idle_locks_nothing_is_delegated() -> None:
         assert machine.world.counts()["held"] == 0
 
 
-def test_others_get_an_idle_lock_though_they_only_try(machine: Machine) -> None:
+def test_try_lock_from_another_client_gets_idle_lock(machine: Machine) -> None:
     token = came_back(machine)
     other = Machine(machine.world, "other")
     lock = held(other.process("o"))
@@ -552,7 +554,7 @@ def test_others_get_an_idle_lock_though_they_only_try(machine: Machine) -> None:
     came_back(machine)
 
 
-def test_a_lock_that_others_want_stays_with_its_process(machine: Machine) -> None:
+def test_recalled_lock_stays_with_its_process(machine: Machine) -> None:
     came_back(machine)
     other = Machine(machine.world, "other")
     wire, trying, waiting = machine.process(), other.process("t"), other.process("w")
@@ -574,7 +576,7 @@ def test_a_lock_that_others_want_stays_with_its_process(machine: Machine) -> Non
     assert waiting.answer().token > lock.token
 
 
-def test_whoever_waits_at_the_service_is_not_passed_by_a_process_of_the_same_machine(machine: Machine) -> None:
+def test_local_process_does_not_overtake_waiter_in_service(machine: Machine) -> None:
     came_back(machine)
     first, second, third = (machine.process(key) for key in "pqr")
     first.acquire(A, ttl_ms=30_000)
@@ -589,7 +591,7 @@ def test_whoever_waits_at_the_service_is_not_passed_by_a_process_of_the_same_mac
     assert not third.got
 
 
-def test_the_end_of_a_process_leaves_its_delegated_lock_to_the_next(machine: Machine) -> None:
+def test_delegated_lock_passes_to_next_process_after_exit(machine: Machine) -> None:
     came_back(machine)
     first, second = machine.process("p"), machine.process("q")
     first.acquire(A, ttl_ms=30_000)
@@ -598,7 +600,7 @@ def test_the_end_of_a_process_leaves_its_delegated_lock_to_the_next(machine: Mac
     assert second.answer().token == first.answer().token + 1
 
 
-def test_no_lock_is_granted_at_once_under_a_key_that_the_service_refuses(machine: Machine) -> None:
+def test_no_local_grants_with_rejected_api_key(machine: Machine) -> None:
     came_back(machine)
     machine.upstream.idle.close()
     wire = machine.process()
@@ -606,7 +608,7 @@ def test_no_lock_is_granted_at_once_under_a_key_that_the_service_refuses(machine
     assert not wire.got
 
 
-def test_an_agent_bounds_how_long_silent_processes_keep_their_locks() -> None:
+def test_agent_setting_caps_max_hold() -> None:
     machine = Machine(World(), settings=Settings(max_hold_ms=60_000))
     for name, max_hold_ms in ((A, 0), (B, 3_600_000), (C, 10_000)):
         held(machine.process(), name, max_hold_ms=max_hold_ms)
@@ -616,7 +618,7 @@ def test_an_agent_bounds_how_long_silent_processes_keep_their_locks() -> None:
     assert machine.world.counts()["held"] == 0
 
 
-def test_who_lets_a_lock_run_out_has_it_for_all_of_its_ttl(machine: Machine) -> None:
+def test_unrenewed_local_grant_lasts_full_ttl(machine: Machine) -> None:
     came_back(machine)
     wire = machine.process()
     wire.acquire(A, ttl_ms=30_000, renews=False)
@@ -627,7 +629,7 @@ def test_who_lets_a_lock_run_out_has_it_for_all_of_its_ttl(machine: Machine) -> 
     assert again.remaining_ms > 29_000
 
 
-def test_a_renewal_counts_although_others_ask_for_the_lock_meanwhile(machine: Machine) -> None:
+def test_renewal_during_recall_extends_lease(machine: Machine) -> None:
     came_back(machine)
     other = Machine(machine.world, "other")
     other.peer.register()
@@ -643,7 +645,7 @@ def test_a_renewal_counts_although_others_ask_for_the_lock_meanwhile(machine: Ma
     assert wire.answer().remaining_ms > 29_000
 
 
-def test_a_lock_that_was_extended_for_long_is_not_closed_for_as_long_by_a_crash(machine: Machine) -> None:
+def test_lock_extended_to_long_ttl_does_not_block_name_after_agent_crash(machine: Machine) -> None:
     came_back(machine)
     wire = machine.process()
     wire.acquire(A, ttl_ms=30_000)
@@ -662,7 +664,7 @@ def test_a_lock_that_was_extended_for_long_is_not_closed_for_as_long_by_a_crash(
 
 
 def after_a_crash(machine: Machine) -> Machine:
-    """The agent is gone without a word, and another takes its place."""
+    """Crash the agent and start a new one."""
     machine.peer.cut()
     machine.world.peers.remove(machine.peer)
     return Machine(machine.world, "second")
@@ -672,7 +674,7 @@ def claim(wire: Wire, *holds: ClaimedHold, instance: str = "first") -> int:
     return wire.ask(AgentMsg.CLAIM, Claim(instance, list(holds)))
 
 
-def test_a_process_claims_its_locks_from_the_next_agent(machine: Machine) -> None:
+def test_process_reclaims_locks_from_next_agent(machine: Machine) -> None:
     lock = held(machine.process())
     machine.pass_time(5_000)
     second = after_a_crash(machine)
@@ -693,7 +695,7 @@ def test_a_process_claims_its_locks_from_the_next_agent(machine: Machine) -> Non
     assert held(second.process("q")).token > lock.token
 
 
-def test_what_is_claimed_is_free_when_its_process_ends(machine: Machine) -> None:
+def test_reclaimed_lock_is_released_when_process_exits(machine: Machine) -> None:
     lock = held(machine.process())
     second = after_a_crash(machine)
     wire = second.process()
@@ -705,7 +707,7 @@ def test_what_is_claimed_is_free_when_its_process_ends(machine: Machine) -> None
     assert not second.upstream.adopted
 
 
-def test_a_lock_is_claimed_by_one_process(machine: Machine) -> None:
+def test_only_one_process_can_reclaim_lock(machine: Machine) -> None:
     lock = held(machine.process())
     second = after_a_crash(machine)
     first, other = second.process(), second.process("q")
@@ -716,8 +718,8 @@ def test_a_lock_is_claimed_by_one_process(machine: Machine) -> None:
     assert not other.answer()[0].remaining_ms
 
 
-def test_a_claim_at_the_same_agent_is_looked_up(machine: Machine) -> None:
-    """The process knows of a lock that the agent has released: it must not come back to life."""
+def test_reclaim_from_same_agent_does_not_adopt_lock(machine: Machine) -> None:
+    """The process names a lock that the agent has already released, which must not be revived."""
     wire = machine.process()
     lock = held(wire)
     claim(wire, ClaimedHold(A, lock.token, 10_000), ClaimedHold(B, lock.token, 10_000))
@@ -725,7 +727,7 @@ def test_a_claim_at_the_same_agent_is_looked_up(machine: Machine) -> None:
     assert [bool(claimed.remaining_ms) for claimed in got] == [True, False]
 
 
-def test_a_claim_that_the_service_does_not_answer_can_be_repeated(machine: Machine) -> None:
+def test_reclaim_can_be_retried_when_service_does_not_respond(machine: Machine) -> None:
     lock = held(machine.process(), ttl_ms=60_000)
     second = after_a_crash(machine)
     second.peer.cut()
@@ -740,7 +742,7 @@ def test_a_claim_that_the_service_does_not_answer_can_be_repeated(machine: Machi
     assert wire.answer()[0].remaining_ms > 50_000
 
 
-def test_a_claimed_lock_that_is_stolen_is_told(machine: Machine) -> None:
+def test_steal_of_reclaimed_lock_is_reported(machine: Machine) -> None:
     lock = held(machine.process())
     second = after_a_crash(machine)
     wire, thief = second.process(), second.process("q")
@@ -754,7 +756,7 @@ def test_a_claimed_lock_that_is_stolen_is_told(machine: Machine) -> None:
     assert thief.answer().token
 
 
-def test_an_agent_that_ends_leaves_the_locks_to_their_processes(machine: Machine) -> None:
+def test_agent_shutdown_leaves_locks_with_their_processes(machine: Machine) -> None:
     wire, other = machine.process(), machine.process("q")
     lock = held(wire)
     other.acquire(A, wait_ms=60_000)
@@ -772,7 +774,7 @@ def test_an_agent_that_ends_leaves_the_locks_to_their_processes(machine: Machine
     assert again.answer()[0].remaining_ms > 9_000
 
 
-def test_what_an_agent_leaves_at_its_end_is_free_when_the_next_releases_it(machine: Machine) -> None:
+def test_lock_left_at_shutdown_is_free_when_next_agent_releases_it(machine: Machine) -> None:
     token = came_back(machine)
     wire, ordinary = machine.process(), held(machine.process(), B, ttl_ms=60_000, options=Options(lock_delay_ms=1))
     wire.acquire(A, ttl_ms=30_000)
@@ -793,7 +795,7 @@ def test_what_an_agent_leaves_at_its_end_is_free_when_the_next_releases_it(machi
         assert held(other, name).token > held_token
 
 
-def test_what_several_agents_left_is_free_when_the_next_releases_it(machine: Machine) -> None:
+def test_lock_left_by_several_agents_is_free_when_next_agent_releases_it(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire, ttl_ms=60_000)
     for instance in ("first", "second", "second"):
@@ -810,8 +812,8 @@ def test_what_several_agents_left_is_free_when_the_next_releases_it(machine: Mac
     assert held(machine.process("q")).token > lock.token
 
 
-def test_nobody_frees_a_claimed_lock_on_which_its_process_relies(machine: Machine) -> None:
-    """As with a lock of any SDK. The agent that had it was asked to end."""
+def test_reclaimed_lock_is_not_freed_while_its_process_relies_on_it(machine: Machine) -> None:
+    """This matches the behaviour of any SDK lock. The previous agent was shut down gracefully."""
     wire = machine.process()
     lock = held(wire)
     wire.process.leave()
@@ -836,8 +838,8 @@ def test_nobody_frees_a_claimed_lock_on_which_its_process_relies(machine: Machin
     assert other.answer().token > lock.token
 
 
-def test_a_delegated_lock_is_claimed_under_the_token_that_its_process_has(machine: Machine) -> None:
-    """And not by a process that let go of it before, of which the agent that is gone may have been told."""
+def test_delegated_lock_is_reclaimed_with_token_in_use(machine: Machine) -> None:
+    """A process that released the lock earlier must not get it, even if the previous agent received that release."""
     token = came_back(machine)
     first, second = machine.process("p"), machine.process("q")
     first.acquire(A, ttl_ms=30_000)
@@ -861,7 +863,7 @@ def test_a_delegated_lock_is_claimed_under_the_token_that_its_process_has(machin
 
 
 def reloaded(machine: Machine, welcome=None) -> Machine:
-    """As soon as it can be; without its processes."""
+    """Reload the agent as soon as its state can be saved. Its processes are not resumed."""
     until_ms = machine.world.now_ms + 5_000
     while not machine.upstream.is_settled:
         assert machine.world.now_ms < until_ms
@@ -873,7 +875,7 @@ def reloaded(machine: Machine, welcome=None) -> Machine:
 
 
 def refuse_once(machine: Machine, code: Code) -> None:
-    """What is on its way now."""
+    """Deliver the messages that are currently in flight."""
     refusals = [Refusal(code, "not now")]
     machine.world.refuse = lambda group, kinds: refusals.pop() if refusals else None
     machine.settle()
@@ -881,7 +883,7 @@ def refuse_once(machine: Machine, code: Code) -> None:
 
 
 @pytest.mark.parametrize("code", [Code.MOVED, Code.FORBIDDEN])
-def test_a_reload_waits_for_a_release_that_is_to_be_repeated(machine: Machine, code: Code) -> None:
+def test_reload_waits_for_release_retry(machine: Machine, code: Code) -> None:
     wire = machine.process()
     wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=600_000).token))
     refuse_once(machine, code)
@@ -890,14 +892,14 @@ def test_a_reload_waits_for_a_release_that_is_to_be_repeated(machine: Machine, c
     assert len(wire.got) == 2
 
 
-def test_a_reload_does_not_wait_for_what_is_repeated_under_a_refused_key(machine: Machine) -> None:
+def test_reload_does_not_wait_for_retries_with_rejected_key(machine: Machine) -> None:
     came_back(machine)
     machine.upstream.idle.close()
     refuse_once(machine, Code.FORBIDDEN)
     assert machine.upstream.is_settled
 
 
-def test_the_lock_delay_of_a_claimed_lock_outlasts_a_reload(machine: Machine) -> None:
+def test_lock_delay_of_reclaimed_lock_survives_reload(machine: Machine) -> None:
     lock = held(machine.process(), ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
     machine.process().process.leave()
     machine.settle()
@@ -913,7 +915,7 @@ def test_the_lock_delay_of_a_claimed_lock_outlasts_a_reload(machine: Machine) ->
     assert held(again.process()).token > lock.token
 
 
-def test_after_a_reload_idle_locks_are_still_there(machine: Machine) -> None:
+def test_idle_locks_survive_reload(machine: Machine) -> None:
     token = came_back(machine)
     again = reloaded(machine)
     wire = again.process("q")
@@ -924,14 +926,14 @@ def test_after_a_reload_idle_locks_are_still_there(machine: Machine) -> None:
     assert wire.answer().remaining_ms > 19_000
 
 
-def test_after_a_reload_idle_locks_go_back_in_time(machine: Machine) -> None:
+def test_idle_locks_are_released_in_time_after_reload(machine: Machine) -> None:
     came_back(machine, ttl_ms=60_000)
     again = reloaded(machine)
     again.pass_time(SETTLE_MS_MAX + 2_000)
     assert machine.world.counts()["held"] == 0
 
 
-def test_a_lock_delay_outlasts_a_reload(machine: Machine) -> None:
+def test_lock_delay_survives_reload(machine: Machine) -> None:
     held(machine.process(), ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
     machine.process().process.ended()
     machine.pass_time(3_000)
@@ -942,7 +944,7 @@ def test_a_lock_delay_outlasts_a_reload(machine: Machine) -> None:
     assert machine.world.counts()["held"] == 0
 
 
-def test_a_lock_delay_outlasts_the_agent(machine: Machine) -> None:
+def test_lock_delay_survives_agent_shutdown(machine: Machine) -> None:
     held(machine.process(), ttl_ms=10_000, options=Options(lock_delay_ms=5_000))
     machine.process().process.ended()
     machine.pass_time(1_000)
@@ -957,8 +959,8 @@ def test_a_lock_delay_outlasts_the_agent(machine: Machine) -> None:
     assert other.answer().token
 
 
-def test_after_a_reload_all_goes_on(machine: Machine) -> None:
-    """Held and awaited locks, claimed ones, and who listens."""
+def test_reload_preserves_locks_waiters_and_listeners(machine: Machine) -> None:
+    """The state includes held, awaited and reclaimed locks."""
     crashed = held(machine.process("r"), ttl_ms=20_000)
     machine = after_a_crash(machine)
     claiming, holding, waiting = machine.process("r"), machine.process("p"), machine.process("q")
@@ -1010,7 +1012,7 @@ def test_after_a_reload_all_goes_on(machine: Machine) -> None:
     ],
     ids=str,
 )
-def test_a_request_that_cannot_be_is_refused_alone(machine: Machine, asked: Acquire) -> None:
+def test_invalid_request_does_not_fail_other_requests(machine: Machine, asked: Acquire) -> None:
     wire = machine.process()
     good = wire.acquire()
     bad = wire.ask(AgentMsg.ACQUIRE, asked)
@@ -1021,7 +1023,7 @@ def test_a_request_that_cannot_be_is_refused_alone(machine: Machine, asked: Acqu
     assert Kind.ACQUIRE in machine.world.kinds()
 
 
-def test_what_cannot_be_read_is_refused(machine: Machine) -> None:
+def test_undecodable_request_is_rejected(machine: Machine) -> None:
     wire = machine.process()
     for kind, body in (
         (AgentMsg.ACQUIRE, b"\xc1"),

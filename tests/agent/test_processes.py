@@ -1,4 +1,4 @@
-"""Real processes and a real agent: what becomes of locks when either ends, stops or forks."""
+"""Tests with real processes and a real agent: what happens to locks when either one exits, stops or forks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from .conftest import RunningAgent, answers
 
 LONG_MS = 60_000
 SOON_S = 10.0
-"""Much less than the leases of these tests."""
+"""A time limit that is much shorter than the leases in these tests."""
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def name() -> str:
 
 @contextlib.contextmanager
 def holder(agent: RunningAgent, name: str, ttl_ms: int = LONG_MS, then: str = "") -> Iterator[subprocess.Popen[str]]:
-    """Another process that holds the lock, and has forked a child if ``then`` says so."""
+    """Start another process that holds the lock and then runs ``then``, for example to fork a child."""
     program = [sys.executable, "-m", "tests.agent.client", str(agent.path), name, str(ttl_ms), then]
     with subprocess.Popen(program, env=agent.environment, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -59,8 +59,8 @@ def holder(agent: RunningAgent, name: str, ttl_ms: int = LONG_MS, then: str = ""
 
 
 @pytest.mark.parametrize("then", ["", "fork"])
-def test_the_locks_of_a_killed_process_are_free_at_once(agent: RunningAgent, name: str, then: str) -> None:
-    """Also when a child that it forked has copies of its sockets, and lives on."""
+def test_locks_of_killed_process_are_released_immediately(agent: RunningAgent, name: str, then: str) -> None:
+    """This also holds if a surviving child has copies of the process's sockets."""
     client = agent.client()
     with holder(agent, name, then=then) as process:
         waiting = client.send(AgentMsg.ACQUIRE, Acquire(1, name, LONG_MS, LONG_MS))
@@ -79,7 +79,7 @@ def can_make_containers() -> bool:
 
 
 @pytest.mark.skipif(not can_make_containers(), reason="needs root, unshare and Linux 6.5")
-def test_an_agent_in_a_container_sees_processes_of_others_end(service: LocalCluster, tmp_path: Path, name: str) -> None:
+def test_agent_in_container_detects_exit_of_outside_process(service: LocalCluster, tmp_path: Path, name: str) -> None:
     path = tmp_path / "agent.sock"
     environment = {**os.environ, **service.environment}
     program = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child", HOLDFAST, "agent", "--listen", str(path)]
@@ -98,7 +98,7 @@ def test_an_agent_in_a_container_sees_processes_of_others_end(service: LocalClus
         container.kill()
 
 
-def test_a_stopped_process_keeps_its_lock(agent: RunningAgent, name: str) -> None:
+def test_stopped_process_keeps_its_lock(agent: RunningAgent, name: str) -> None:
     client = agent.client()
     with holder(agent, name, ttl_ms=400) as process:
         process.send_signal(signal.SIGSTOP)
@@ -106,7 +106,7 @@ def test_a_stopped_process_keeps_its_lock(agent: RunningAgent, name: str) -> Non
             client.acquire(name, wait_ms=1_600)
 
 
-def test_a_closed_socket_is_no_end(agent: RunningAgent, name: str) -> None:
+def test_closing_socket_does_not_release_lock(agent: RunningAgent, name: str) -> None:
     client, other = agent.client(), agent.client()
     token, _ = client.acquire(name, ttl_ms=400)
     client.close()
@@ -119,7 +119,7 @@ def test_a_closed_socket_is_no_end(agent: RunningAgent, name: str) -> None:
 
 
 @pytest.mark.parametrize("unread", [False, True])
-async def test_the_kernel_says_that_an_answer_was_not_read(unread: bool) -> None:
+async def test_kernel_reports_unread_response_on_close(unread: bool) -> None:
     ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
@@ -133,7 +133,7 @@ async def test_the_kernel_says_that_an_answer_was_not_read(unread: bool) -> None
     assert isinstance(await ended, ConnectionResetError) is unread
 
 
-def test_processes_claim_their_locks_after_a_crash(agent: RunningAgent, name: str) -> None:
+def test_processes_reclaim_locks_after_agent_crash(agent: RunningAgent, name: str) -> None:
     client = agent.client()
     token, _ = client.acquire(name, ttl_ms=5_000)
     agent.stop(signal.SIGKILL)
@@ -150,7 +150,7 @@ def test_processes_claim_their_locks_after_a_crash(agent: RunningAgent, name: st
     assert other.acquire(name, wait_ms=LONG_MS)[0] > token
 
 
-def test_processes_claim_their_locks_from_the_next_agent(agent: RunningAgent, name: str) -> None:
+def test_processes_reclaim_locks_after_agent_restart(agent: RunningAgent, name: str) -> None:
     client, waiting = agent.client(), agent.client()
     token, _ = client.acquire(name)
     waiting.send(AgentMsg.ACQUIRE, Acquire(1, name, LONG_MS, LONG_MS))
@@ -162,7 +162,7 @@ def test_processes_claim_their_locks_from_the_next_agent(agent: RunningAgent, na
     assert claimed.remaining_ms > 20_000
 
 
-def test_a_reload_loses_no_lock_and_no_place(agent_that_reloads: RunningAgent, name: str) -> None:
+def test_reload_keeps_locks_and_queue_positions(agent_that_reloads: RunningAgent, name: str) -> None:
     agent = agent_that_reloads
     client, waiting, later = agent.client(), agent.client(), agent.client()
     token, _ = client.acquire(name)
@@ -194,7 +194,7 @@ def test_idle_lock_can_be_acquired_after_a_reload(agent_that_reloads: RunningAge
     assert (key["granted"], key["idle"]) == (3, 0)
 
 
-def test_a_process_that_ends_during_a_reload_is_noticed(agent_that_reloads: RunningAgent, name: str) -> None:
+def test_process_exit_during_reload_is_detected(agent_that_reloads: RunningAgent, name: str) -> None:
     agent = agent_that_reloads
     client = agent.client()
     with holder(agent, name) as process:
@@ -203,7 +203,7 @@ def test_a_process_that_ends_during_a_reload_is_noticed(agent_that_reloads: Runn
         assert client.acquire(name, wait_ms=LONG_MS)[0]
 
 
-def test_a_release_that_cannot_be_run_ends_no_agent(service: LocalCluster, tmp_path: Path, name: str) -> None:
+def test_reload_into_broken_release_keeps_agent_running(service: LocalCluster, tmp_path: Path, name: str) -> None:
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     with RunningAgent(service, tmp_path / "agent.sock", program=HOLDFAST, PYTHONPATH=path) as agent:
         client = agent.client()
@@ -214,7 +214,7 @@ def test_a_release_that_cannot_be_run_ends_no_agent(service: LocalCluster, tmp_p
         client.release(name, token)
 
 
-def test_settings_that_cannot_be_used_end_no_agent(service: LocalCluster, tmp_path: Path) -> None:
+def test_reload_with_invalid_settings_keeps_agent_running(service: LocalCluster, tmp_path: Path) -> None:
     settings = tmp_path / "agent.toml"
     settings.write_text("[agent]\nidle-locks = 5\n")
     with RunningAgent(service, tmp_path / "agent.sock", "--config", str(settings)) as agent:
@@ -225,14 +225,14 @@ def test_settings_that_cannot_be_used_end_no_agent(service: LocalCluster, tmp_pa
         agent.client()
 
 
-def test_a_second_agent_does_not_serve(agent: RunningAgent) -> None:
+def test_second_agent_on_same_socket_does_not_start(agent: RunningAgent) -> None:
     done = command("agent", "--listen", str(agent.path), environment=agent.environment)
     assert done.returncode == 69
     assert f"another agent serves {agent.path}: process {agent.process.pid}" in done.stderr
     agent.client()
 
 
-def test_losses_are_told(agent: RunningAgent, name: str) -> None:
+def test_listener_is_notified_of_lost_lock(agent: RunningAgent, name: str) -> None:
     client, thief = agent.client(), agent.client()
     token, _ = client.acquire(name)
     client.ask(AgentMsg.LISTEN)
@@ -245,7 +245,7 @@ def test_losses_are_told(agent: RunningAgent, name: str) -> None:
     assert decode_held(thief.answer(stealing)).token > token
 
 
-def test_a_wrong_key_is_refused_and_too_many_wait(agent: RunningAgent) -> None:
+def test_wrong_api_keys_are_rejected_and_then_throttled(agent: RunningAgent) -> None:
     wrong = f"hf_{'a' * 12}_{'b' * 43}"
     agent.client()
     for _ in range(5):
@@ -253,10 +253,10 @@ def test_a_wrong_key_is_refused_and_too_many_wait(agent: RunningAgent) -> None:
             agent.client(key=wrong)
     with pytest.raises(Throttled, match="too many wrong API keys"):
         agent.client(key=wrong)
-    agent.client()  # a right one is always taken
+    agent.client()  # A valid key is always accepted.
 
 
-def test_what_is_no_message_of_the_agent_is_refused(agent: RunningAgent) -> None:
+def test_non_protocol_data_is_rejected(agent: RunningAgent) -> None:
     for sent in (b"GET / HTTP/1.1\r\n\r\n", pack(Msg.PING, 0, 1, b""), pack(Msg.HELLO, 0, 1, b"\xc1")):
         with socket.socket(socket.AF_UNIX) as stream:
             stream.connect(str(agent.path))
@@ -265,7 +265,7 @@ def test_what_is_no_message_of_the_agent_is_refused(agent: RunningAgent) -> None
             assert not stream.recv(1)
 
 
-def test_a_process_that_reads_no_answers_is_not_heard(agent: RunningAgent, name: str) -> None:
+def test_agent_stops_reading_from_process_that_ignores_responses(agent: RunningAgent, name: str) -> None:
     deaf, other = agent.client(), agent.client()
     deaf.stream.settimeout(1.0)
     pings, sent = pack(Msg.PING, 0, 1, b"") * 10_000, 0
@@ -278,7 +278,7 @@ def test_a_process_that_reads_no_answers_is_not_heard(agent: RunningAgent, name:
 # Options.
 
 
-def test_a_user_may_do_without_a_key(service: LocalCluster, tmp_path: Path, name: str) -> None:
+def test_process_without_api_key_uses_key_file(service: LocalCluster, tmp_path: Path, name: str) -> None:
     file = tmp_path / "key"
     file.write_text(service.api_key + "\n")
     options = ("--key-file", f"{os.getuid()}:{file}", "--mode", "660")
@@ -287,7 +287,7 @@ def test_a_user_may_do_without_a_key(service: LocalCluster, tmp_path: Path, name
         assert agent.client(key="").acquire(name)[0]
 
 
-def test_without_a_key_the_way_to_one_is_told(agent: RunningAgent) -> None:
+def test_missing_api_key_error_explains_fix(agent: RunningAgent) -> None:
     with pytest.raises(Unauthenticated, match=f"--key-file {os.getuid()}:FILE"):
         agent.client(key="")
 
@@ -301,7 +301,7 @@ def test_without_a_key_the_way_to_one_is_told(agent: RunningAgent) -> None:
         (("--key-file", "1:/no/such/file"), 64, "cannot be read"),
     ],
 )
-def test_wrong_options_are_told(service: LocalCluster, arguments: tuple[str, ...], code: int, told: str) -> None:
+def test_invalid_options_are_reported(service: LocalCluster, arguments: tuple[str, ...], code: int, told: str) -> None:
     done = command("agent", *arguments, environment={**os.environ, **service.environment})
     assert done.returncode == code, done.stderr
     assert told in done.stderr
@@ -320,7 +320,7 @@ def test_uvloop_need_not_be_installed(service: LocalCluster, tmp_path: Path, nam
         client.release(name, token)
 
 
-def test_the_url_of_programs_names_the_socket(service: LocalCluster, tmp_path: Path) -> None:
+def test_agent_listens_on_socket_from_holdfast_url(service: LocalCluster, tmp_path: Path) -> None:
     path = tmp_path / "agent.sock"
     settings = {**os.environ, **service.environment, "HOLDFAST_URL": f"holdfast+unix://{path}"}
     done = command("agent", environment=settings)
@@ -334,7 +334,7 @@ def test_the_url_of_programs_names_the_socket(service: LocalCluster, tmp_path: P
 
 
 def test_systemd_passes_the_socket(service: LocalCluster, tmp_path: Path, name: str) -> None:
-    """Who connects while no agent runs waits for the next."""
+    """A client that connects while no agent is running waits for the next one."""
     path = tmp_path / "passed.sock"
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(path))
@@ -356,7 +356,7 @@ def test_systemd_passes_the_socket(service: LocalCluster, tmp_path: Path, name: 
             assert path.exists()
 
 
-def test_the_status_shows_processes_and_no_secrets(agent: RunningAgent, name: str) -> None:
+def test_status_shows_processes_without_secrets(agent: RunningAgent, name: str) -> None:
     client = agent.client()
     client.acquire(name)
     done = command("agent", "status", "--listen", str(agent.path), "--json", environment=agent.environment)

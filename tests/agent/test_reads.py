@@ -1,4 +1,4 @@
-"""Cached "not held" answers that the processes of a machine share."""
+"""Tests for the negative cache that the processes of a machine share through the agent."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def machine() -> Machine:
 
 
 def seen(machine: Machine, name: str = A) -> list[int]:
-    """The tokens of its holders."""
+    """Read a lock through the agent, and return the tokens of its holders."""
     wire = machine.process("reader")
     wire.ask(AgentMsg.GET, name)
     machine.pass_time(100)
     return [holder.token for holder in wire.answer().holders]
 
 
-def test_the_service_is_asked_once_for_all_processes(machine: Machine) -> None:
+def test_one_cache_entry_serves_all_processes(machine: Machine) -> None:
     wires = [machine.process(key) for key in "pqr"]
     for wire in wires:
         wire.ask(AgentMsg.GET, A)
@@ -41,20 +41,20 @@ def test_the_service_is_asked_once_for_all_processes(machine: Machine) -> None:
     assert machine.world.kinds() == [Kind.ACQUIRE]
 
 
-def test_an_acquire_from_elsewhere_is_seen(machine: Machine) -> None:
+def test_remote_acquire_invalidates_cache_entry(machine: Machine) -> None:
     assert not seen(machine)
     lock = held(Machine(machine.world, "other").process())
     assert seen(machine) == [lock.token]
 
 
-def test_an_acquire_on_this_machine_needs_no_recall(machine: Machine) -> None:
+def test_local_acquire_needs_no_recall_of_cache_entry(machine: Machine) -> None:
     assert not seen(machine)
     machine.world.lose_event = lambda event: True
     lock = held(machine.process(), ttl_ms=600_000)
     assert seen(machine) == [lock.token]
 
 
-def test_an_entry_is_not_believed_by_an_agent_that_slept(machine: Machine) -> None:
+def test_cache_entry_is_ignored_after_agent_was_paused(machine: Machine) -> None:
     assert not seen(machine)
     machine.world.peers.remove(machine.peer)
     other = Machine(machine.world, "other").process()
@@ -64,7 +64,7 @@ def test_an_entry_is_not_believed_by_an_agent_that_slept(machine: Machine) -> No
     assert seen(machine) == [other.answer().token]
 
 
-def test_an_idle_lock_makes_way_and_one_granted_here_is_seen(machine: Machine) -> None:
+def test_read_releases_idle_lock_and_sees_local_grant(machine: Machine) -> None:
     came_back(machine)
     machine.world.log.clear()
     assert not seen(machine)
@@ -74,7 +74,7 @@ def test_an_idle_lock_makes_way_and_one_granted_here_is_seen(machine: Machine) -
     assert seen(machine) == [token + 1]
 
 
-def test_a_reload_answers_reads_and_its_entries_refuse_no_try(machine: Machine) -> None:
+def test_reload_completes_reads_and_stale_entries_do_not_fail_try_lock(machine: Machine) -> None:
     wire = machine.process()
     wire.ask(AgentMsg.GET, A)
     refuse_once(machine, Code.MOVED)
@@ -86,7 +86,7 @@ def test_a_reload_answers_reads_and_its_entries_refuse_no_try(machine: Machine) 
     assert seen(again) == [trying.answer().token]
 
 
-def test_nothing_is_told_under_a_key_that_the_service_refuses(machine: Machine) -> None:
+def test_cache_is_not_used_with_rejected_api_key(machine: Machine) -> None:
     assert not seen(machine)
     machine.peer.cut()
     machine.upstream.idle.close()
@@ -97,7 +97,7 @@ def test_nothing_is_told_under_a_key_that_the_service_refuses(machine: Machine) 
         wire.answer()
 
 
-def test_a_name_that_cannot_or_may_not_be_read_is_refused(machine: Machine) -> None:
+def test_read_of_invalid_or_forbidden_name_is_rejected(machine: Machine) -> None:
     machine.peer.core.start(TENANT, role="locks", prefix="mine/")
     with pytest.raises(Forbidden):
         seen(machine)
@@ -105,19 +105,19 @@ def test_a_name_that_cannot_or_may_not_be_read_is_refused(machine: Machine) -> N
         seen(machine, "")
 
 
-def test_the_prefix_of_a_key_holds_right_after_a_reload(machine):
+def test_key_prefix_is_enforced_immediately_after_reload(machine):
     again = reloaded(machine, Welcome(1, "cluster", TENANT, role="locks", prefix="mine/"))
     with pytest.raises(Forbidden):
         seen(again)
 
 
-def test_a_full_cache_leaves_it_to_the_service(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_cache_forwards_reads_to_service(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast._client.negative_cache.CACHED_MAX", 2)
     assert not any(seen(machine, name) for name in (A, B, C))
     assert machine.world.kinds() == [Kind.ACQUIRE, Kind.ACQUIRE, Kind.GET]
 
 
-def test_reads_that_wait_are_bounded(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_reads_are_limited(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast.agent.reads.READS_MAX", 2)
     wire = machine.process()
     _, last, beyond = (wire.ask(AgentMsg.GET, A) for _ in range(3))

@@ -38,7 +38,7 @@ Grant = tuple[str, int]
 
 
 class Machine:
-    """An agent, one after the other, and programs that use it."""
+    """A simulated machine with successive agents and the programs that use them."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule
@@ -56,7 +56,7 @@ class Machine:
         self.sweep_ms = self.world.now_ms
 
     def kill(self) -> None:
-        """Its leases end by themselves."""
+        """Kill the agent. Its leases expire."""
         self.wake()
         self.peer.cut()
         self.world.peers.remove(self.peer)
@@ -65,7 +65,7 @@ class Machine:
         self.start()
 
     def leave(self) -> None:
-        """It is asked to end."""
+        """Shut the agent down gracefully."""
         self.wake()
         for process in [*self.agent.processes.values()]:
             process.leave()
@@ -74,7 +74,7 @@ class Machine:
         self.kill()
 
     def reload(self) -> None:
-        """It goes on as another program, which knows what was written down."""
+        """Reload the agent from its saved state."""
         processes = [*self.agent.processes.values()]
         self.wake()
         if not self.upstream.is_settled or not all(process.is_settled for process in processes):
@@ -116,7 +116,7 @@ class Machine:
 
 
 class Program:
-    """A process that keeps to docs/internals/agent-protocol.md."""
+    """A simulated process that follows docs/internals/agent-protocol.md."""
 
     numbers = count(1)
 
@@ -133,7 +133,7 @@ class Program:
         self.up: deque[tuple[int, int, bytes]] = deque()
         self.down: deque[tuple[int, int, bytes]] = deque()
         self.valid: dict[Grant, float] = {}
-        """Until when it relies on what."""
+        """The time until which the program relies on each lock."""
         self.ttls: dict[Grant, int] = {}
         self.asked: dict[int, tuple[AgentMsg, Any, float]] = {}
         self.is_ending = False
@@ -168,7 +168,7 @@ class Program:
             self.down.clear()
 
     def end(self) -> None:
-        """It relies on nothing from now on. The agent hears of it later, and before that what it sent last."""
+        """Exit the program. The agent first receives its remaining messages, and learns of the exit later."""
         self.valid.clear()
         self.is_ending = True
 
@@ -181,7 +181,7 @@ class Program:
                 process.ended()
         self.begin()
 
-    # What it does.
+    # The program's actions.
 
     def ask(self, kind: AgentMsg, what: Any = None) -> None:
         number = next(self.numbers)
@@ -210,7 +210,7 @@ class Program:
             self.ask(AgentMsg.ACQUIRE, Acquire(next(self.numbers), *self.choose(), wait_ms, options=options))
 
     def choose(self) -> tuple[str, int]:
-        """A name and a TTL. Some names are wanted by all, and some come back to one program."""
+        """Choose a name and a TTL. Some names are contended, and others are reused by one program."""
         if self.rng.random() < 0.3:
             return self.rng.choice(NAMES), self.rng.choice(TTLS_MS)
         programs = self.machine.schedule.programs
@@ -253,7 +253,7 @@ class Program:
 
     def claimed(self, what: Claim, sent_ms: float, remaining_ms: list[int]) -> None:
         if not remaining_ms:
-            # The service did not answer. What is still valid is claimed again.
+            # The service did not respond, so reclaim the locks that are still valid again.
             what.holds = [hold for hold in what.holds if self.valid.get((hold.name, hold.token), 0) > self.world.now_ms]
             if what.holds:
                 self.ask(AgentMsg.CLAIM, what)
@@ -329,7 +329,7 @@ class Schedule:
             assert self.world.held(group, name, token), f"the service does not hold {name} under {token}"
 
     def finish(self) -> None:
-        """The trouble is over, and all processes end: nothing is left, but what agents held that were killed."""
+        """Stop injecting faults and exit all processes. Only the locks of killed agents may remain."""
         self.trouble = 0.0
         for machine in self.machines:
             machine.wake()

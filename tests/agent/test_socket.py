@@ -1,4 +1,4 @@
-"""The agent's socket file, its folder and its lock file."""
+"""Tests for the agent's socket file, its directory and its lock file."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_path_beyond_the_limit_is_refused(keep, path):
 
 
 @pytest.mark.parametrize("removed", ["agent.sock", "agent.sock.lock", "folder"])
-def test_removed_files_are_made_again(keep, path, removed):
+def test_removed_socket_and_lock_files_are_recreated(keep, path, removed):
     listening = keep(Listening.start(path, 0o660))
     shutil.rmtree(path.parent) if removed == "folder" else path.with_name(removed).unlink()
     restore(listening)

@@ -1,4 +1,4 @@
-"""Metrics, spans and logs of real agents."""
+"""Tests for the metrics, spans and logs of real agents."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def address_of(agent: RunningAgent) -> str:
 
 
 def scrape(agent: RunningAgent, tls: ssl.SSLContext | None = None) -> dict[str, float]:
-    """By name and the values of all labels but the key."""
+    """Return the metric values, indexed by metric name and all label values except the API key."""
     with urlopen(f"http{'s' if tls else ''}://{address_of(agent)}/metrics", timeout=20, context=tls) as answer:
         page = answer.read().decode()
     assert agent.key[-20:] not in page
@@ -73,7 +73,7 @@ def scrape(agent: RunningAgent, tls: ssl.SSLContext | None = None) -> dict[str, 
     return found
 
 
-async def test_the_agent_is_a_hop_between_process_and_router(
+async def test_agent_span_is_between_process_and_router_spans(
     service: LocalCluster, tmp_path: Path, collector: OtlpReceiver
 ) -> None:
     router, seen = Tracing(), Observed()
@@ -104,9 +104,7 @@ async def test_the_agent_is_a_hop_between_process_and_router(
     assert parents == [*(span.span_id.hex() for span in spans_in(collector)), tunnelled]
 
 
-async def test_an_agent_without_spans_passes_on_what_is_good_of_a_context(
-    service: LocalCluster, tmp_path: Path
-) -> None:
+async def test_agent_without_tracing_forwards_valid_parts_of_context(service: LocalCluster, tmp_path: Path) -> None:
     router = Tracing()
     contexts = {
         "good": Traced(0, PARENT, "a=b"),
@@ -131,7 +129,7 @@ async def test_an_agent_without_spans_passes_on_what_is_good_of_a_context(
     assert router.contexts == [(Kind.ACQUIRE, "good", PARENT, "a=b"), (Kind.ACQUIRE, "large", PARENT, "")]
 
 
-def test_metrics_count_what_processes_do(
+def test_metrics_count_operations_of_processes(
     service: LocalCluster, tmp_path: Path, name: str, collector: OtlpReceiver
 ) -> None:
     options = ("--metrics", "127.0.0.1:0", "--otlp-endpoint", collector.url)
@@ -218,7 +216,7 @@ WITHOUT_THE_EXTRA = "import sys; sys.modules['opentelemetry'] = None; from holdf
         ("--otlp-endpoint http://127.0.0.1:{port}", "pip install"),
     ],
 )
-def test_fatal_errors_are_lines_of_the_log(
+def test_fatal_errors_are_logged(
     service: LocalCluster, tmp_path: Path, collector: OtlpReceiver, options: str, told: str
 ) -> None:
     program = [sys.executable, "-c", WITHOUT_THE_EXTRA] if told == "pip install" else [HOLDFAST]

@@ -1,4 +1,4 @@
-"""Programs with ``holdfast.sync`` that hold their locks through the agent."""
+"""Tests for ``holdfast.sync`` programs that hold their locks through the agent."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ from tests.system.integration.test_interruptions import INTERRUPTED
 from .conftest import RunningAgent
 
 LONG_S = 30.0
-"""Longer than anything takes here."""
+"""A time limit that is longer than any operation in these tests."""
 LOST_S = 5.0
-"""Longest time for a loss to be told; far less than the leases of these tests."""
+"""The time limit for a loss notification. It is much shorter than the leases in these tests."""
 
 
 def url_of(agent: RunningAgent) -> str:
@@ -52,7 +52,7 @@ def url_of(agent: RunningAgent) -> str:
 
 @pytest.fixture(scope="module")
 def shared(service: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningAgent]:
-    """For tests that do the agent no harm."""
+    """An agent that is shared by the tests that do not stop or reconfigure it."""
     with RunningAgent(service, tmp_path_factory.mktemp("agent") / "agent.sock") as running:
         yield running
 
@@ -69,7 +69,7 @@ def operator(service: LocalCluster) -> Iterator[holdfast.sync.Client]:
         yield client
 
 
-def test_a_lock_is_as_without_an_agent(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
+def test_lock_behaves_the_same_through_agent(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     with client.lock("jobs/1", metadata="me") as lock:
         assert lock.held
         assert lock.owned()
@@ -86,7 +86,7 @@ def test_a_lock_is_as_without_an_agent(client: holdfast.sync.Client, operator: h
         client.semaphore("pool/1", 4).acquire()
 
 
-def test_all_else_goes_to_a_router(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
+def test_unsupported_requests_go_to_router(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     with client.session() as session, session.lock("jobs/2"):
         assert [info.name for info in client.list("jobs/2")] == ["jobs/2"]
         assert operator.get("jobs/2").holders[0].session == session.id
@@ -94,7 +94,7 @@ def test_all_else_goes_to_a_router(client: holdfast.sync.Client, operator: holdf
     assert client.status()
 
 
-def test_a_cached_get_is_answered_by_the_agent(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
+def test_cached_get_is_served_by_agent(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         assert client.get("cached/1", cache=True) == operator.get("cached/1")
         with operator.lock("cached/1", metadata="me") as lock:
@@ -104,7 +104,7 @@ def test_a_cached_get_is_answered_by_the_agent(agent: RunningAgent, operator: ho
         assert json.loads(done.stdout)["tunnels"] == 0
 
 
-def test_a_router_answers_a_get_that_the_agent_does_not_know(
+def test_get_falls_back_to_router_if_agent_does_not_support_it(
     client: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unknown = max(AgentMsg) + 1
@@ -117,7 +117,7 @@ def test_a_router_answers_a_get_that_the_agent_does_not_know(
         assert client.get("cached/2", cache=True).held
 
 
-def test_losses_are_told_and_seen(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
+def test_lost_lock_is_reported_and_no_longer_held(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     silent, told = client.lock("jobs/3"), client.lock("jobs/4")
     silent.acquire()
     operator.force_release("jobs/3", now=True)
@@ -134,13 +134,13 @@ def test_losses_are_told_and_seen(client: holdfast.sync.Client, operator: holdfa
     wait_until(lambda: reasons == [Reason.STOLEN], "the callback")
 
 
-def test_a_lock_is_released_by_its_id(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
+def test_lock_can_be_released_by_id(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     with client.lock("jobs/5") as lock:
         client.release(lock.id)
         assert not operator.get("jobs/5").held
 
 
-def test_a_lock_that_was_broken_is_free_when_its_holder_releases_its_id(client, operator):
+def test_broken_lock_is_free_when_holder_releases_it_by_id(client, operator):
     lock = client.lock("jobs/broken").acquire()
     lock_id = lock.id
     operator.force_release("jobs/broken")
@@ -151,7 +151,7 @@ def test_a_lock_that_was_broken_is_free_when_its_holder_releases_its_id(client, 
         client.release(lock_id)
 
 
-def test_a_lock_that_another_has_by_now_is_not_released_by_its_id(client, operator):
+def test_release_by_stale_id_does_not_affect_new_holder(client, operator):
     lock = client.lock("jobs/stolen").acquire()
     lock_id = lock.id
     with operator.steal("jobs/stolen", now=True):
@@ -160,7 +160,7 @@ def test_a_lock_that_another_has_by_now_is_not_released_by_its_id(client, operat
             client.release(lock_id)
 
 
-def test_a_lock_delay_outlasts_the_connection_of_its_key(service, operator, tmp_path):
+def test_lock_delay_outlasts_idle_timeout_of_key_connection(service, operator, tmp_path):
     program = tmp_path / "impatient"
     program.write_text(
         f"#!{sys.executable}\nimport holdfast.agent.server, holdfast.cli\n"
@@ -174,7 +174,7 @@ def test_a_lock_delay_outlasts_the_connection_of_its_key(service, operator, tmp_
         assert not operator.lock("jobs/delayed").acquire(timeout=1)
 
 
-def test_an_acquire_that_a_killed_agent_left_in_the_queue_does_not_fail_definitely(agent, service, operator):
+def test_acquire_queued_by_killed_agent_does_not_fail_definitely(agent, service, operator):
     with (
         holdfast.sync.connect(f"{url_of(agent)},{service.url}", service.api_key) as client,
         operator.lock("jobs/left"),
@@ -189,7 +189,7 @@ def test_an_acquire_that_a_killed_agent_left_in_the_queue_does_not_fail_definite
 def test_locks_released_by_others_are_free_at_once(
     client: holdfast.sync.Client, operator: holdfast.sync.Client
 ) -> None:
-    """Though nobody here looks at them, and however many they are."""
+    """This holds for any number of locks, even if the holder never checks them."""
     locks = [client.lock(f"jobs/24/{number}").acquire() for number in range(100)]
     for lock in locks:
         operator.release(lock.id)
@@ -208,7 +208,7 @@ def test_a_lock_released_by_others_may_be_acquired_again(
     lock.release()
 
 
-def test_a_lease_outlives_its_ttl_while_it_is_used(client: holdfast.sync.Client) -> None:
+def test_lease_outlives_ttl_while_in_use(client: holdfast.sync.Client) -> None:
     with client.lock("jobs/6", ttl=0.5) as lock:
         until_ms = boottime_ms() + 1500
         while boottime_ms() < until_ms:
@@ -227,7 +227,7 @@ def test_locks_are_kept_when_the_agent_is_killed_and_started_again(
     lock.acquire()
     token = lock.token
     agent.stop(signal.SIGKILL)
-    assert lock.held  # until the time that the agent told
+    assert lock.held  # It is valid until the deadline that the agent reported.
     agent.start()
     assert lock.held
     lock.renew()
@@ -239,20 +239,18 @@ def test_locks_are_kept_when_the_agent_is_killed_and_started_again(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_a_lock_is_released_through_the_next_agent(
-    agent: RunningAgent, operator: holdfast.sync.Client, number: int
-) -> None:
+def test_lock_is_released_through_next_agent(agent: RunningAgent, operator: holdfast.sync.Client, number: int) -> None:
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         lock = client.lock(f"jobs/15/{number}")
         lock.acquire()
         agent.stop(number)
         agent.start()
         lock.release()
-        # One that was killed could not leave the lock to the next.
+        # A killed agent could not hand the lock over to the next one.
         assert all(number == signal.SIGKILL and holder.leaving for holder in operator.get(f"jobs/15/{number}").holders)
 
 
-def test_an_agent_that_slept_is_told_of_releases_later(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
+def test_release_is_retried_until_paused_agent_resumes(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
     with holdfast.sync.connect(url_of(agent), agent.key, timeout=0.2) as client:
         lock = client.lock("jobs/16")
         lock.acquire()
@@ -265,7 +263,7 @@ def test_an_agent_that_slept_is_told_of_releases_later(agent: RunningAgent, oper
         wait_until(lambda: not operator.get("jobs/16").held, "the release")
 
 
-def test_who_waits_for_a_lock_goes_on_when_the_agent_slept(
+def test_waiter_keeps_waiting_while_agent_is_paused(
     agent: RunningAgent, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast._transport.agent_socket.SILENCE_S", 0.1)
@@ -282,7 +280,7 @@ def test_who_waits_for_a_lock_goes_on_when_the_agent_slept(
         assert had == [True]
 
 
-def test_a_grant_that_is_read_late_is_not_believed(
+def test_grant_read_after_its_deadline_is_not_relied_on(
     agent: RunningAgent, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def read_late(body: bytes) -> Held:
@@ -301,7 +299,7 @@ def test_a_grant_that_is_read_late_is_not_believed(
             agent.process.send_signal(signal.SIGCONT)
 
 
-def test_a_try_ends_though_the_agent_hangs_up_each_time(tmp_path: Path) -> None:
+def test_try_lock_fails_when_agent_keeps_closing_connection(tmp_path: Path) -> None:
     def answer(stream: socket.socket) -> None:
         data = stream.recv(4096)
         if not data:
@@ -346,7 +344,7 @@ def test_routers_serve_while_there_is_no_agent(agent: RunningAgent, service: Loc
 
 
 @pytest.mark.parametrize("in_block", [False, True])
-def test_who_waits_when_the_agent_ends_goes_on_with_a_router(
+def test_waiter_falls_back_to_router_when_agent_exits(
     agent: RunningAgent, service: LocalCluster, operator: holdfast.sync.Client, in_block: bool
 ) -> None:
     name, had = f"jobs/28/{in_block}", []
@@ -372,7 +370,7 @@ def test_who_waits_when_the_agent_ends_goes_on_with_a_router(
         assert had == [True]
 
 
-def test_locks_stay_where_they_are_when_the_agent_comes_back(
+def test_router_locks_stay_with_router_when_agent_returns(
     agent: RunningAgent, service: LocalCluster, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast._sync.agent_process.RETURN_MS", 100.0)
@@ -403,7 +401,7 @@ def test_locks_stay_where_they_are_when_the_agent_comes_back(
         assert found == [True]
 
 
-def test_a_child_holds_nothing_of_its_parents(client: holdfast.sync.Client) -> None:
+def test_forked_child_holds_no_locks_of_parent(client: holdfast.sync.Client) -> None:
     with client.lock("jobs/11") as lock:
         child = os.fork()
         if not child:
@@ -418,7 +416,7 @@ def test_a_child_holds_nothing_of_its_parents(client: holdfast.sync.Client) -> N
         pass
 
 
-def test_a_child_that_c_code_forked_reads_nothing_of_its_parents(
+def test_child_forked_by_c_code_does_not_read_parents_connection(
     shared: RunningAgent, service: LocalCluster, operator: holdfast.sync.Client
 ) -> None:
     with holdfast.sync.connect(f"{url_of(shared)},{service.url}", service.api_key) as client:
@@ -474,8 +472,8 @@ print("done")
 
 
 @pytest.mark.parametrize("error", ["TimeoutError", "holdfast.Unavailable"])
-def test_what_a_signal_handler_raises_ends_the_wait(shared: RunningAgent, error: str) -> None:
-    """Also when it looks like an error of the connection, or of the agent."""
+def test_exception_from_signal_handler_ends_wait(shared: RunningAgent, error: str) -> None:
+    """This also holds if the exception looks like a connection error or an agent error."""
     program = f"""
 import signal
 import holdfast.sync
@@ -497,7 +495,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other:
     assert output_of(shared, program) == "too long\nTrue"
 
 
-def test_closing_the_client_ends_what_threads_await(shared: RunningAgent, operator: holdfast.sync.Client) -> None:
+def test_closing_client_ends_waits_in_other_threads(shared: RunningAgent, operator: holdfast.sync.Client) -> None:
     client = holdfast.sync.connect(url_of(shared), shared.key)
     errors: list[Exception] = []
 
@@ -517,7 +515,7 @@ def test_closing_the_client_ends_what_threads_await(shared: RunningAgent, operat
         wait_until(lambda: not operator.get("jobs/17").waiters, "the service to hear of it", LOST_S)
 
 
-def test_a_name_that_comes_back_is_granted_by_the_agent(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
+def test_reused_lock_is_granted_by_agent(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         tokens = []
         for _ in range(10):
@@ -535,9 +533,7 @@ def test_a_name_that_comes_back_is_granted_by_the_agent(agent: RunningAgent, ope
             assert operator.try_lock("jobs/31") is None
 
 
-def test_a_silent_program_keeps_a_lock_for_max_hold(
-    client: holdfast.sync.Client, operator: holdfast.sync.Client
-) -> None:
+def test_silent_program_keeps_lock_until_max_hold(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     lock = client.lock("jobs/32", ttl=0.5, max_hold=1)
     lock.acquire()
     with operator.lock("jobs/32", wait=LONG_S):
@@ -573,7 +569,7 @@ def test_connections_of_threads_that_have_ended_are_closed(
         assert held.held
 
 
-def test_a_client_is_closed_at_once_when_its_agent_is_gone(agent: RunningAgent) -> None:
+def test_client_closes_immediately_when_agent_is_gone(agent: RunningAgent) -> None:
     client = holdfast.sync.connect(url_of(agent), agent.key)
     for name in ("jobs/18", "jobs/19"):
         client.lock(name).acquire()
@@ -583,7 +579,7 @@ def test_a_client_is_closed_at_once_when_its_agent_is_gone(agent: RunningAgent) 
     assert time.monotonic() - began < 2
 
 
-def test_who_cannot_connect_is_told_why(shared: RunningAgent, tmp_path: Path) -> None:
+def test_connection_errors_name_their_cause(shared: RunningAgent, tmp_path: Path) -> None:
     began = time.monotonic()
     with pytest.raises(Unavailable, match=r"cannot connect to the agent at .+nowhere"):
         holdfast.sync.connect(f"holdfast+unix://{tmp_path}/nowhere.sock", shared.key, timeout=0.2)
@@ -595,8 +591,8 @@ def test_who_cannot_connect_is_told_why(shared: RunningAgent, tmp_path: Path) ->
             holdfast.sync.connect(url, shared.key)
 
 
-def test_a_wrong_key_is_shown_once(agent: RunningAgent, caplog: pytest.LogCaptureFixture) -> None:
-    """Who waits for news of losses does not use up what the agent allows this user."""
+def test_wrong_api_key_is_sent_only_once(agent: RunningAgent, caplog: pytest.LogCaptureFixture) -> None:
+    """Listening for lost locks must not use up the user's allowance of failed logins."""
     before = threading.enumerate()
     wrong = agent.key[:-1] + ("a" if agent.key[-1] != "a" else "b")
     with holdfast.sync.connect(url_of(agent), wrong, lazy=True) as client:
@@ -605,7 +601,7 @@ def test_a_wrong_key_is_shown_once(agent: RunningAgent, caplog: pytest.LogCaptur
         wait_until(lambda: set(threading.enumerate()) <= set(before), "the threads to end", LOST_S)
 
 
-async def test_the_asyncio_client_takes_the_same_address(shared: RunningAgent) -> None:
+async def test_asyncio_client_accepts_agent_url(shared: RunningAgent) -> None:
     async with holdfast.connect(url_of(shared), shared.key) as client, client.lock("jobs/13") as lock:
         assert lock.held
 

@@ -1,4 +1,4 @@
-"""docs/internals/agent-protocol.md tells the truth: its vectors, numbers and fields are those of the code."""
+"""Checks that the vectors, numbers and fields in docs/internals/agent-protocol.md match the code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from holdfast.protocol.tracing import Traced, format_traceparent
 PAGE = (Path(__file__).parents[2] / "docs" / "internals" / "agent-protocol.md").read_text()
 
 
-def test_the_vectors_of_the_page() -> None:
+def test_documented_vectors_match_encoding() -> None:
     hello = msgspec.structs.astuple(Hello(1, "process", "hf_x", identity="p1"))[:6]  # the rest is servers'
     made = [
         pack(Msg.HELLO, 0, 0, encode(hello)),
@@ -52,12 +52,12 @@ def test_the_vectors_of_the_page() -> None:
 
 
 @pytest.mark.parametrize("asked", [Acquire(7, "a", 10_000, 0), Release("a", 42), Look("a", 42)])
-def test_an_agent_that_knows_no_trace_context_skips_it(asked: msgspec.Struct) -> None:
+def test_older_agent_ignores_trace_context(asked: msgspec.Struct) -> None:
     traced = encode((*msgspec.structs.astuple(asked), Traced(0, format_traceparent(7, 8))))
     assert decoder(type(asked))(traced) == asked
 
 
-def test_the_messages_of_the_page() -> None:
+def test_documented_messages_match_code() -> None:
     rows = re.findall(r"^\| (\d+) \| ([A-Z_]+) \| (?:process → agent|→|←) \| (?:`\[(.*?)\]`)?", PAGE, re.MULTILINE)
     shown = {int(number): name for number, name, _ in rows}
     assert shown == {int(kind): kind.name for kind in (*list(Msg)[:3], Msg.PING, Msg.PONG, *AgentMsg)}
@@ -86,12 +86,12 @@ def test_the_messages_of_the_page() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_an_exception_survives_the_way_through_the_agent(error: HoldfastError) -> None:
+def test_exception_round_trips_through_agent(error: HoldfastError) -> None:
     error.definite = False
     passed = error_of(decode_lock_refusal(encode(lock_refusal_of(error))))
     assert (type(passed), str(passed), vars(passed)) == (type(error), str(error), vars(error))
 
 
-def test_what_a_newer_agent_says_is_read_by_its_code() -> None:
+def test_unknown_exception_from_newer_agent_is_mapped_by_code() -> None:
     error = error_of(LockRefusal(15, "no", exception="FromTheFuture", details={"a": 1}))
     assert type(error) is errors.Forbidden

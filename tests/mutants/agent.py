@@ -240,7 +240,7 @@ MUTANTS = (
     Mutant(
         "a process that believes a late grant", Promise.ONE_HOLDER,
         patch(AgentHold, "set_deadline", _counts_from_reading),
-        (Selection(("tests/agent/test_threads.py::test_a_grant_that_is_read_late_is_not_believed",)),),
+        (Selection(("tests/agent/test_threads.py::test_grant_read_after_its_deadline_is_not_relied_on",)),),
     ),
     Mutant(
         "a new agent that releases what the dead one had", Promise.FULL_TIME,
@@ -249,7 +249,7 @@ MUTANTS = (
     Mutant(
         "a restored connection that is read before the locks are there", Promise.ANSWERED,
         patch(ProcessConnection, "__init__", _holds_nothing_back),
-        (Selection(("tests/agent/test_processes.py::test_a_reload_loses_no_lock_and_no_place",), children=True),),
+        (Selection(("tests/agent/test_processes.py::test_reload_keeps_locks_and_queue_positions",), children=True),),
     ),
     Mutant(
         "a closed connection that frees the locks of other processes", Promise.ONE_HOLDER,

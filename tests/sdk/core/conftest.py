@@ -1,4 +1,4 @@
-"""A world of messages and time, and two clients of it."""
+"""Fixtures: a deterministic test world and two registered clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client that lets others have its lock, one after the other, and says who has it when it is asked."""
+"""Tests for delegated holds: local grants, recalls and settling."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ A = name_in(1, "a")
 
 
 class Delegated(Lock):
-    """With someone who answers recalls as an agent does: whoever uses the lock keeps it."""
+    """A delegated lock that handles recalls like an agent: it settles if it is in use, and is released otherwise."""
 
     hold: DelegatedHold
 
@@ -56,7 +56,7 @@ def lock(peer: Peer) -> Delegated:
 
 
 def looked_at(world: World, peer: Peer) -> list[Any]:
-    """The holders that a look shows."""
+    """Return the holders that a GET reports."""
     promise = Promise()
     Call(peer.core, promise, Kind.GET, A)
     world.pass_time(100)
@@ -66,7 +66,7 @@ def looked_at(world: World, peer: Peer) -> list[Any]:
     return holders
 
 
-def test_one_after_the_other_has_it_without_a_word_to_the_group(world: World, lock: Delegated) -> None:
+def test_local_grants_use_consecutive_tokens_without_requests(world: World, lock: Delegated) -> None:
     first = lock.hold.token
     assert (lock.hold.is_delegated, lock.hold.last_token) == (True, first + 15)
     world.log.clear()
@@ -78,7 +78,7 @@ def test_one_after_the_other_has_it_without_a_word_to_the_group(world: World, lo
     assert not world.log
 
 
-def test_nothing_is_renewed_while_nobody_uses_it(world: World, lock: Delegated) -> None:
+def test_idle_hold_is_not_renewed(world: World, lock: Delegated) -> None:
     lock.idle()
     world.pass_time(5_000)
     assert Kind.KEEPALIVE not in world.kinds()
@@ -86,7 +86,7 @@ def test_nothing_is_renewed_while_nobody_uses_it(world: World, lock: Delegated) 
     world.pass_time(20_000)
     assert lock.believed
     world.check()
-    # A keepalive that is answered while nobody uses it.
+    # The response to a keepalive arrives while the hold is idle.
     assert lock.hold.lease is not None
     lock.hold.lease.renew()
     lock.idle()
@@ -100,13 +100,13 @@ def test_nothing_is_renewed_while_nobody_uses_it(world: World, lock: Delegated) 
     assert not lock.hold.has_next
 
 
-def test_a_free_lock_is_never_refused(world: World, lock: Delegated, other: Peer) -> None:
+def test_other_client_acquires_idle_delegated_lock(world: World, lock: Delegated, other: Peer) -> None:
     lock.idle()
     assert held(other.lock(A)).hold.token > lock.hold.last_token
     assert lock.state() == State.IDLE
 
 
-def test_who_uses_it_keeps_it(world: World, lock: Delegated, other: Peer) -> None:
+def test_recalled_hold_in_use_stays_with_its_user(world: World, lock: Delegated, other: Peer) -> None:
     lock.idle()
     world.pass_time(1_000)
     token = lock.next()
@@ -129,7 +129,7 @@ def test_who_uses_it_keeps_it(world: World, lock: Delegated, other: Peer) -> Non
     assert waiting.believed
 
 
-def test_a_release_waits_until_the_group_knows_the_token(world: World, peer: Peer, lock: Delegated) -> None:
+def test_release_waits_for_pending_settle(world: World, peer: Peer, lock: Delegated) -> None:
     lock.hold.settle()
     done = lock.release()
     world.flush()
@@ -141,14 +141,14 @@ def test_a_release_waits_until_the_group_knows_the_token(world: World, peer: Pee
 
 
 @pytest.mark.parametrize("is_used", [False, True])
-def test_a_look_says_who_has_it(world: World, lock: Delegated, other: Peer, is_used: bool) -> None:
+def test_get_reports_current_user_of_delegated_lock(world: World, lock: Delegated, other: Peer, is_used: bool) -> None:
     if not is_used:
         lock.idle()
     holders = looked_at(world, other)
     assert [holder[0] for holder in holders] == ([lock.hold.token] if is_used else [])
 
 
-def test_a_copy_of_a_steal_that_times_out_before_a_recall_is_answered_is_not_definite(world, peer, other):
+def test_steal_with_request_id_that_times_out_during_recall_is_not_definite(world, peer, other):
     Delegated(peer).acquire()
     world.settle()
     peer.cut()
@@ -157,7 +157,7 @@ def test_a_copy_of_a_steal_that_times_out_before_a_recall_is_answered_is_not_def
     assert not promise.error.definite
 
 
-def test_a_recall_that_overtakes_the_grant_counts(world: World, peer: Peer, other: Peer) -> None:
+def test_recall_that_arrives_before_grant_is_handled(world: World, peer: Peer, other: Peer) -> None:
     world.pass_time(20)
     lock = Delegated(peer)
     lock.acquire()
@@ -179,7 +179,7 @@ def lose_recalls(event: Event) -> bool:
     return event.kind == EventKind.RECALL
 
 
-def test_a_lost_recall_is_learned_of_from_the_next_keepalive(world: World, lock: Delegated, other: Peer) -> None:
+def test_lost_recall_is_detected_by_next_keepalive(world: World, lock: Delegated, other: Peer) -> None:
     world.lose_event = lose_recalls
     waiting = other.lock(A, wait_ms=60_000)
     waiting.acquire()
@@ -191,10 +191,8 @@ def test_a_lost_recall_is_learned_of_from_the_next_keepalive(world: World, lock:
     assert lock.believed
 
 
-def test_a_recall_that_comes_when_the_hold_is_settled_takes_nothing(
-    world: World, peer: Peer, lock: Delegated, other: Peer
-) -> None:
-    """As from a leader that was stopped just after it had written it."""
+def test_late_recall_does_not_affect_settled_hold(world: World, peer: Peer, lock: Delegated, other: Peer) -> None:
+    """The recall comes from a leader that was paused just after it wrote the entry."""
     late: list[Event] = []
 
     def keep_recalls(event: Event) -> bool:
@@ -212,7 +210,9 @@ def test_a_recall_that_comes_when_the_hold_is_settled_takes_nothing(
 
 
 @pytest.mark.parametrize("happens", ["a new leader", "a new connection"])
-def test_a_lost_recall_is_asked_for(world: World, peer: Peer, lock: Delegated, other: Peer, happens: str) -> None:
+def test_lost_recall_is_detected_after_election_or_reconnect(
+    world: World, peer: Peer, lock: Delegated, other: Peer, happens: str
+) -> None:
     lock.idle()
     world.lose_event = lose_recalls
     waiting = other.lock(A, wait_ms=60_000)
@@ -228,7 +228,7 @@ def test_a_lost_recall_is_asked_for(world: World, peer: Peer, lock: Delegated, o
     assert waiting.believed
 
 
-def test_a_recalled_one_is_not_granted_again(world: World, lock: Delegated, other: Peer) -> None:
+def test_recalled_hold_stops_granting_locally(world: World, lock: Delegated, other: Peer) -> None:
     lock.idle()
     lock.hold_recalled = lambda: None  # type: ignore[method-assign]
     other.lock(A).acquire()
@@ -237,7 +237,9 @@ def test_a_recalled_one_is_not_granted_again(world: World, lock: Delegated, othe
     assert not lock.hold.has_next
 
 
-def test_what_is_stolen_from_a_silent_client_is_lost(world: World, peer: Peer, lock: Delegated, other: Peer) -> None:
+def test_hold_of_client_that_ignores_recall_can_be_stolen(
+    world: World, peer: Peer, lock: Delegated, other: Peer
+) -> None:
     lock.hold_recalled = lambda: None  # type: ignore[method-assign]
     thief = other.lock(A, steal=True)
     thief.acquire()
@@ -248,9 +250,7 @@ def test_what_is_stolen_from_a_silent_client_is_lost(world: World, peer: Peer, l
     assert thief.believed
 
 
-def test_whoever_has_the_token_releases_what_its_client_leaves(
-    world: World, peer: Peer, lock: Delegated, other: Peer
-) -> None:
+def test_handed_over_hold_can_be_released_by_token(world: World, peer: Peer, lock: Delegated, other: Peer) -> None:
     lock.hold.leave_to_its_caller()
     world.settle()
     promise = Promise()
@@ -261,7 +261,9 @@ def test_whoever_has_the_token_releases_what_its_client_leaves(
 
 
 @pytest.mark.parametrize("is_recalled", [False, True])
-def test_another_run_goes_on_with_it(world: World, peer: Peer, lock: Delegated, other: Peer, is_recalled: bool) -> None:
+def test_delegated_hold_survives_save_and_resume(
+    world: World, peer: Peer, lock: Delegated, other: Peer, is_recalled: bool
+) -> None:
     lock.idle()
     if is_recalled:
         lock.hold_recalled = lambda: None  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""What leaves, what is sent again, what is taken back: operations between one core and the groups."""
+"""Tests for the traffic between a client core and the groups: batching, retries, timeouts and cancellation."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ def accept(world: World) -> None:
     world.refuse = lambda group, kinds: None
 
 
-# Sections and windows.
+# Batches and the in-flight window.
 
 
-def test_what_is_issued_in_one_turn_leaves_as_one_section(world: World, peer: Peer) -> None:
+def test_operations_issued_together_share_one_batch(world: World, peer: Peer) -> None:
     for n in range(100):
         peer.lock(name_in(1, f"lock{n}")).acquire()
     world.flush()
@@ -54,7 +54,7 @@ def test_what_is_issued_in_one_turn_leaves_as_one_section(world: World, peer: Pe
     assert peer.sent[0].seqs == list(range(peer.sent[0].watermark, peer.sent[0].watermark + 100))
 
 
-def test_what_is_issued_while_a_section_is_under_way_gathers(world: World, peer: Peer) -> None:
+def test_operations_are_batched_while_batch_is_in_flight(world: World, peer: Peer) -> None:
     for n in range(10):
         peer.lock(name_in(1, f"lock{n}")).acquire()
         world.flush()
@@ -65,7 +65,7 @@ def test_what_is_issued_while_a_section_is_under_way_gathers(world: World, peer:
     assert len(peer.sent[-1].kinds) == 9
 
 
-def test_a_section_has_at_most_so_many_operations(world: World, peer: Peer) -> None:
+def test_batch_operation_count_is_limited(world: World, peer: Peer) -> None:
     for n in range(OPERATIONS_PER_BATCH_MAX + 1):
         peer.lock(A, wait_ms=0, metadata=b"%d" % n).acquire()
     world.flush()
@@ -76,7 +76,7 @@ def test_a_section_has_at_most_so_many_operations(world: World, peer: Peer) -> N
     assert [len(section.kinds) for section in peer.sent] == [1]
 
 
-def test_a_full_section_leaves_behind_another(world: World, peer: Peer) -> None:
+def test_full_batch_is_sent_while_another_is_in_flight(world: World, peer: Peer) -> None:
     peer.lock(A, wait_ms=0).acquire()
     world.flush()
     for n in range(2 * OPERATIONS_PER_BATCH_MAX + 1):
@@ -85,7 +85,7 @@ def test_a_full_section_leaves_behind_another(world: World, peer: Peer) -> None:
     assert [len(section.kinds) for section in peer.sent] == [1, OPERATIONS_PER_BATCH_MAX]
 
 
-def test_what_waits_leaves_when_the_section_before_it_stays_out(world: World, peer: Peer) -> None:
+def test_queued_batch_is_sent_when_earlier_batch_gets_no_response(world: World, peer: Peer) -> None:
     peer.lock(A).acquire()
     world.flush()
     peer.up.clear()
@@ -97,7 +97,7 @@ def test_what_waits_leaves_when_the_section_before_it_stays_out(world: World, pe
     assert second.state() == State.HELD
 
 
-def test_a_section_has_at_most_so_many_bytes(world: World, peer: Peer) -> None:
+def test_batch_size_in_bytes_is_limited(world: World, peer: Peer) -> None:
     name = next(n for n in (f"{k:04}" + "é" * ((NAME_BYTES_MAX - 4) // 2) for k in range(100)) if _group(n) == 1)
     for _ in range(2 * BATCH_BYTES_MAX // (NAME_BYTES_MAX + METADATA_BYTES_MAX)):
         peer.lock(name, metadata=b"x" * METADATA_BYTES_MAX).acquire()
@@ -111,7 +111,7 @@ def _group(name: str) -> int:
     return GROUPS[slot_of(1, name) % len(GROUPS)]
 
 
-def test_no_more_is_under_way_than_the_group_remembers(world: World, peer: Peer) -> None:
+def test_operations_in_flight_are_limited_to_responses_the_group_stores(world: World, peer: Peer) -> None:
     stuck = peer.lock(A)
     stuck.acquire()
     world.flush()
@@ -130,13 +130,11 @@ def test_no_more_is_under_way_than_the_group_remembers(world: World, peer: Peer)
     assert all(lock.promise.done() for lock in locks)
 
 
-# Sending again.
+# Retries.
 
 
 @pytest.mark.parametrize("code", [Code.NOT_LEADER, Code.UNAVAILABLE, Code.OVERLOADED, Code.OUTCOME_UNKNOWN])
-def test_a_refusal_is_followed_by_the_same_operation_under_the_same_number(
-    world: World, peer: Peer, code: Code
-) -> None:
+def test_rejected_operation_is_retried_with_same_sequence_number(world: World, peer: Peer, code: Code) -> None:
     refuse(world, code, retry_after_ms=5)
     lock = peer.lock(A)
     lock.acquire()
@@ -150,7 +148,7 @@ def test_a_refusal_is_followed_by_the_same_operation_under_the_same_number(
     assert world.counts()["held"] == 1
 
 
-def test_a_retry_comes_no_earlier_than_it_was_told(world: World, peer: Peer) -> None:
+def test_retry_respects_retry_after(world: World, peer: Peer) -> None:
     refuse(world, Code.OVERLOADED, retry_after_ms=1000)
     peer.lock(A).acquire()
     world.settle()
@@ -161,7 +159,7 @@ def test_a_retry_comes_no_earlier_than_it_was_told(world: World, peer: Peer) -> 
     assert world.kinds() == [Kind.ACQUIRE]
 
 
-def test_an_answer_lost_with_the_connection_is_asked_for_again(world: World, peer: Peer) -> None:
+def test_acquire_is_resent_when_response_is_lost_with_connection(world: World, peer: Peer) -> None:
     lock = peer.lock(A)
     lock.acquire()
     world.flush()
@@ -174,7 +172,7 @@ def test_an_answer_lost_with_the_connection_is_asked_for_again(world: World, pee
     assert world.counts()["held"] == 1
 
 
-def test_a_release_whose_answer_was_lost_succeeds(world: World, peer: Peer) -> None:
+def test_release_succeeds_when_response_is_lost(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A))
     promise = lock.release()
     world.flush()
@@ -186,14 +184,14 @@ def test_a_release_whose_answer_was_lost_succeeds(world: World, peer: Peer) -> N
     assert promise.error is None
 
 
-def test_an_operation_that_can_never_be_accepted_fails_at_once(world: World, peer: Peer) -> None:
+def test_invalid_operation_fails_without_retry(world: World, peer: Peer) -> None:
     refuse(world, Code.INVALID, "no such thing")
     promise = peer.lock(A).acquire()
     world.settle()
     assert isinstance(promise.error, InvalidArgument)
 
 
-def test_what_waited_leaves_when_what_went_before_it_is_refused_for_good(world: World, peer: Peer) -> None:
+def test_queued_operations_are_sent_after_permanent_rejection(world: World, peer: Peer) -> None:
     refuse(world, Code.INVALID, "no such thing")
     for n in range(4):
         peer.lock(name_in(1, f"lock{n}")).acquire()
@@ -209,10 +207,10 @@ def test_what_waited_leaves_when_what_went_before_it_is_refused_for_good(world: 
     assert [len(section.kinds) for section in peer.sent] == [5 - under_way]
 
 
-# Patience.
+# Timeouts.
 
 
-def test_what_never_left_is_unavailable_and_takes_nothing_back(world: World, peer: Peer) -> None:
+def test_unsent_acquire_times_out_as_unavailable_without_cancel(world: World, peer: Peer) -> None:
     peer.cut()
     promise = peer.lock(A).acquire()
     world.pass_time(5100)
@@ -223,7 +221,7 @@ def test_what_never_left_is_unavailable_and_takes_nothing_back(world: World, pee
     assert Kind.CANCEL not in world.kinds()
 
 
-def test_what_was_refused_for_certain_takes_nothing_back(world: World, peer: Peer) -> None:
+def test_rejected_acquire_times_out_without_cancel(world: World, peer: Peer) -> None:
     refuse(world, Code.UNAVAILABLE, "no quorum")
     promise = peer.lock(A).acquire()
     world.pass_time(5600)
@@ -234,8 +232,8 @@ def test_what_was_refused_for_certain_takes_nothing_back(world: World, peer: Pee
     assert world.kinds() == []
 
 
-def test_an_acquire_without_an_answer_is_taken_back(world: World, peer: Peer, other: Peer) -> None:
-    """No quorum, then a quorum again: no ghost holds the lock."""
+def test_acquire_without_response_is_cancelled(world: World, peer: Peer, other: Peer) -> None:
+    """After the quorum returns, the failed acquire must not hold the lock."""
     refuse(world, Code.OUTCOME_UNKNOWN)
     promise = peer.lock(A, ttl_ms=60_000).acquire()
     world.pass_time(5600)
@@ -246,7 +244,7 @@ def test_an_acquire_without_an_answer_is_taken_back(world: World, peer: Peer, ot
     assert held(other.lock(A))
 
 
-def test_a_release_without_an_answer_is_unknown_and_goes_on(world: World, peer: Peer, other: Peer) -> None:
+def test_release_without_response_raises_outcome_unknown_and_is_retried(world: World, peer: Peer, other: Peer) -> None:
     lock = held(peer.lock(A, ttl_ms=60_000))
     refuse(world, Code.OUTCOME_UNKNOWN)
     promise = lock.release()
@@ -259,7 +257,7 @@ def test_a_release_without_an_answer_is_unknown_and_goes_on(world: World, peer: 
     assert lock.state() == State.IDLE
 
 
-def test_a_release_that_never_left_goes_on(world: World, peer: Peer, other: Peer) -> None:
+def test_unsent_release_is_sent_after_reconnect(world: World, peer: Peer, other: Peer) -> None:
     lock = held(peer.lock(A, ttl_ms=60_000))
     peer.cut()
     promise = lock.release()
@@ -270,7 +268,7 @@ def test_a_release_that_never_left_goes_on(world: World, peer: Peer, other: Peer
     assert held(other.lock(A))
 
 
-def test_a_keepalive_refused_for_good_is_followed_by_another(world: World, peer: Peer) -> None:
+def test_rejected_keepalive_is_retried(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A, ttl_ms=30_000))
     world.pass_time(9000)
     refuse(world, Code.UNAVAILABLE)
@@ -280,7 +278,7 @@ def test_a_keepalive_refused_for_good_is_followed_by_another(world: World, peer:
     assert lock.believed
 
 
-def test_newcomers_do_not_share_the_deadline_of_those_who_waited_long(world: World, peer: Peer) -> None:
+def test_new_operation_does_not_inherit_deadline_of_old_batch(world: World, peer: Peer) -> None:
     peer.cut()
     first = peer.lock(A).acquire()
     world.pass_time(3000)
@@ -290,10 +288,10 @@ def test_newcomers_do_not_share_the_deadline_of_those_who_waited_long(world: Wor
     assert not second.done()
 
 
-# Giving up.
+# Cancellation.
 
 
-def test_an_acquire_given_up_before_it_left_asks_for_nothing(world: World, peer: Peer) -> None:
+def test_acquire_cancelled_before_sending_is_not_sent(world: World, peer: Peer) -> None:
     lock = peer.lock(A)
     lock.acquire()
     lock.give_up()
@@ -302,7 +300,7 @@ def test_an_acquire_given_up_before_it_left_asks_for_nothing(world: World, peer:
     assert world.counts()["held"] == 0
 
 
-def test_an_acquire_given_up_under_way_holds_nothing(world: World, peer: Peer) -> None:
+def test_acquire_cancelled_in_flight_holds_nothing(world: World, peer: Peer) -> None:
     lock = peer.lock(A, ttl_ms=60_000)
     lock.acquire()
     world.flush()
@@ -312,12 +310,12 @@ def test_an_acquire_given_up_under_way_holds_nothing(world: World, peer: Peer) -
     assert peer.core.group(1).writes.watermark == peer.core.group(1).writes.next_seq
 
 
-def test_a_cancel_that_arrives_first_voids_the_acquire(world: World, peer: Peer) -> None:
+def test_cancel_that_arrives_first_voids_acquire(world: World, peer: Peer) -> None:
     lock = peer.lock(A, ttl_ms=60_000)
     lock.acquire()
     world.flush()
     late = peer.up.popleft()
-    # Its router does not know any more what becomes of it.
+    # The router reports that the outcome is unknown.
     peer.down.append((Msg.REFUSED, late[1], late[2], encode(Refusal(Code.OUTCOME_UNKNOWN, "lost", 1000))))
     world.deliver_down(peer)
     lock.give_up()
@@ -328,7 +326,7 @@ def test_a_cancel_that_arrives_first_voids_the_acquire(world: World, peer: Peer)
     assert world.counts()["held"] == 0
 
 
-def test_the_watermark_does_not_pass_what_is_being_cancelled(world: World, peer: Peer) -> None:
+def test_watermark_does_not_pass_acquire_being_cancelled(world: World, peer: Peer) -> None:
     session = peer.session()
     outer = held(peer.lock(A, session=session, reentrant=True))
     inner = peer.lock(A, session=session, reentrant=True)
@@ -351,7 +349,7 @@ def test_the_watermark_does_not_pass_what_is_being_cancelled(world: World, peer:
     assert world.held(1, A, outer.hold.token) is False
 
 
-def test_a_ticket_given_up_leaves_the_queue(world: World, peer: Peer, other: Peer) -> None:
+def test_cancelled_waiter_leaves_queue(world: World, peer: Peer, other: Peer) -> None:
     held(other.lock(A))
     lock = peer.lock(A, wait_ms=60_000)
     lock.acquire()
@@ -364,7 +362,7 @@ def test_a_ticket_given_up_leaves_the_queue(world: World, peer: Peer, other: Pee
     assert world.counts()["waiters"] == 0
 
 
-def test_a_session_s_ticket_given_up_leaves_the_queue(world: World, peer: Peer, other: Peer) -> None:
+def test_cancelled_session_waiter_leaves_queue(world: World, peer: Peer, other: Peer) -> None:
     held(other.lock(A))
     session = peer.session()
     lock = peer.lock(A, wait_ms=60_000, session=session)
@@ -378,7 +376,7 @@ def test_a_session_s_ticket_given_up_leaves_the_queue(world: World, peer: Peer, 
     assert world.counts()["waiters"] == 0
 
 
-def test_a_ticket_given_up_as_it_is_granted_is_given_back(world: World, peer: Peer, other: Peer) -> None:
+def test_waiter_cancelled_during_grant_releases_lock(world: World, peer: Peer, other: Peer) -> None:
     first = held(other.lock(A))
     lock = peer.lock(A, ttl_ms=60_000, wait_ms=60_000)
     lock.acquire()
@@ -392,7 +390,7 @@ def test_a_ticket_given_up_as_it_is_granted_is_given_back(world: World, peer: Pe
     assert world.counts()["held"] == 0
 
 
-def test_a_lock_used_again_takes_no_answer_to_what_it_gave_up(world: World, peer: Peer, other: Peer) -> None:
+def test_reused_lock_ignores_response_to_cancelled_acquire(world: World, peer: Peer, other: Peer) -> None:
     lock = peer.lock(A, ttl_ms=60_000)
     lock.acquire()
     world.flush()
@@ -410,7 +408,7 @@ def test_a_lock_used_again_takes_no_answer_to_what_it_gave_up(world: World, peer
 # Tickets.
 
 
-def test_a_wait_ends_in_time(world: World, peer: Peer, other: Peer) -> None:
+def test_wait_times_out(world: World, peer: Peer, other: Peer) -> None:
     held(other.lock(A, ttl_ms=60_000))
     promise = peer.lock(A, wait_ms=1000).acquire()
     world.pass_time(1020)
@@ -418,7 +416,7 @@ def test_a_wait_ends_in_time(world: World, peer: Peer, other: Peer) -> None:
     assert world.counts()["waiters"] == 0
 
 
-def test_a_wait_ends_in_time_with_nobody_to_say_so(world: World, peer: Peer, other: Peer) -> None:
+def test_wait_times_out_while_disconnected(world: World, peer: Peer, other: Peer) -> None:
     held(other.lock(A, ttl_ms=60_000))
     promise = peer.lock(A, wait_ms=1000).acquire()
     world.settle()
@@ -428,10 +426,10 @@ def test_a_wait_ends_in_time_with_nobody_to_say_so(world: World, peer: Peer, oth
 
 
 @pytest.mark.parametrize("ttl_ms", [1000, 60_000], ids=["its lease ends first", "its lease lives on"])
-def test_a_try_behind_cachers_ends_in_time_with_nobody_to_say_so(
+def test_try_lock_behind_negative_cache_times_out_while_disconnected(
     world: World, peer: Peer, other: Peer, ttl_ms: int
 ) -> None:
-    """It has been answered: whether its lease ends or not, it is not to be asked again with new patience."""
+    """The acquire was queued. It must not be retried with a new timeout, whether or not its lease expires."""
     held(other.lock(A, CACHE_TTL_MS_MAX, renew=False, mode=int(Mode.CACHE)))
     promise = peer.lock(A, ttl_ms=ttl_ms).acquire()
     world.flush()
@@ -442,7 +440,7 @@ def test_a_try_behind_cachers_ends_in_time_with_nobody_to_say_so(
     assert isinstance(promise.error, Unavailable)
 
 
-def test_a_try_whose_place_in_the_queue_ran_out_is_not_refused_a_free_lock(world, peer, other):
+def test_try_lock_with_expired_ticket_acquires_free_lock(world, peer, other):
     cached = held(other.lock(A, CACHE_TTL_MS_MAX, renew=False, mode=int(Mode.CACHE)))
     lock = peer.lock(A, ttl_ms=300)
     promise = lock.acquire()
@@ -457,7 +455,7 @@ def test_a_try_whose_place_in_the_queue_ran_out_is_not_refused_a_free_lock(world
     assert (promise.error, lock.state()) == (None, State.HELD)
 
 
-def test_a_try_asked_again_elsewhere_has_the_patience_of_the_first(world: World, peer: Peer) -> None:
+def test_redirected_try_lock_keeps_original_deadline(world: World, peer: Peer) -> None:
     refuse(world, Code.MOVED)
     promise = peer.lock(A).acquire()
     world.pass_time(peer.core.timeout_ms / 2)
@@ -467,7 +465,7 @@ def test_a_try_asked_again_elsewhere_has_the_patience_of_the_first(world: World,
     assert isinstance(promise.error, Unavailable)
 
 
-def test_a_wait_that_ended_unheard_keeps_nothing_that_was_granted(world: World, peer: Peer, other: Peer) -> None:
+def test_timed_out_wait_releases_grant_whose_event_was_lost(world: World, peer: Peer, other: Peer) -> None:
     session = peer.session()
     first = held(other.lock(A))
     lock = peer.lock(A, wait_ms=1000, session=session)
@@ -481,8 +479,8 @@ def test_a_wait_that_ended_unheard_keeps_nothing_that_was_granted(world: World, 
     assert held(other.lock(A))
 
 
-def test_a_grant_is_asked_for_when_an_earlier_copy_was_queued(world: World, peer: Peer, other: Peer) -> None:
-    """The answer to it and the word of the grant went where nobody listens any more."""
+def test_ticket_is_queried_when_earlier_copy_was_queued(world: World, peer: Peer, other: Peer) -> None:
+    """The response and the grant event were sent over a connection that is closed."""
     first = held(other.lock(A))
     lock = peer.lock(A, ttl_ms=600_000, wait_ms=600_000)
     lock.acquire()
@@ -499,7 +497,7 @@ def test_a_grant_is_asked_for_when_an_earlier_copy_was_queued(world: World, peer
 
 
 @pytest.mark.parametrize("how", ["reconnect", "election", "the same leader"])
-def test_tickets_are_asked_for_when_events_may_have_been_lost(world: World, peer: Peer, other: Peer, how: str) -> None:
+def test_tickets_are_queried_when_events_may_have_been_lost(world: World, peer: Peer, other: Peer, how: str) -> None:
     first = held(other.lock(A))
     lock = peer.lock(A, wait_ms=60_000)
     lock.acquire()
@@ -524,8 +522,8 @@ def test_tickets_are_asked_for_when_events_may_have_been_lost(world: World, peer
     assert lock.state() == State.HELD
 
 
-def test_a_grant_that_overtakes_its_ticket_counts(world: World, peer: Peer, other: Peer) -> None:
-    world.pass_time(20)  # or it has just heard who leads, and asks for its ticket anyway
+def test_grant_event_before_queued_response_is_applied(world: World, peer: Peer, other: Peer) -> None:
+    world.pass_time(20)  # Otherwise the recent leader announcement triggers a ticket query.
     first = held(other.lock(A))
     lock = peer.lock(A, wait_ms=60_000)
     lock.acquire()
@@ -541,7 +539,7 @@ def test_a_grant_that_overtakes_its_ticket_counts(world: World, peer: Peer, othe
     assert world.kinds().count(Kind.RELEASE) == 1
 
 
-def test_a_waiter_cut_off_for_longer_than_its_lease_queues_again(world: World, peer: Peer, other: Peer) -> None:
+def test_waiter_requeues_after_disconnect_longer_than_lease(world: World, peer: Peer, other: Peer) -> None:
     first = held(other.lock(A, ttl_ms=60_000))
     lock = peer.lock(A, ttl_ms=1000, wait_ms=60_000)
     lock.acquire()
@@ -560,14 +558,14 @@ def test_a_waiter_cut_off_for_longer_than_its_lease_queues_again(world: World, p
 # Registration.
 
 
-def test_a_process_registers_once_with_each_group_it_uses(world: World) -> None:
+def test_client_registers_once_per_group(world: World) -> None:
     peer = world.peer()
     for n in range(10):
         held(peer.lock(name_in(1, f"lock{n}")))
     assert world.kinds().count(Kind.REGISTER) == 1
 
 
-def test_registration_is_sent_again(world: World) -> None:
+def test_registration_is_retried(world: World) -> None:
     peer = world.peer()
     refuse(world, Code.NOT_LEADER)
     lock = peer.lock(A)
@@ -580,7 +578,7 @@ def test_registration_is_sent_again(world: World) -> None:
     assert lock.state() == State.HELD
 
 
-def test_a_client_that_was_forgotten_starts_anew(world: World, peer: Peer) -> None:
+def test_forgotten_client_registers_again(world: World, peer: Peer) -> None:
     before = peer.core.group(1).writes.client
     world.step(CLIENT_IDLE_MS + 1000)
     lock = peer.lock(A)
@@ -590,8 +588,8 @@ def test_a_client_that_was_forgotten_starts_anew(world: World, peer: Peer) -> No
     assert peer.core.group(1).writes.client != before
 
 
-def test_what_was_to_be_sent_under_an_old_number_means_nothing_under_a_new_one(world: World, peer: Peer) -> None:
-    """A cancel names a seq: under the next number that seq is another acquire."""
+def test_queued_operations_of_old_registration_do_not_affect_new_one(world: World, peer: Peer) -> None:
+    """A cancel names a sequence number, which belongs to a different acquire after a new registration."""
     world.step(CLIENT_IDLE_MS + 1000)
     doomed = [peer.lock(name_in(1, f"doomed{n}")) for n in range(2)]
     for lock in doomed:
@@ -609,7 +607,7 @@ def test_what_was_to_be_sent_under_an_old_number_means_nothing_under_a_new_one(w
         assert world.held(1, lock.hold.name, lock.hold.token)
 
 
-def test_a_cancel_of_an_old_number_takes_nothing_from_a_new_one(world: World, peer: Peer) -> None:
+def test_cancel_from_old_registration_does_not_cancel_new_acquire(world: World, peer: Peer) -> None:
     world.step(CLIENT_IDLE_MS + 1000)
     doomed = [peer.lock(name_in(1, f"doomed{n}")) for n in range(2)]
     for lock in doomed:
@@ -618,7 +616,7 @@ def test_a_cancel_of_an_old_number_takes_nothing_from_a_new_one(world: World, pe
     locks = [peer.lock(name_in(1, f"lock{n}")) for n in range(10)]
     for lock in locks:
         lock.acquire()
-    # Behind the acquires, so that under a new number these would be cancelled: theirs are the seqs named.
+    # Cancel after the acquires, which would get the same sequence numbers under a new registration.
     for lock in doomed:
         lock.give_up()
     world.pass_time(200)
@@ -630,7 +628,7 @@ def test_a_cancel_of_an_old_number_takes_nothing_from_a_new_one(world: World, pe
 # Slots.
 
 
-def test_an_operation_follows_its_name_to_another_group(world: World) -> None:
+def test_operation_follows_slot_to_another_group(world: World) -> None:
     peer = world.peer()
     other_way = b"".join(GROUPS[(slot + 1) % len(GROUPS)].to_bytes(2, "little") for slot in range(SLOTS))
     peer.core.message(Msg.TABLE, 0, 0, encode(SlotTable(2, other_way)))
@@ -649,7 +647,7 @@ def test_an_operation_follows_its_name_to_another_group(world: World) -> None:
     assert world.counts()["held"] == 0
 
 
-def test_an_older_table_is_ignored(world: World, peer: Peer) -> None:
+def test_older_slot_table_is_ignored(world: World, peer: Peer) -> None:
     peer.core.message(Msg.TABLE, 0, 0, encode(SlotTable(0, b"\x07\x00" * SLOTS)))
     assert held(peer.lock(A))
 
@@ -657,7 +655,7 @@ def test_an_older_table_is_ignored(world: World, peer: Peer) -> None:
 # Sessions.
 
 
-def test_a_session_opens_its_part_with_the_first_operation_there(world: World, peer: Peer) -> None:
+def test_session_opens_lease_with_first_acquire_in_group(world: World, peer: Peer) -> None:
     session = peer.session()
     for name in (A, B, C):
         peer.lock(name, session=session).acquire()
@@ -665,7 +663,7 @@ def test_a_session_opens_its_part_with_the_first_operation_there(world: World, p
     assert world.kinds() == [Kind.OPEN, Kind.ACQUIRE, Kind.ACQUIRE, Kind.ACQUIRE]
 
 
-def test_a_session_with_nothing_to_keep_is_not_kept_alive(world: World, peer: Peer) -> None:
+def test_empty_session_is_not_renewed(world: World, peer: Peer) -> None:
     session = peer.session(ttl_ms=3000)
     lock = held(peer.lock(A, session=session))
     lock.release()
@@ -675,7 +673,7 @@ def test_a_session_with_nothing_to_keep_is_not_kept_alive(world: World, peer: Pe
     assert session.losses == []
 
 
-def test_a_part_that_is_wanted_again_while_it_ends_is_opened_again(world: World, peer: Peer) -> None:
+def test_session_part_is_reopened_when_acquired_while_ending(world: World, peer: Peer) -> None:
     session = peer.session(ttl_ms=3000)
     held(peer.lock(A, session=session)).release()
     world.settle()
@@ -690,8 +688,8 @@ def test_a_part_that_is_wanted_again_while_it_ends_is_opened_again(world: World,
     assert lock.believed
 
 
-def test_a_part_whose_end_was_refused_for_longer_than_its_ttl_can_be_opened_again(world: World, peer: Peer) -> None:
-    """Found by the simulator: a group that had no leader meanwhile still has the lease, and refused to open another."""
+def test_session_part_reopens_after_end_was_rejected_for_longer_than_ttl(world: World, peer: Peer) -> None:
+    """A group without a leader keeps the lease, and would refuse to open another one."""
     session = peer.session(ttl_ms=3000)
     held(peer.lock(A, session=session)).release()
     world.settle()
@@ -708,7 +706,7 @@ def test_a_part_whose_end_was_refused_for_longer_than_its_ttl_can_be_opened_agai
     assert session.losses == []
 
 
-def test_ending_a_session_lets_go_of_all_at_once(world: World, peer: Peer) -> None:
+def test_ending_session_releases_all_locks(world: World, peer: Peer) -> None:
     session = peer.session()
     locks = [held(peer.lock(name_in(1 + n % 2, f"lock{n}"), session=session)) for n in range(6)]
     waiting = peer.lock(locks[0].hold.name, wait_ms=60_000)
@@ -726,7 +724,7 @@ def test_ending_a_session_lets_go_of_all_at_once(world: World, peer: Peer) -> No
     assert isinstance(late.promise.error, SessionLost)
 
 
-def test_an_acquire_under_way_when_its_session_ends_holds_nothing(world: World, peer: Peer) -> None:
+def test_acquire_in_flight_holds_nothing_after_session_ends(world: World, peer: Peer) -> None:
     session = peer.session()
     held(peer.lock(B, session=session))
     lock = peer.lock(A, session=session)
@@ -740,7 +738,7 @@ def test_an_acquire_under_way_when_its_session_ends_holds_nothing(world: World, 
     assert world.counts()["held"] == 0
 
 
-def test_a_session_holds_a_name_once_unless_reentrant(world: World, peer: Peer) -> None:
+def test_session_cannot_acquire_name_twice_unless_reentrant(world: World, peer: Peer) -> None:
     session = peer.session()
     held(peer.lock(A, session=session))
     again = peer.lock(A, session=session).acquire()
@@ -763,7 +761,7 @@ def test_reentrant_holds_share_a_token_and_are_lost_together(world: World, peer:
     assert outer.losses == inner.losses == [Reason.STOLEN]
 
 
-def test_one_hold_of_a_session_is_lost_and_the_others_live(world: World, peer: Peer, other: Peer) -> None:
+def test_losing_one_session_lock_keeps_the_others(world: World, peer: Peer, other: Peer) -> None:
     session = peer.session()
     one, two = held(peer.lock(A, session=session)), held(peer.lock(B, session=session))
     thief = other.lock(A, wait_ms=60_000, steal=True)
@@ -777,10 +775,10 @@ def test_one_hold_of_a_session_is_lost_and_the_others_live(world: World, peer: P
     assert two.believed
 
 
-# Others.
+# Events, liveness and closing.
 
 
-def test_events_for_another_client_are_not_ours(world: World, peer: Peer, other: Peer) -> None:
+def test_events_for_another_client_are_ignored(world: World, peer: Peer, other: Peer) -> None:
     held(other.lock(A))
     lock = peer.lock(A, wait_ms=60_000)
     lock.acquire()
@@ -790,7 +788,7 @@ def test_events_for_another_client_are_not_ours(world: World, peer: Peer, other:
     assert lock.state() == State.WAITING
 
 
-def test_a_router_that_says_nothing_is_asked_and_then_given_up(world: World, peer: Peer) -> None:
+def test_silent_router_is_pinged_and_then_dropped(world: World, peer: Peer) -> None:
     peer.lock(A).acquire()
     world.flush()
     for _ in range(100):
@@ -800,7 +798,7 @@ def test_a_router_that_says_nothing_is_asked_and_then_given_up(world: World, pee
     assert peer.drops == ["the router is not responding"]
 
 
-def test_a_router_that_has_nothing_to_say_is_left_alone(world: World, peer: Peer) -> None:
+def test_router_is_not_pinged_without_pending_requests(world: World, peer: Peer) -> None:
     held(peer.lock(A, ttl_ms=3_600_000))
     for _ in range(200):
         world.step(50)
@@ -809,7 +807,7 @@ def test_a_router_that_has_nothing_to_say_is_left_alone(world: World, peer: Peer
     assert not peer.up
 
 
-def test_closing_gives_everything_back(world: World, peer: Peer, other: Peer) -> None:
+def test_closing_releases_all_locks_and_cancels_waiters(world: World, peer: Peer, other: Peer) -> None:
     session = peer.session()
     held(peer.lock(A))
     held(peer.lock(B, session=session))
@@ -827,7 +825,7 @@ def test_closing_gives_everything_back(world: World, peer: Peer, other: Peer) ->
     assert isinstance(late.error, ClientClosed)
 
 
-def test_closing_tells_whoever_waits(world: World, peer: Peer) -> None:
+def test_closing_fails_pending_calls(world: World, peer: Peer) -> None:
     peer.cut()
     promise = peer.lock(A).acquire()
     read = Promise()
@@ -837,7 +835,7 @@ def test_closing_tells_whoever_waits(world: World, peer: Peer) -> None:
     assert isinstance(read.error, ClientClosed)
 
 
-def test_closing_says_that_what_was_sent_may_have_been_done(world: World, peer: Peer) -> None:
+def test_closing_reports_unknown_outcome_for_sent_writes(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A))
     release = Promise()
     Call(peer.core, release, Kind.RELEASE, A, lock.hold.token)
@@ -846,7 +844,7 @@ def test_closing_says_that_what_was_sent_may_have_been_done(world: World, peer: 
     assert isinstance(release.error, OutcomeUnknown)
 
 
-def test_a_child_of_a_fork_holds_nothing(world: World, peer: Peer) -> None:
+def test_forked_child_holds_no_locks(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A))
     peer.core.forked()
     assert not lock.believed

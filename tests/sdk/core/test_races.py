@@ -1,4 +1,4 @@
-"""Orders of messages, answers and calls that once went wrong."""
+"""Regression tests for races between messages, responses and calls in the client core."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def moved_once(world: World) -> None:
 
 
 def arrive(peer: Peer) -> None:
-    """What the peer has sent is carried out; the answers are still on their way."""
+    """Apply the requests that the peer has sent, without delivering the responses."""
     while peer.up:
         peer.world.deliver_up(peer)
 
 
-def test_a_session_part_opened_anew_knows_nothing_of_the_lease_before(world: World, peer: Peer, other: Peer) -> None:
+def test_reopened_session_part_does_not_inherit_change_number(world: World, peer: Peer, other: Peer) -> None:
     session = peer.session(TTL)
     first = held(other.lock(A, TTL))
     one = peer.lock(A, wait_ms=60_000, session=session)
@@ -60,7 +60,7 @@ def test_a_session_part_opened_anew_knows_nothing_of_the_lease_before(world: Wor
         world.check()
 
 
-def test_a_look_at_the_holds_redeems_no_promise_that_came_after_it(world: World, peer: Peer, other: Peer) -> None:
+def test_fetch_of_holds_does_not_validate_later_keepalive(world: World, peer: Peer, other: Peer) -> None:
     session = peer.session(TTL)
     one = held(peer.lock(A, session=session))
     held(peer.lock(B, session=session))
@@ -86,7 +86,7 @@ def test_a_look_at_the_holds_redeems_no_promise_that_came_after_it(world: World,
     assert one.hold.until_ms <= told
 
 
-def test_a_look_at_the_holds_takes_nothing_from_a_reentrant_acquire_under_way(world: World, peer: Peer) -> None:
+def test_fetch_of_holds_does_not_release_reentrant_acquire_in_flight(world: World, peer: Peer) -> None:
     session = peer.session(TTL)
     first = held(peer.lock(A, session=session, reentrant=True))
     assert first.hold.lease is not None
@@ -101,9 +101,7 @@ def test_a_look_at_the_holds_takes_nothing_from_a_reentrant_acquire_under_way(wo
     world.check()
 
 
-def test_a_look_at_the_holds_finds_what_was_had_and_lost_since_it_was_asked_for(
-    world: World, peer: Peer, other: Peer
-) -> None:
+def test_fetch_of_holds_detects_lock_acquired_and_lost_meanwhile(world: World, peer: Peer, other: Peer) -> None:
     session = peer.session(TTL)
     part = held(peer.lock(A, session=session)).hold.lease
     assert part is not None
@@ -122,7 +120,7 @@ def test_a_look_at_the_holds_finds_what_was_had_and_lost_since_it_was_asked_for(
 
 
 @pytest.mark.parametrize("told", ["by event", "by a look at the holds"])
-def test_a_grant_that_is_answered_after_its_loss_was_heard_of(world: World, peer: Peer, other: Peer, told: str) -> None:
+def test_grant_that_arrives_after_its_loss_raises_lock_lost(world: World, peer: Peer, other: Peer, told: str) -> None:
     session = peer.session(TTL)
     part = held(peer.lock(A, session=session)).hold.lease
     assert part is not None
@@ -146,7 +144,7 @@ def test_a_grant_that_is_answered_after_its_loss_was_heard_of(world: World, peer
 
 
 @pytest.mark.parametrize("losses_listed", [1000, 3])
-def test_what_is_not_shown_beside_a_full_list_of_losses_is_not_believed(
+def test_unlisted_holds_are_lost_when_loss_list_is_truncated(
     world: World, peer: Peer, other: Peer, monkeypatch: pytest.MonkeyPatch, losses_listed: int
 ) -> None:
     monkeypatch.setattr("holdfast_shard.machine.lease_table.REMEMBERED_MAX", losses_listed)
@@ -163,7 +161,7 @@ def test_what_is_not_shown_beside_a_full_list_of_losses_is_not_believed(
     assert all(lock.believed for lock in mine[5:])
 
 
-def test_an_answer_that_cannot_be_read_loses_nobody(world: World, peer: Peer) -> None:
+def test_undecodable_response_does_not_strand_caller(world: World, peer: Peer) -> None:
     promise = peer.lock(A).acquire()
     world.flush()
     arrive(peer)
@@ -177,7 +175,7 @@ def test_an_answer_that_cannot_be_read_loses_nobody(world: World, peer: Peer) ->
     assert promise.done()
 
 
-def test_closing_does_not_forget_who_pauses(world: World, peer: Peer) -> None:
+def test_closing_fails_calls_waiting_for_retry(world: World, peer: Peer) -> None:
     world.refuse = lambda group, kinds: Refusal(Code.MOVED, "moved")
     acquire = peer.lock(A).acquire()
     get = Promise()
@@ -189,7 +187,7 @@ def test_closing_does_not_forget_who_pauses(world: World, peer: Peer) -> None:
     assert isinstance(get.error, ClientClosed)
 
 
-def test_ending_a_session_whose_opening_was_never_answered_has_a_deadline(world: World, peer: Peer) -> None:
+def test_ending_session_times_out_when_open_has_no_response(world: World, peer: Peer) -> None:
     session = peer.session(TTL)
     asked = peer.lock(A, session=session).acquire()
     for _ in range(300):
@@ -204,7 +202,7 @@ def test_ending_a_session_whose_opening_was_never_answered_has_a_deadline(world:
     assert isinstance(ended.error, OutcomeUnknown)
 
 
-def test_a_keepalive_that_met_another_slot_table_loses_nothing(world: World, peer: Peer) -> None:
+def test_redirected_keepalive_keeps_lock(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A, TTL))
     moved_once(world)
     world.pass_time(2 * TTL)
@@ -212,7 +210,7 @@ def test_a_keepalive_that_met_another_slot_table_loses_nothing(world: World, pee
     assert lock.believed
 
 
-def test_what_was_given_up_in_a_pause_is_not_asked_for_again(world: World, peer: Peer) -> None:
+def test_acquire_cancelled_during_backoff_is_not_retried(world: World, peer: Peer) -> None:
     lock = peer.lock(A)
     lock.acquire()
     moved_once(world)
@@ -226,7 +224,7 @@ def test_what_was_given_up_in_a_pause_is_not_asked_for_again(world: World, peer:
 
 
 def ending(world: World, peer: Peer) -> tuple[Session, Promise]:
-    """A session whose idle part is being ended, and an acquire through it that waits for that."""
+    """Return a session whose idle part is ending, and an acquire that waits for that part."""
     session = peer.session(TTL)
     first = held(peer.lock(A, session=session))
     part = first.hold.lease
@@ -240,14 +238,14 @@ def ending(world: World, peer: Peer) -> tuple[Session, Promise]:
     return session, asked
 
 
-def test_closing_while_a_part_is_being_ended_settles_who_waits_for_it(world: World, peer: Peer) -> None:
+def test_closing_fails_acquire_waiting_for_session_part_to_end(world: World, peer: Peer) -> None:
     _, asked = ending(world, peer)
     peer.core.release_all()
     peer.core.close()
     assert isinstance(asked.error, ClientClosed)
 
 
-def test_a_part_that_ends_while_its_client_closes_is_not_opened_anew(world: World, peer: Peer) -> None:
+def test_session_part_is_not_reopened_while_client_closes(world: World, peer: Peer) -> None:
     _, asked = ending(world, peer)
     peer.core.release_all()
     world.settle()
@@ -256,7 +254,7 @@ def test_a_part_that_ends_while_its_client_closes_is_not_opened_anew(world: Worl
     assert world.leaders[1].machine.counts()["held"] == 0
 
 
-def test_ending_a_session_whose_part_is_being_ended_settles(world: World, peer: Peer) -> None:
+def test_ending_session_completes_while_part_is_already_ending(world: World, peer: Peer) -> None:
     session, asked = ending(world, peer)
     ended = Promise()
     session.core.end(ended)
@@ -267,7 +265,7 @@ def test_ending_a_session_whose_part_is_being_ended_settles(world: World, peer: 
 
 
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.OUTCOME_UNKNOWN])
-def test_who_waits_for_a_part_to_end_has_a_deadline(world: World, peer: Peer, code: Code) -> None:
+def test_acquire_waiting_for_session_part_to_end_times_out(world: World, peer: Peer, code: Code) -> None:
     world.refuse = lambda group, kinds: Refusal(code, "no leader") if Kind.END in kinds else None
     session, asked = ending(world, peer)
     world.pass_time(3 * TTL)
@@ -277,7 +275,7 @@ def test_who_waits_for_a_part_to_end_has_a_deadline(world: World, peer: Peer, co
     assert held(peer.lock(B, session=session))
 
 
-def test_who_waits_for_a_part_to_end_and_to_open_has_one_patience_for_both(world: World, peer: Peer) -> None:
+def test_ending_and_reopening_session_part_share_one_timeout(world: World, peer: Peer) -> None:
     refused = {Kind.END}
     world.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "no leader") if refused & set(kinds) else None
     _, asked = ending(world, peer)
@@ -291,7 +289,7 @@ def test_who_waits_for_a_part_to_end_and_to_open_has_one_patience_for_both(world
     assert world.counts()["held"] == world.counts()["waiters"] == 0
 
 
-def test_a_renewal_by_hand_that_met_another_slot_table_is_answered(world: World, peer: Peer) -> None:
+def test_redirected_manual_renewal_completes(world: World, peer: Peer) -> None:
     lock = peer.lock(A, TTL, renew=False)
     held(lock)
     moved_once(world)
@@ -303,7 +301,7 @@ def test_a_renewal_by_hand_that_met_another_slot_table_is_answered(world: World,
     assert renewed.error is None
 
 
-def test_a_look_at_the_holds_that_met_another_slot_table_loses_nothing(world: World, peer: Peer) -> None:
+def test_redirected_fetch_of_holds_keeps_lock(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A, TTL))
     moved_once(world)
     assert lock.hold.lease is not None
@@ -313,7 +311,7 @@ def test_a_look_at_the_holds_that_met_another_slot_table_loses_nothing(world: Wo
     assert lock.believed
 
 
-def test_a_keepalive_that_is_refused_for_good_is_not_sent_again_without_a_pause(world: World, peer: Peer) -> None:
+def test_rejected_keepalive_is_retried_after_pause(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A, TTL))
     refused = 0
 
@@ -334,7 +332,7 @@ def test_a_keepalive_that_is_refused_for_good_is_not_sent_again_without_a_pause(
 
 
 def answered_late(world: World, peer: Peer, lock: Lock, meanwhile: Callable[[], object]) -> None:
-    """A router sent the acquire again and heard its answer; events of what came of it went to nobody."""
+    """Deliver the response to an acquire only after an election, and drop the events that came before it."""
     lock.acquire()
     world.flush()
     world.deliver_up(peer)
@@ -349,13 +347,13 @@ def answered_late(world: World, peer: Peer, lock: Lock, meanwhile: Callable[[], 
     world.settle()
 
 
-def test_who_hears_late_that_he_waits_learns_that_the_lock_is_his(world: World, peer: Peer, other: Peer) -> None:
+def test_waiter_with_late_response_detects_missed_grant(world: World, peer: Peer, other: Peer) -> None:
     holder, waiter = held(other.lock(A, HOUR)), peer.lock(A, HOUR, wait_ms=HOUR)
     answered_late(world, peer, waiter, holder.release)
     assert waiter.state() == State.HELD
 
 
-def test_who_hears_late_that_he_holds_learns_that_he_lost_it(world: World, peer: Peer, other: Peer) -> None:
+def test_holder_with_late_response_detects_missed_steal(world: World, peer: Peer, other: Peer) -> None:
     robbed, thief = peer.lock(A, HOUR), other.lock(A, HOUR, wait_ms=HOUR, steal=True)
     answered_late(world, peer, robbed, thief.acquire)
     assert robbed.losses == [Reason.STOLEN]

@@ -1,4 +1,4 @@
-"""A client that another run of its program goes on with."""
+"""Tests for saving a client and resuming it in the next run of its program."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ A, B = name_in(1, "a"), name_in(1, "b")
 
 
 def next_run(world: World, peer: Peer, *locks: Lock) -> tuple[Peer, list[Lock]]:
-    """The same client in a new process, which has what was written down."""
+    """Save the client and its locks, and resume them in a new peer."""
     client = encode(peer.core.save())
     holds = [encode(lock.hold.save()) for lock in locks]
     peer.cut()
@@ -32,7 +32,7 @@ def next_run(world: World, peer: Peer, *locks: Lock) -> tuple[Peer, list[Lock]]:
     return again, resumed
 
 
-def test_what_is_held_is_renewed_and_released(world: World, peer: Peer, other: Peer) -> None:
+def test_resumed_lock_is_renewed_and_released(world: World, peer: Peer, other: Peer) -> None:
     lock = held(peer.lock(A, ttl_ms=2_000))
     again, (lock,) = next_run(world, peer, lock)
     assert lock.believed
@@ -47,7 +47,7 @@ def test_what_is_held_is_renewed_and_released(world: World, peer: Peer, other: P
     assert held(again.lock(B)).state() == State.HELD
 
 
-def test_a_place_in_the_queue_is_kept(world: World, peer: Peer, other: Peer) -> None:
+def test_resumed_waiter_keeps_queue_position(world: World, peer: Peer, other: Peer) -> None:
     first = held(other.lock(A))
     waiting, given_up = peer.lock(A, wait_ms=60_000), peer.lock(A, wait_ms=5_000)
     for lock in (waiting, given_up):
@@ -68,9 +68,7 @@ def test_a_place_in_the_queue_is_kept(world: World, peer: Peer, other: Peer) -> 
     assert later.state() == State.WAITING
 
 
-def test_who_waits_asks_again_when_the_place_was_lost_before_there_was_a_router(
-    world: World, peer: Peer, other: Peer
-) -> None:
+def test_resumed_waiter_requeues_if_ticket_expired_before_reconnect(world: World, peer: Peer, other: Peer) -> None:
     first = held(other.lock(A))
     waiting = peer.lock(A, ttl_ms=1_000, wait_ms=60_000)
     waiting.acquire()
@@ -83,7 +81,7 @@ def test_who_waits_asks_again_when_the_place_was_lost_before_there_was_a_router(
     assert waiting.believed
 
 
-def test_a_steal_that_is_given_up_has_taken_the_lock(world: World, peer: Peer, other: Peer) -> None:
+def test_resumed_steal_that_times_out_is_not_definite(world: World, peer: Peer, other: Peer) -> None:
     held(other.lock(A, ttl_ms=600_000))
     thief = peer.lock(A, wait_ms=5_000, steal=True)
     thief.acquire()
@@ -95,7 +93,7 @@ def test_a_steal_that_is_given_up_has_taken_the_lock(world: World, peer: Peer, o
     assert not thief.promise.error.definite
 
 
-def test_what_happened_meanwhile_is_found_out(world: World, peer: Peer, other: Peer) -> None:
+def test_resumed_client_detects_grants_and_losses_it_missed(world: World, peer: Peer, other: Peer) -> None:
     first = held(other.lock(A))
     granted, stolen = peer.lock(A, wait_ms=60_000), held(peer.lock(B, ttl_ms=3_000))
     granted.acquire()

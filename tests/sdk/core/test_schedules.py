@@ -1,5 +1,5 @@
-"""Random schedules: whatever is lost, repeated, late or cut, nobody believes what the service does not hold, and in the
-end nothing is left behind."""
+"""Random schedules with lost, duplicated and delayed messages. No client may rely on a lock that it does not hold, and
+no lock or ticket may remain at the end."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Schedule:
         self.world.refuse = self.refuse
         self.trouble = self.rng.choice((0.0, 0.02, 0.1))
         self.pace = self.rng.choice((0.02, 0.05, 0.3))
-        """Share of steps in which somebody wants something: with few of them locks are held for long."""
+        """The fraction of steps that start an operation. With a low value, locks are held for longer."""
         self.peers = [self.world.peer(timeout_ms=2000.0) for _ in range(3)]
         self.sessions: dict[Peer, list[Session]] = {
             peer: [peer.session(1000), peer.session(20_000)] for peer in self.peers
@@ -105,10 +105,10 @@ class Schedule:
         elif chance < 0.6:
             self.world.elect(self.rng.choice((1, 2)))
         elif chance < 0.7:
-            # Everybody is stopped for a while, or asleep for so long that the groups forget them.
+            # Pause all clients, sometimes for so long that the groups forget them.
             self.world.step(self.rng.choice((500, 1500, CLIENT_IDLE_MS + 5000)))
         elif chance < 0.9 and self.world.copies:
-            # A copy that some hop still had.
+            # Deliver a late duplicate of an earlier batch.
             group, section = self.rng.choice(self.world.copies[-50:])
             _, events = self.world.apply(None, group, section)
             self.world.tell(group, events)
@@ -117,14 +117,15 @@ class Schedule:
                 other.connect()
 
     def finish(self) -> None:
-        """The trouble is over: everything comes to an end, and nothing is left."""
+        """Stop injecting faults, release everything, and assert that nothing remains."""
         for peer in self.peers:
             peer.connect()
         for peer in self.peers:
             for lock in list(peer.locks):
                 self.let_go(lock)
         for _ in range(150):
-            # Longer than the patience of any call, shorter than the longest leases: those are given back, not run out.
+            # Wait longer than any call's timeout but less than the longest leases, which must be released and not
+            # expire.
             self.world.pass_time(20)
             self.world.check()
             for peer in self.peers:
@@ -148,7 +149,7 @@ class Schedule:
 
 
 @pytest.mark.parametrize("block", range(10))
-def test_no_schedule_breaks_a_promise_or_leaves_anything_behind(block: int) -> None:
+def test_random_schedules_keep_invariants_and_leak_nothing(block: int) -> None:
     for seed in range(block * 4, block * 4 + 4):
         try:
             Schedule(seed).run(1500)

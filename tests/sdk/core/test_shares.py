@@ -1,4 +1,4 @@
-"""A group's share of a tenant's total is used up: asked again while it may yet get more, then refused."""
+"""Tests for an exhausted quota share: the client retries while the group may get more quota, and then fails."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def asked(world: World, kind: Kind = Kind.ACQUIRE) -> int:
 
 
 @pytest.mark.parametrize("wait_ms", [0, 60_000])
-def test_what_comes_in_time_is_had(world: World, peer: Peer, wait_ms: int) -> None:
+def test_acquire_succeeds_when_quota_share_arrives_in_time(world: World, peer: Peer, wait_ms: int) -> None:
     allot(world, 2, held=0)
     lock = peer.lock("a", wait_ms=wait_ms)
     promise = lock.acquire()
@@ -37,7 +37,7 @@ def test_what_comes_in_time_is_had(world: World, peer: Peer, wait_ms: int) -> No
     assert promise.error is None
 
 
-def test_after_the_last_pause_it_is_refused_with_the_limit(world: World, peer: Peer) -> None:
+def test_acquire_raises_quota_exceeded_after_last_retry(world: World, peer: Peer) -> None:
     allot(world, 2, held=0)
     before = asked(world)
     promise = peer.lock("a").acquire()
@@ -48,7 +48,7 @@ def test_after_the_last_pause_it_is_refused_with_the_limit(world: World, peer: P
     assert asked(world) - before == 1 + len(SHARE_PAUSES_MS)
 
 
-def test_what_is_used_up_has_the_name_by_which_an_operator_sets_it() -> None:
+def test_quota_errors_use_names_of_quota_settings() -> None:
     service = {"holders_per_lock", "locks_per_session", "leases_per_client"}
     refused = [status for status in Status if status.name.startswith(("QUOTA_", "TOO_MANY_"))]
     named = {error.which for status in refused if isinstance(error := refusal(status, 7, "a", None), QuotaExceeded)}
@@ -56,7 +56,7 @@ def test_what_is_used_up_has_the_name_by_which_an_operator_sets_it() -> None:
     assert named - service == set(Quotas.__struct_fields__) - {"rate", "burst", "in_flight"}
 
 
-def test_patience_that_ends_before_the_next_pause_is_not_outlasted(world: World, peer: Peer) -> None:
+def test_quota_retries_stop_at_wait_deadline(world: World, peer: Peer) -> None:
     allot(world, 2, held=0)
     before = asked(world)
     promise = peer.lock("a", wait_ms=100).acquire()
@@ -68,7 +68,7 @@ def test_patience_that_ends_before_the_next_pause_is_not_outlasted(world: World,
 @pytest.mark.parametrize(
     ("limit", "ttl_ms", "metadata"), [({"ttl_ms": 1000}, 2000, b""), ({"metadata_bytes": 3}, 1000, b"host")]
 )
-def test_other_limits_are_refused_at_once(
+def test_ttl_and_metadata_limits_fail_without_retry(
     world: World, peer: Peer, limit: dict[str, int], ttl_ms: int, metadata: bytes
 ) -> None:
     allot(world, 2, **limit)
@@ -78,7 +78,7 @@ def test_other_limits_are_refused_at_once(
     assert promise.error.limit == next(iter(limit.values()))
 
 
-def test_a_waiter_that_is_refused_when_its_turn_comes_asks_again(world: World, peer: Peer, other: Peer) -> None:
+def test_waiter_rejected_for_quota_at_grant_retries(world: World, peer: Peer, other: Peer) -> None:
     first, second = held(other.lock("a")), held(other.lock("b"))
     lock = peer.lock("a", wait_ms=60_000)
     lock.acquire()
@@ -94,7 +94,7 @@ def test_a_waiter_that_is_refused_when_its_turn_comes_asks_again(world: World, p
     assert second.state() == State.HELD
 
 
-def test_who_gives_up_meanwhile_gets_nothing(world: World, peer: Peer) -> None:
+def test_acquire_cancelled_during_quota_retry_holds_nothing(world: World, peer: Peer) -> None:
     allot(world, 2, held=0)
     lock = peer.lock("a", wait_ms=60_000)
     lock.acquire()
@@ -106,7 +106,7 @@ def test_who_gives_up_meanwhile_gets_nothing(world: World, peer: Peer) -> None:
     assert world.counts()["held"] == 0
 
 
-def test_a_session_is_opened_when_a_share_of_sessions_comes(world: World, peer: Peer) -> None:
+def test_session_opens_when_session_quota_arrives(world: World, peer: Peer) -> None:
     allot(world, 2, sessions=0)
     session = peer.session()
     lock = peer.lock("a", session=session)
@@ -119,7 +119,7 @@ def test_a_session_is_opened_when_a_share_of_sessions_comes(world: World, peer: 
     assert promise.error is None
 
 
-def test_a_session_that_is_refused_for_good_says_so(world: World, peer: Peer) -> None:
+def test_session_without_quota_raises_quota_exceeded(world: World, peer: Peer) -> None:
     allot(world, 2, sessions=0)
     refused = peer.lock("a", session=peer.session()).acquire()
     world.pass_time(LONGEST_MS + 100)
@@ -127,7 +127,7 @@ def test_a_session_that_is_refused_for_good_says_so(world: World, peer: Peer) ->
     assert refused.error.which == "sessions"
 
 
-def test_a_session_that_is_closed_while_it_waits_for_a_share_ends(world: World, peer: Peer) -> None:
+def test_session_can_close_while_waiting_for_quota(world: World, peer: Peer) -> None:
     allot(world, 2, sessions=0)
     session = peer.session()
     peer.lock("a", session=session).acquire()
@@ -141,7 +141,7 @@ def test_a_session_that_is_closed_while_it_waits_for_a_share_ends(world: World, 
 
 @pytest.mark.parametrize("quota", ["waiters", "waiters_per_lock"])
 @pytest.mark.parametrize(("request_id", "definite"), [(b"", True), (bytes(range(16)), False)])
-def test_a_refused_steal_is_definite_unless_it_may_have_a_copy(world, peer, other, quota, request_id, definite):
+def test_rejected_steal_is_definite_unless_it_has_request_id(world, peer, other, quota, request_id, definite):
     peer.lock("a", 60_000).acquire()
     world.settle()
     allot(world, 2, **{quota: 0})

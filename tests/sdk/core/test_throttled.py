@@ -1,4 +1,4 @@
-"""A quota that is used up: what lets go or keeps alive goes on, the rest waits as it was told or says why it cannot."""
+"""Tests for throttling: releases and keepalives continue, while other operations wait or raise ``Throttled``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ A, B, C = name_in(1, "a"), name_in(1, "b"), name_in(1, "c")
 
 
 def throttle(world: World, retry_after_ms: int, times: int = 1_000_000, code: Code = Code.THROTTLED) -> list[list[int]]:
-    """Refuse sections as a router does, so many times. Returns the kinds of those refused."""
+    """Reject up to ``times`` batches as a router would. Return a list that collects the kinds of each rejected
+    batch."""
     seen: list[list[int]] = []
 
     def refuse(group: int, kinds: list[int]) -> Refusal | None:
@@ -39,7 +40,7 @@ def raised(promise: Promise) -> BaseException | None:
     return promise.error
 
 
-def test_belief_counts_from_the_copy_that_was_not_refused(world: World, peer: Peer) -> None:
+def test_lease_validity_starts_at_retry_after_throttling(world: World, peer: Peer) -> None:
     throttle(world, 3000, times=1)
     lock = peer.lock(A, ttl_ms=2000, renew=False)
     lock.acquire()
@@ -51,7 +52,7 @@ def test_belief_counts_from_the_copy_that_was_not_refused(world: World, peer: Pe
     assert not lock.believed
 
 
-def test_who_gives_up_after_its_section_was_parted_cancels_its_own(world: World, peer: Peer) -> None:
+def test_cancel_after_batch_split_affects_only_its_own_acquire(world: World, peer: Peer) -> None:
     given_back, others = held(peer.lock(A)), [peer.lock(B), peer.lock(C)]
     throttle(world, 300, times=1)
     given_back.release()
@@ -65,7 +66,7 @@ def test_who_gives_up_after_its_section_was_parted_cancels_its_own(world: World,
     world.check()
 
 
-def test_a_try_waits_as_it_was_told_and_is_granted(world: World, peer: Peer) -> None:
+def test_throttled_try_lock_succeeds_after_retry_after(world: World, peer: Peer) -> None:
     refused = throttle(world, 200, times=1)
     lock = peer.lock(A)
     promise = lock.acquire()
@@ -77,9 +78,7 @@ def test_a_try_waits_as_it_was_told_and_is_granted(world: World, peer: Peer) -> 
 
 
 @pytest.mark.parametrize("code", [Code.THROTTLED, Code.OVERLOADED, Code.UNAVAILABLE])
-def test_releases_and_keepalives_of_a_refused_section_go_on_at_once_under_their_numbers(
-    world: World, peer: Peer, code: Code
-) -> None:
+def test_priority_operations_of_rejected_batch_are_resent_immediately(world: World, peer: Peer, code: Code) -> None:
     kept, given_back, wanted = held(peer.lock(A)), held(peer.lock(B)), peer.lock(C)
     seqs: list[int] = []
     released, asked = given_back.release(), wanted.acquire()
@@ -103,7 +102,7 @@ def test_releases_and_keepalives_of_a_refused_section_go_on_at_once_under_their_
     world.check()
 
 
-def test_what_lets_go_gathers_while_a_section_of_it_is_under_way(world: World, peer: Peer) -> None:
+def test_releases_are_batched_while_throttled(world: World, peer: Peer) -> None:
     locks = [held(peer.lock(name_in(1, f"lock{n}"))) for n in range(11)]
     throttle(world, 4000, times=1)
     peer.lock(C).acquire()
@@ -118,7 +117,7 @@ def test_what_lets_go_gathers_while_a_section_of_it_is_under_way(world: World, p
     assert [len(section.kinds) for section in peer.sent] == [10]
 
 
-def test_what_lets_go_does_not_share_the_deadline_of_what_waited_long(world: World, peer: Peer) -> None:
+def test_release_does_not_inherit_deadline_of_old_batch(world: World, peer: Peer) -> None:
     first, second = held(peer.lock(A)), held(peer.lock(B))
     throttle(world, 20_000)
     peer.lock(C, wait_ms=60_000).acquire()
@@ -131,7 +130,7 @@ def test_what_lets_go_does_not_share_the_deadline_of_what_waited_long(world: Wor
     assert [promise.done() for promise in let_go] == [True, False]
 
 
-def test_the_end_of_anothers_session_waits_and_that_of_ones_own_does_not(world: World, peer: Peer) -> None:
+def test_throttling_delays_ending_other_sessions_but_not_own(world: World, peer: Peer) -> None:
     session = peer.session()
     held(peer.lock(A, session=session))
     throttle(world, 1000, times=1)
@@ -149,7 +148,7 @@ def test_the_end_of_anothers_session_waits_and_that_of_ones_own_does_not(world: 
     assert others.done()
 
 
-def test_a_router_ends_its_callers_sessions_apart_though_it_says_them_by_their_ids(world: World, peer: Peer) -> None:
+def test_router_ends_callers_sessions_by_id_with_priority(world: World, peer: Peer) -> None:
     peer.core.vouched = True
     throttle(world, 1000, times=1, code=Code.OVERLOADED)
     peer.lock(C).acquire()
@@ -159,7 +158,7 @@ def test_a_router_ends_its_callers_sessions_apart_though_it_says_them_by_their_i
     assert ended.done()
 
 
-def test_what_comes_while_the_quota_is_used_up_waits_behind_unless_it_lets_go(world: World, peer: Peer) -> None:
+def test_new_operations_wait_while_throttled_except_releases(world: World, peer: Peer) -> None:
     one, two = held(peer.lock(A)), held(peer.lock(B))
     refused = throttle(world, 1000, times=1)
     peer.lock(C).acquire()
@@ -176,7 +175,7 @@ def test_what_comes_while_the_quota_is_used_up_waits_behind_unless_it_lets_go(wo
     assert {other.state() for other in others} == {State.HELD}
 
 
-def test_what_gathered_with_an_acquire_before_the_refusal_came_does_not_wait_with_it(world: World, peer: Peer) -> None:
+def test_releases_queued_with_acquires_bypass_throttling(world: World, peer: Peer) -> None:
     locks = [held(peer.lock(name_in(1, f"lock{n}"))) for n in range(3)]
     wanted = [peer.lock(name_in(1, f"wanted{n}")) for n in range(3)]
     throttle(world, 1000, times=1)
@@ -192,7 +191,7 @@ def test_what_gathered_with_an_acquire_before_the_refusal_came_does_not_wait_wit
     assert peer.core.groups[1].writes.watermark == peer.core.groups[1].writes.next_seq
 
 
-def test_whoever_would_wait_longer_than_it_may_is_told_at_once_which_quota_and_when(world: World) -> None:
+def test_throttled_is_raised_immediately_if_retry_after_exceeds_timeout(world: World) -> None:
     peer = world.peer(timeout_ms=1000).register()
     throttle(world, 3000)
     began = world.now_ms
@@ -207,7 +206,7 @@ def test_whoever_would_wait_longer_than_it_may_is_told_at_once_which_quota_and_w
     assert world.now_ms - began < 200
 
 
-def test_patience_that_ends_while_waiting_ends_as_throttled(world: World) -> None:
+def test_timeout_while_throttled_raises_throttled(world: World) -> None:
     peer = world.peer(timeout_ms=1000).register()
     refused = throttle(world, 400)
     promise = peer.lock(A).acquire()
@@ -217,7 +216,7 @@ def test_patience_that_ends_while_waiting_ends_as_throttled(world: World) -> Non
     assert len(refused) in (2, 3)
 
 
-def test_who_waits_for_the_lock_waits_for_the_quota_too_but_no_longer(world: World) -> None:
+def test_blocking_acquire_waits_for_quota_until_its_deadline(world: World) -> None:
     peer = world.peer(timeout_ms=1000).register()
     throttle(world, 1500, times=2)
     lock = peer.lock(A, wait_ms=10_000)
@@ -241,7 +240,7 @@ def test_who_waits_for_the_lock_waits_for_the_quota_too_but_no_longer(world: Wor
     assert through.state() == State.HELD
 
 
-def test_who_gives_up_meanwhile_or_closes_is_done(world: World, peer: Peer) -> None:
+def test_throttled_acquire_ends_on_cancel_or_close(world: World, peer: Peer) -> None:
     throttle(world, 800)
     given_up, closed = peer.lock(A, wait_ms=20_000), peer.lock(B, wait_ms=20_000)
     given_up.acquire()
@@ -257,7 +256,7 @@ def test_who_gives_up_meanwhile_or_closes_is_done(world: World, peer: Peer) -> N
     assert world.counts()["held"] == 0
 
 
-def test_a_refused_number_is_asked_for_when_told_and_callers_hear_why_they_wait(world: World) -> None:
+def test_throttled_registration_is_retried_or_reported_to_callers(world: World) -> None:
     refused = throttle(world, 700, times=1)
     peer = world.peer()
     lock = peer.lock(A)
@@ -275,7 +274,7 @@ def test_a_refused_number_is_asked_for_when_told_and_callers_hear_why_they_wait(
     assert isinstance(raised(promise), Throttled)
 
 
-def test_reads_wait_and_raise_likewise_while_tickets_are_asked_for(world: World, peer: Peer) -> None:
+def test_reads_are_throttled_but_ticket_queries_are_not(world: World, peer: Peer) -> None:
     holder = held(peer.lock(A))
     other = world.peer().register()
     waiting = other.lock(A, wait_ms=60_000)
@@ -296,7 +295,7 @@ def test_reads_wait_and_raise_likewise_while_tickets_are_asked_for(world: World,
     assert isinstance(raised(promise), Throttled)
 
 
-def test_a_copy_that_may_have_been_carried_out_is_never_called_refused(world: World) -> None:
+def test_possibly_applied_batch_is_never_reported_as_throttled(world: World) -> None:
     peer = world.peer(timeout_ms=1000).register()
     lock = held(peer.lock(A))
     released = lock.release()
@@ -315,7 +314,7 @@ def test_a_copy_that_may_have_been_carried_out_is_never_called_refused(world: Wo
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_any_pattern_of_refusals_cuts_and_losses_keeps_every_promise(seed: int) -> None:
+def test_random_rejections_and_disconnects_keep_invariants(seed: int) -> None:
     rng = Random(seed)
     world = World(seed=seed)
     peers = [world.peer(timeout_ms=2000) for _ in range(2)]
@@ -359,7 +358,7 @@ def test_any_pattern_of_refusals_cuts_and_losses_keeps_every_promise(seed: int) 
             assert group.writes.watermark == group.writes.next_seq, "nothing is under way for ever"
 
 
-def test_a_budget_lets_few_retries_through_and_loses_none() -> None:
+def test_retry_budget_delays_retries_without_dropping_them() -> None:
     budget = RetryPace(0.0)
     assert [budget.spend(0.0) for _ in range(int(RETRIES_SAVED_MAX))] == [0.0] * int(RETRIES_SAVED_MAX)
     assert budget.spend(0.0) == pytest.approx(1000 / RETRIES_PER_S)
@@ -369,7 +368,7 @@ def test_a_budget_lets_few_retries_through_and_loses_none() -> None:
     assert budget.spend(10_000.0) == 0.0
 
 
-def test_a_service_in_trouble_is_asked_no_more_often_than_the_budget_allows(world: World, peer: Peer) -> None:
+def test_retries_to_overloaded_service_stay_within_budget(world: World, peer: Peer) -> None:
     tries = 0
 
     def refuse(group: int, kinds: list[int]) -> Refusal:

@@ -1,4 +1,4 @@
-"""Until when a holder may believe. Each case was once a way to believe too long."""
+"""Tests that a client never relies on a lease for longer than it is valid."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TTL = 10_000
 SHARE = TTL * 0.99 - 2
 
 
-def test_belief_counts_from_before_the_sending(world: World, peer: Peer) -> None:
+def test_lease_validity_starts_before_acquire_is_sent(world: World, peer: Peer) -> None:
     lock = peer.lock("a", TTL)
     lock.acquire()
     world.flush()
@@ -30,7 +30,7 @@ def test_belief_counts_from_before_the_sending(world: World, peer: Peer) -> None
     assert lock.hold.until_ms == pytest.approx(sent + SHARE)
 
 
-def test_a_retry_counts_from_the_first_sending(world: World, peer: Peer) -> None:
+def test_lease_validity_after_retry_starts_at_first_send(world: World, peer: Peer) -> None:
     lock = peer.lock("a", TTL)
     lock.acquire()
     world.flush()
@@ -44,7 +44,7 @@ def test_a_retry_counts_from_the_first_sending(world: World, peer: Peer) -> None
     assert lock.hold.until_ms == pytest.approx(sent + SHARE)
 
 
-def test_a_grant_moves_no_deadline(world: World, peer: Peer, other: Peer) -> None:
+def test_grant_does_not_extend_lease(world: World, peer: Peer, other: Peer) -> None:
     first = held(other.lock("a", TTL))
     lock = peer.lock("a", TTL, wait_ms=60_000)
     lock.acquire()
@@ -60,7 +60,7 @@ def test_a_grant_moves_no_deadline(world: World, peer: Peer, other: Peer) -> Non
     assert lock.hold.until_ms == before
 
 
-def test_time_asleep_ends_belief_at_once_whatever_timers_do(world: World, peer: Peer) -> None:
+def test_lease_is_invalid_after_suspend_before_timers_fire(world: World, peer: Peer) -> None:
     lock = held(peer.lock("a", TTL))
     world.now_ms += 60_000
     assert not lock.believed
@@ -69,7 +69,7 @@ def test_time_asleep_ends_belief_at_once_whatever_timers_do(world: World, peer: 
     assert lock.losses == [Reason.EXPIRED]
 
 
-def test_a_renewal_extends_from_before_it_was_sent(world: World, peer: Peer) -> None:
+def test_renewal_extends_lease_from_its_send_time(world: World, peer: Peer) -> None:
     lock = held(peer.lock("a", TTL))
     world.step(TTL / 3 + 20)
     sent = world.now_ms
@@ -78,7 +78,7 @@ def test_a_renewal_extends_from_before_it_was_sent(world: World, peer: Peer) -> 
     assert lock.hold.until_ms == pytest.approx(sent + SHARE)
 
 
-def test_a_lock_that_is_not_renewed_is_lost_when_belief_ends(world: World, peer: Peer) -> None:
+def test_unrenewed_lock_is_lost_when_lease_expires(world: World, peer: Peer) -> None:
     lock = held(peer.lock("a", TTL, renew=False))
     world.pass_time(TTL * 0.985)
     assert lock.losses == []
@@ -88,9 +88,7 @@ def test_a_lock_that_is_not_renewed_is_lost_when_belief_ends(world: World, peer:
     assert Kind.KEEPALIVE not in world.kinds()
 
 
-def test_a_steal_whose_event_is_lost_is_found_out_before_more_is_believed(
-    world: World, peer: Peer, other: Peer
-) -> None:
+def test_lost_steal_event_is_detected_before_lease_is_extended(world: World, peer: Peer, other: Peer) -> None:
     lock = held(peer.lock("a", TTL))
     world.lose_event = lambda event: event.kind == EventKind.LOST
     told = lock.hold.until_ms
@@ -107,7 +105,7 @@ def test_a_steal_whose_event_is_lost_is_found_out_before_more_is_believed(
     assert world.now_ms >= told
 
 
-def test_a_stolen_lock_passes_on_as_soon_as_its_holder_lets_go(world: World, peer: Peer, other: Peer) -> None:
+def test_stolen_lock_passes_on_when_holder_releases(world: World, peer: Peer, other: Peer) -> None:
     lock = held(peer.lock("a", TTL))
     thief = other.lock("a", TTL, wait_ms=60_000, steal=True)
     thief.acquire()
@@ -129,8 +127,8 @@ class SessionOfTwo:
         self.b = held(peer.lock(self.name_b, session=self.session))
 
 
-def test_a_gap_between_events_is_looked_into_at_once(world: World, peer: Peer, other: Peer) -> None:
-    """Once the later event is noted, no keepalive would say CHANGED for the earlier one."""
+def test_gap_in_events_triggers_immediate_fetch(world: World, peer: Peer, other: Peer) -> None:
+    """Once the later event is recorded, no keepalive would report CHANGED for the earlier one."""
     two = SessionOfTwo(peer)
     world.lose_event = lambda event: event.kind == EventKind.LOST and event.name == two.name_a
     for name in (two.name_a, two.name_b):
@@ -139,7 +137,7 @@ def test_a_gap_between_events_is_looked_into_at_once(world: World, peer: Peer, o
     assert two.a.losses == two.b.losses == [Reason.STOLEN]
 
 
-def test_a_cacher_is_told_when_somebody_wants_the_name_and_makes_way(world: World, peer: Peer, other: Peer) -> None:
+def test_negative_cache_entry_is_recalled_for_acquire(world: World, peer: Peer, other: Peer) -> None:
     cached = held(peer.lock("a", CACHE_TTL_MS_MAX, renew=False, mode=int(Mode.CACHE)))
     lock = other.lock("a", TTL)
     lock.acquire()
@@ -152,7 +150,7 @@ def test_a_cacher_is_told_when_somebody_wants_the_name_and_makes_way(world: Worl
     assert lock.state() == State.HELD
 
 
-def test_changed_holds_are_fetched_before_a_keepalive_is_believed(world: World, peer: Peer, other: Peer) -> None:
+def test_changed_holds_are_fetched_before_lease_is_extended(world: World, peer: Peer, other: Peer) -> None:
     two = SessionOfTwo(peer)
     world.lose_event = lambda event: event.kind == EventKind.LOST
     other.lock(two.name_a, TTL, wait_ms=60_000, steal=True).acquire()
@@ -170,8 +168,8 @@ def test_changed_holds_are_fetched_before_a_keepalive_is_believed(world: World, 
     assert two.b.hold.until_ms > before
 
 
-def test_no_other_answer_extends_a_session(world: World, peer: Peer, other: Peer) -> None:
-    """The hold that was taken away is not to be believed longer for an acquire that saw the lease extended."""
+def test_only_keepalive_responses_extend_session(world: World, peer: Peer, other: Peer) -> None:
+    """The response to an acquire must not extend the validity of a hold that was stolen."""
     two = SessionOfTwo(peer)
     world.lose_event = lambda event: event.kind == EventKind.LOST
     told = two.a.hold.until_ms
@@ -180,7 +178,7 @@ def test_no_other_answer_extends_a_session(world: World, peer: Peer, other: Peer
     world.step(TTL / 3 + 20)
     third = peer.lock(name_in(1, "c"), session=two.session)
     world.flush()
-    # The keepalive is applied, and extends the lease; its answer is lost on the way, and HOLDS never asked.
+    # The keepalive extends the lease, but its response is lost, so the holds are never fetched.
     world.deliver_up(peer)
     _, group, request, _ = peer.down.popleft()
     peer.down.append((Msg.REFUSED, group, request, encode(Refusal(Code.OUTCOME_UNKNOWN, "lost", 1000))))
@@ -195,7 +193,7 @@ def test_no_other_answer_extends_a_session(world: World, peer: Peer, other: Peer
     assert two.a.hold.until_ms <= told
 
 
-def test_a_grant_that_was_missed_is_found_by_the_keepalive(world: World, peer: Peer, other: Peer) -> None:
+def test_missed_grant_is_detected_by_keepalive(world: World, peer: Peer, other: Peer) -> None:
     first = held(other.lock("a", TTL))
     lock = peer.lock("a", TTL, wait_ms=60_000)
     lock.acquire()
@@ -209,8 +207,8 @@ def test_a_grant_that_was_missed_is_found_by_the_keepalive(world: World, peer: P
     assert lock.believed
 
 
-def test_a_grant_that_was_missed_and_stolen_is_let_go_when_that_is_found(world: World, peer: Peer, other: Peer) -> None:
-    """Simulation, seed 1003379: it was left until its last deadline, against its own client's quota, too."""
+def test_missed_grant_that_was_stolen_is_released_when_detected(world: World, peer: Peer, other: Peer) -> None:
+    """Otherwise the lock would stay held until its deadline and count against the client's quota."""
     first = held(other.lock("a", TTL))
     lock = peer.lock("a", TTL, wait_ms=60_000)
     lock.acquire()
@@ -229,7 +227,7 @@ def test_a_grant_that_was_missed_and_stolen_is_let_go_when_that_is_found(world: 
     assert lock.state() == State.WAITING
 
 
-def test_a_grant_too_old_to_be_believed_is_given_back(world: World, peer: Peer, other: Peer) -> None:
+def test_grant_that_arrives_after_lease_expiry_is_released(world: World, peer: Peer, other: Peer) -> None:
     lock = peer.lock("a", ttl_ms=200)
     promise = lock.acquire()
     world.flush()
@@ -241,7 +239,7 @@ def test_a_grant_too_old_to_be_believed_is_given_back(world: World, peer: Peer, 
     assert held(other.lock("a", TTL))
 
 
-def test_a_lock_released_in_time_is_never_renewed(world: World, peer: Peer) -> None:
+def test_lock_released_early_is_never_renewed(world: World, peer: Peer) -> None:
     for _ in range(20):
         lock = held(peer.lock("a", TTL))
         world.pass_time(TTL / 4)
@@ -250,7 +248,7 @@ def test_a_lock_released_in_time_is_never_renewed(world: World, peer: Peer) -> N
     assert Kind.KEEPALIVE not in world.kinds()
 
 
-def test_a_lease_has_one_keepalive_in_flight(world: World, peer: Peer) -> None:
+def test_lease_has_at_most_one_keepalive_in_flight(world: World, peer: Peer) -> None:
     held(peer.lock("a", TTL))
     for _ in range(int(TTL * 0.9 / 100)):
         world.step(100)
@@ -258,7 +256,7 @@ def test_a_lease_has_one_keepalive_in_flight(world: World, peer: Peer) -> None:
     assert sum(section.kinds.count(Kind.KEEPALIVE) for section in peer.sent) == 1
 
 
-def test_leases_had_one_after_the_other_are_renewed_together(world: World, peer: Peer) -> None:
+def test_leases_acquired_close_together_share_keepalive_batches(world: World, peer: Peer) -> None:
     began = world.now_ms
     locks = []
     for number in range(32):
@@ -271,13 +269,13 @@ def test_leases_had_one_after_the_other_are_renewed_together(world: World, peer:
         renewals += [len(section.kinds) for section in peer.sent]
         world.settle()
     assert sum(renewals) == 32, "nobody waits longer than a 32nd of the time between two"
-    # In 128 ms there are two or three moments of 64 ms, and eight or nine turns of the wheel.
+    # 128 ms contain two or three send times that are 64 ms apart, but eight or nine wheel buckets.
     assert len(renewals) <= 3
     assert all(lock.hold.until_ms > began + SHARE / 3 + SHARE for lock in locks)
 
 
 @pytest.mark.parametrize("every_ms", [100, 3333, 10_000, 28_800_000])
-def test_a_renewal_waits_for_others_a_little_and_processes_do_not_meet(every_ms: int) -> None:
+def test_renewal_delay_is_bounded_and_differs_between_clients(every_ms: int) -> None:
     moments = set()
     for client in range(1, 9):
         waits = [renewed_together(at, at + every_ms, client) - at - every_ms for at in range(1000)]
@@ -287,14 +285,14 @@ def test_a_renewal_waits_for_others_a_little_and_processes_do_not_meet(every_ms:
     assert len(moments) == 8
 
 
-def test_processes_with_large_numbers_do_not_meet_either() -> None:
-    """Groups count clients from a time in seconds, shifted."""
+def test_renewal_times_differ_for_large_client_numbers() -> None:
+    """Groups derive the first client number from a shifted timestamp, so real numbers are large."""
     first = 219_715_200 << 14
     moments = {renewed_together(0, 28_800_000, first + client) for client in range(500)}
     assert len(moments) == 500
 
 
-def test_what_is_renewed_more_often_than_every_32_ms_waits_for_nobody() -> None:
+def test_renewal_interval_below_32_ms_is_not_delayed() -> None:
     assert renewed_together(1000, 1031, 1) == 1031
 
 
@@ -308,7 +306,7 @@ def test_one_keepalive_renews_all_locks_of_a_session_in_a_group(world: World, pe
     assert all(lock.believed for lock in locks)
 
 
-def test_a_session_of_a_long_ttl_is_renewed_while_reasons_are_remembered(world: World, peer: Peer) -> None:
+def test_session_with_long_ttl_is_renewed_while_group_remembers_losses(world: World, peer: Peer) -> None:
     session = peer.session(3_600_000)
     held(peer.lock("a", session=session))
     world.log.clear()
@@ -316,7 +314,7 @@ def test_a_session_of_a_long_ttl_is_renewed_while_reasons_are_remembered(world: 
     assert world.kinds().count(Kind.KEEPALIVE) >= 2
 
 
-def test_what_runs_out_with_nobody_to_ask_is_lost_with_all_of_its_part(world: World, peer: Peer) -> None:
+def test_disconnected_session_loses_all_locks_at_expiry(world: World, peer: Peer) -> None:
     session = peer.session(TTL)
     one, two = name_in(1), name_in(2)
     held(peer.lock(one, session=session))
@@ -326,7 +324,7 @@ def test_what_runs_out_with_nobody_to_ask_is_lost_with_all_of_its_part(world: Wo
     assert set(session.losses) == {(Reason.EXPIRED, (one,)), (Reason.EXPIRED, (two,))}
 
 
-def test_a_session_ended_by_another_loses_its_locks(world: World, peer: Peer, other: Peer) -> None:
+def test_session_ended_by_another_client_loses_its_locks(world: World, peer: Peer, other: Peer) -> None:
     two = SessionOfTwo(peer)
     promise = Promise()
     options = Options(session=two.session.core.id, reason="maintenance")
@@ -337,14 +335,14 @@ def test_a_session_ended_by_another_loses_its_locks(world: World, peer: Peer, ot
     assert two.a.hold.text == "maintenance"
 
 
-def test_a_message_of_another_kind_changes_nothing(world: World, peer: Peer) -> None:
+def test_unrelated_messages_do_not_affect_lock(world: World, peer: Peer) -> None:
     lock = held(peer.lock("a", TTL))
     peer.core.message(Msg.PONG, 0, 0, b"")
     peer.core.message(Msg.ANSWERS, 1, 4711, b"")
     assert lock.believed
 
 
-def test_a_lease_outlives_a_lowered_limit(world: World, peer: Peer) -> None:
+def test_lease_survives_lowered_ttl_limit(world: World, peer: Peer) -> None:
     lock = held(peer.lock("a", 60_000))
     group = peer.core.group_of("a").number
     world.leaders[group].allot(QuotaShare(TENANT, 2, 10, 10, 10, ttl_ms=5000))

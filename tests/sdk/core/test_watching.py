@@ -1,4 +1,4 @@
-"""What is told while a watcher reads all of it anew: of a name that is in both, what was told counts."""
+"""Tests for changes that are pushed while a watch rereads its names. A pushed view wins over the result of the read."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def held(name: str, token: int) -> LockView:
 
 
 class Core:
-    """A client of one group, whose reads are answered by hand."""
+    """A fake client core with one group, whose responses the test supplies."""
 
     ready = True
     """Whether the slot table has come."""
@@ -55,7 +55,7 @@ class Core:
         return 7
 
     def stop_watching(self, request: int) -> None:
-        """It hears nothing but what the test says."""
+        """Do nothing, because the test delivers all messages itself."""
 
     def tell(self, *views: LockView, fresh: bool = False) -> None:
         self.receiver.answered(7, encode(Watched(fresh, list(views))))
@@ -83,7 +83,7 @@ def taken(watch: Watch) -> dict[str, list[int]]:
     return changed
 
 
-def test_a_reading_that_was_overtaken_takes_nothing_back(core: Core) -> None:
+def test_read_result_does_not_override_newer_push(core: Core) -> None:
     watch = begun(core, "a", prefix=False)
     core.tell(held("a", 5))
     core.answer(0, held("a", 4))
@@ -92,14 +92,14 @@ def test_a_reading_that_was_overtaken_takes_nothing_back(core: Core) -> None:
     assert taken(watch) == {"a": [6]}
 
 
-def test_a_page_counts_for_what_was_not_told_meanwhile(core: Core) -> None:
+def test_list_page_applies_only_to_names_not_pushed_meanwhile(core: Core) -> None:
     watch = begun(core, "", prefix=True)
     core.tell(held("a", 5), LockView("b", 0, 0, []))
     core.answer(0, LockPage([held("a", 4), held("b", 3), held("c", 2)], ""))
     assert taken(watch) == {"a": [5], "c": [2]}
 
 
-def test_what_was_told_and_is_not_found_has_become_free(core: Core) -> None:
+def test_name_missing_from_reread_is_reported_free(core: Core) -> None:
     watch = begun(core, "", prefix=True)
     core.answer(0, LockPage([held("a", 4), held("b", 3)], ""))
     assert taken(watch) == {"a": [4], "b": [3]}
@@ -122,7 +122,7 @@ def test_router_ends_only_the_watch_whose_changes_pile_up(core: Core, monkeypatc
     assert isinstance(waiter.error, Overloaded)
 
 
-def test_only_the_latest_reading_counts(core: Core) -> None:
+def test_only_latest_reread_is_applied(core: Core) -> None:
     watch = begun(core, "a", prefix=False)
     core.tell(fresh=True)
     core.answer(1, held("a", 5))
@@ -130,7 +130,7 @@ def test_only_the_latest_reading_counts(core: Core) -> None:
     assert taken(watch) == {"a": [5]}
 
 
-def test_a_router_that_is_behind_does_not_take_the_watcher_back(core: Core) -> None:
+def test_lagging_router_does_not_report_older_state(core: Core) -> None:
     watch = begun(core, "a", prefix=False)
     core.answer(0, held("a", 5))
     assert taken(watch) == {"a": [5]}

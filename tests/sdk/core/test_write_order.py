@@ -29,7 +29,7 @@ def refuse_once(world: World, code: Code, retry_after_ms: int) -> None:
 
 
 def lose_requests(peer: Peer) -> None:
-    """Lose what the client has sent. It sends that again when the response is overdue."""
+    """Drop the client's pending requests. The client resends them when the responses are overdue."""
     peer.world.flush()
     assert peer.up
     peer.up.clear()
