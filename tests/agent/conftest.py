@@ -35,8 +35,8 @@ class RunningAgent:
     def __init__(
         self, service: LocalCluster, path: Path, *arguments: str, program: str | None = None, **settings: str
     ) -> None:
-        """``program`` given: it is started by itself, not as a copy of one that has imported it
-        (``tests.support.preloaded``), and can execute itself."""
+        """Start the agent. With ``program`` it runs as a new executable instead of a preloaded fork
+        (``tests.support.preloaded``), so that it can reload itself."""
         self.path = path
         self.key = service.api_key
         self.environment = {**os.environ, **service.environment, **settings}
