@@ -14,9 +14,11 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from tests.cli.processes import wait_until
+from tests.sdk.world import World
 from tests.system.integration.running import HOLDFAST
 
 from .client import AgentClient
+from .machine import Machine
 
 
 @pytest.fixture(scope="package")
@@ -101,3 +103,8 @@ def agent(service: LocalCluster, tmp_path: Path) -> Iterator[RunningAgent]:
 def agent_that_reloads(service: LocalCluster, tmp_path: Path) -> Iterator[RunningAgent]:
     with RunningAgent(service, tmp_path / "agent.sock", program=HOLDFAST) as running:
         yield running
+
+
+@pytest.fixture
+def machine() -> Machine:
+    return Machine(World())

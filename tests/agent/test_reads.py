@@ -13,7 +13,7 @@ from holdfast.protocol.messages import Welcome
 from tests.sdk.service import TENANT
 from tests.sdk.world import World
 
-from .test_core import A, B, C, Machine, came_back, held, refuse_once, reloaded
+from .machine import A, B, C, Machine, came_back, held, refuse_once, reloaded
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from holdfast.protocol.frames import Kind, Reason
 
 from .mutant import Mutant, Promise, Selection, patch, patches
 
-_RULES = Selection(("tests/agent/test_core.py",))
+_RULES = Selection(("tests/agent/test_core.py", "tests/agent/test_delegation.py", "tests/agent/test_restart.py"))
 _READS = Selection(("tests/agent/test_reads.py",))
 _SCHEDULES = Selection(("tests/agent/test_schedules.py",))
 

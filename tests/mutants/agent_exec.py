@@ -8,7 +8,7 @@ from holdfast.protocol.agent import Claimed
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_RULES = Selection(("tests/agent/test_core.py",))
+_RULES = Selection(("tests/agent/test_core.py", "tests/agent/test_delegation.py", "tests/agent/test_restart.py"))
 _CLIENT = Selection(("tests/agent/test_client_core.py",))
 
 _YIELD, _TOLD = Process._yield_to_successor, _Reclaiming._told

@@ -49,7 +49,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that is cut off grants for as long as its lease lasts", Promise.TOKENS_RISE,
-        patch(Lease, "confirmed_ms", inf), (Selection(("tests/agent/test_core.py",)),),
+        patch(Lease, "confirmed_ms", inf), (Selection(("tests/agent/test_delegation.py",)),),
     ),
     Mutant(
         "the release of a hold overtakes its token", Promise.NOTHING_LEFT,
