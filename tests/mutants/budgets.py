@@ -13,7 +13,7 @@ from holdfast_shard.machine.work import UNLIMITED, Work
 from .mutant import Mutant, Promise, Selection, patch
 
 _WORK = Selection(("tests/shard/machine/test_work_per_entry.py",))
-_BACKLOG = Selection(("tests/shard/machine/test_backlog.py::TestBeforeItsDeadlineIsMarked",))
+_BACKLOG = Selection(("tests/shard/machine/test_backlog.py::TestWithUnprocessedDeadlines",))
 _BEGIN_ENTRY, _ENLIST, _LOCK = Work.begin_entry, LockTable.enlist, Export.lock
 
 
@@ -41,7 +41,7 @@ MUTANTS = (
     Mutant(
         "an offer indexed under each of its prefixes", Promise.COUNTED,
         patch(LockTable, "enlist", _lists_under_every_prefix),
-        (Selection((f"{_WORK.tests[0]}::test_the_deepest_name_takes_no_more_memory_than_a_flat_one_of_its_length",)),),
+        (Selection((f"{_WORK.tests[0]}::test_deep_name_uses_no_more_memory_than_flat_name_of_same_length",)),),
     ),
     Mutant("a snapshot copies a whole slot", Promise.IN_TURN, patch(Export, "lock", _copies_the_whole_slot), (_WORK,)),
     Mutant(

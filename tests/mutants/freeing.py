@@ -12,7 +12,7 @@ from .mutant import Mutant, Promise, Selection, patch
 
 _REPLICAS = Selection(("tests/shard/machine/test_replicas.py",))
 _MODEL = Selection(("tests/shard/machine/test_model.py",))
-_LOST = Selection(("tests/shard/machine/test_locks.py::test_what_a_session_lost_is_shown_until_its_owner_knows",))
+_LOST = Selection(("tests/shard/machine/test_locks.py::test_session_losses_are_listed_until_acknowledged",))
 _RELEASED = Selection(("tests/system/released/test_logs.py",))
 
 

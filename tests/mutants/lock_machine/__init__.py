@@ -1,4 +1,4 @@
-"""Bugs of the lock machine's rows: those that are seeded beside its model, each with the promise that it breaks."""
+"""The mutants of the lock machine that the reference model must catch, each with the guarantee that it breaks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Seeded bugs of the lock machine: of marks, claims, tree locks and accounts."""
+"""Mutants of marks, claims, tree locks and usage accounts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MUTANTS = Mutants()
 
 
 def during(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, *patched: Any) -> None:
-    """Patch something only while ``method`` runs."""
+    """Apply a patch only while ``method`` runs."""
     real = getattr(owner, method)
 
     def run(*args: Any, **kwargs: Any) -> Any:
@@ -45,7 +45,7 @@ def window_passes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def gate_falls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The late token is refused, but remembered."""
+    """Reject a stale token, but still store it in the gate."""
     real = Marks.mark
 
     def mark(self: Marks, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
@@ -95,7 +95,7 @@ def repeated_offer_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def claim_of_a_held_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An offer stays in line although its name was acquired."""
+    """Leave an offer claimable after its name has been acquired."""
     during(monkeypatch, LockTable, "grant", LockTable, "_unlist", lambda self, offer: None)
 
 
@@ -140,14 +140,14 @@ def claim_recalls_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def folder_beside_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the nearest folder knows of a lock."""
+    """Check only the nearest folder for conflicts."""
     real = tree.folders_of
     monkeypatch.setattr(tree, "folders_of", lambda name: real(name)[-1:])
 
 
 @MUTANTS.add
 def folder_starved(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new lock passes a folder that waits for what is below it."""
+    """Let a new lock overtake a folder that waits for the locks below it."""
     real = Tree.blocks
 
     def blocks(self: Tree, name: str, order: int, exclusive: bool) -> bool:

@@ -1,4 +1,4 @@
-"""Seeded bugs of the lock machine: of delegated holds."""
+"""Mutants of delegated holds."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MUTANTS = Mutants()
 
 @MUTANTS.add
 def delegated_hold_refuses_tries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody may use the lock."""
+    """Reject a non-blocking acquire even though the delegated lock may be unused."""
     monkeypatch.setattr(LockTable, "unsettled", lambda self, lock: None)
 
 
@@ -38,7 +38,7 @@ def range_used_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def any_token_of_the_range_releases(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also one that its user let go of long ago, whoever says it."""
+    """Let any client release a delegated hold with any token of its range, even a stale one."""
     real = Release.release
 
     def release(self: Release, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
@@ -55,7 +55,7 @@ def any_token_of_the_range_releases(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def awaited_hold_extended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its client never heard that others wait, and has no reason to look."""
+    """Extend a recalled hold, so that a client that missed the recall never notices it."""
     real = Leases.keepalive
 
     def keepalive(
@@ -75,7 +75,7 @@ def awaited_hold_extended(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def second_token_settled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What one process has, another may claim, too."""
+    """Let a second process settle a hold that is already settled under another token."""
     real = Release.settle
 
     def settle(self: Release, client: Client, slot: int, name: str, token: int, **more: Any) -> Answer:
@@ -89,7 +89,7 @@ def second_token_settled(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def free_lock_refused_to_who_may_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its client is never asked for it."""
+    """Reject an acquire that cannot queue, without recalling the delegated hold."""
     real = Acquire._contend
 
     def contend(self: Acquire, lock: Lock, client: Client, session: Session | None, *more: Any) -> Answer:

@@ -1,4 +1,4 @@
-"""Seeded bugs of the lock machine: of time, of exactly-once and of snapshots."""
+"""Mutants of the group clock, exactly-once delivery and snapshots."""
 
 from __future__ import annotations
 

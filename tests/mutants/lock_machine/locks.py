@@ -1,4 +1,4 @@
-"""Seeded bugs of the lock machine: of holds, queues, thefts, caches and counts."""
+"""Mutants of holds, queues, steals, negative caches and usage counts."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def token_from_a_per_lock_counter(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def tokens_counted_for_all_tenants_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """From the gaps between its own a tenant could tell how much others do."""
+    """Share one token counter, so that gaps reveal other tenants' activity."""
     real = LockTable.grant
 
     def grant(self: LockTable, lock: Lock, lease: Lease, seq: int, mode: int, permits: int) -> Hold:
@@ -181,7 +181,7 @@ def missed_grant_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LockTable, "grant_ticket", grant_ticket)
 
 
-# Revocation away.
+# Stealing and breaking.
 
 
 def without_event(monkeypatch: pytest.MonkeyPatch, kind: EventKind, reason: int | None) -> None:
@@ -254,7 +254,7 @@ def reason_of_an_end_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LockTable, "remember", lambda self, client, number, reason, text="": None)
 
 
-# Cached "not held".
+# Negative cache entries.
 
 
 @MUTANTS.add
@@ -341,7 +341,7 @@ def deleted_tenant_registers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def generous_to_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever has no quota share may hold a little, as if that could not add up over groups."""
+    """Let a tenant without a quota share hold a few locks, which adds up across groups."""
     real = Tenant.__init__
 
     def init(self: Tenant, number: int, *given: object) -> None:
@@ -353,7 +353,7 @@ def generous_to_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def limits_lost_by_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the groups are told alike is left out of the row."""
+    """Omit the per-request limits from a tenant's snapshot row."""
     monkeypatch.setattr(
         Tenant,
         "quota_share",
@@ -365,7 +365,7 @@ def limits_lost_by_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def lowered_ttl_ends_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A keepalive beyond a limit that was lowered meanwhile is refused, and its lock lost."""
+    """Reject a keepalive whose TTL exceeds a lowered quota, so that its lock is lost."""
     real = Leases.keepalive
 
     def keepalive(

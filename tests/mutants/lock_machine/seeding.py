@@ -1,4 +1,4 @@
-"""Seeded bugs by name."""
+"""A registry of mutant patches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Mutant = Callable[[pytest.MonkeyPatch], None]
 
 
 class Mutants(dict[str, Mutant]):
-    """Each is named by the function that patches it in."""
+    """A dict of patches, keyed by the name of each patch function."""
 
     def add(self, patch: Mutant) -> Mutant:
         self[patch.__name__] = patch

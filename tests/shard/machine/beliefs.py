@@ -1,7 +1,7 @@
-"""What clients may believe, from what they were told alone: nothing is taken away that somebody still counts on.
+"""Track which holds clients may rely on, using only the responses they received, and check that none ends early.
 
-The worst client that the contract allows: every event but a grant is lost on the way to it, it extends its belief by
-whatever a keepalive's answer allows, and asks for its holds only when it must (``docs/internals/locks.md``).
+This models the worst client that the contract allows. It misses every event except grants, relies on a hold for as long
+as any keepalive response permits, and reads its holds only when it must (``docs/internals/locks.md``).
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from holdfast.protocol.levels import NEWEST
 from tests.shard.machine.reference import Answer, Asked, operations_of
 
 LeaseKey = tuple[int, int, int]
-"""(tenant, client, lease)."""
+"""The (tenant, client, lease number) that identifies a lease."""
 
 
 @dataclass(slots=True)
 class Belief:
-    """One hold that a client counts on until its own reading of ``until``."""
+    """A hold that a client relies on until ``until`` on its own clock."""
 
     tenant: int
     name: str
     token: int
     until: int
     last_token: int = 0
-    """Of a delegated hold."""
+    """The last token of a delegated hold's range."""
     leaving: bool = False
-    """HOLDS has shown that it is being revoked: no keepalive extends it."""
+    """Whether a HOLDS read has shown that the hold is revoked, so that keepalives no longer extend it."""
 
     def has(self, token: int) -> bool:
         return token == self.token or self.token <= token <= self.last_token
@@ -37,18 +37,19 @@ class Belief:
 class Beliefs:
     def __init__(self, holds_of: Callable[[int, int, int], HoldsView]) -> None:
         self._holds_of = holds_of
-        """(tenant, client, lease): a read of what a lease has."""
+        """A function that reads the holds of a (tenant, client, lease number)."""
         self._held: dict[LeaseKey, dict[int, Belief]] = {}
-        """By token."""
+        """The holds of each lease, by token."""
         self._given: dict[tuple[int, int], bool] = {}
-        """(tenant, token) that an answer or an event has told of -> whether a plain lease has it."""
+        """Whether each (tenant, token) that a response or event has granted belongs to a plain lease."""
         self._believers: set[tuple[int, int, int]] = set()
-        """(tenant, client, seq) of acquires that said that an object will believe in what they get."""
+        """The (tenant, client, seq) of the acquires that were sent with ``SDK_HELD``."""
         self._change: dict[LeaseKey, int] = {}
         self._owners: dict[tuple[int, int], int] = {}
-        """(tenant, token) -> the client whose object believes in it, and is told before another ends it."""
+        """For each (tenant, token), the client whose lock object relies on the hold and must be notified before it
+        ends."""
         self._asked: dict[tuple[int, int, int], int] = {}
-        """(tenant, client, seq) -> reading of the entry that carried it first."""
+        """For each (tenant, client, seq), the time of the entry that first carried the operation."""
         self._level = NEWEST
 
     def told(
@@ -59,7 +60,8 @@ class Beliefs:
         events: list[Event],
         level: int = NEWEST,
     ) -> None:
-        """An entry was applied at ``clock``. Grants first, for what else it did may have ended them again."""
+        """Process an entry applied at ``clock``. Grants come first, because the rest of the entry may have ended
+        them."""
         self._level = level
         found = [
             (stamp.tenant, stamp.batch.client, asked, answer)
@@ -67,7 +69,7 @@ class Beliefs:
             for stamp, part in zip(stamps, parts, strict=True)
             for asked, answer in zip(operations_of(stamp.batch), part, strict=True)
         ]
-        # An answer that comes again counts from the first sending still: it tells nothing new.
+        # A repeated response is still relative to the first attempt, so it adds no information.
         new: list[int] = []
         for at, (tenant, client, asked, _) in enumerate(found):
             if (tenant, client, asked.seq) not in self._asked:
@@ -83,7 +85,7 @@ class Beliefs:
             self._answer(clock, tenant, client, asked, answer, first=at in new)
 
     def _granted(self, event: Event) -> None:
-        """A grant moves no deadline: it counts from the waiter's own acquire."""
+        """Record a grant. Its deadline is relative to the waiter's acquire."""
         asked = self._asked[event.tenant, event.client, event.seq]
         self._given[event.tenant, event.token] = event.lease == event.seq
         self._own(event.tenant, event.client, event.seq, event.token)
@@ -95,7 +97,7 @@ class Beliefs:
             self._owners[tenant, token] = client
 
     def known(self, lease: LeaseKey) -> int:
-        """The change number that the client knows."""
+        """Return the latest change number that the client has seen."""
         return self._change.get(lease, 0)
 
     def living(self, clock: int) -> list[Belief]:
@@ -112,25 +114,25 @@ class Beliefs:
             if not again:
                 self._given[tenant, token] = not asked.lease
                 self._own(tenant, client, asked.seq, token)
-            # What was asked for again under its request id is the first copy's: at level 1 that may let go of it, and
-            # what a session has ends with the session.
+            # A hold found by a repeated request id still belongs to the first copy. At level 1 that copy may release
+            # it, and a session's hold ends with the session.
             if status == Status.OK and first and (not again or (self._level >= 2 and self._given[tenant, token])):
                 last_token = detail if isinstance(detail, int) else 0
                 name = detail if isinstance(detail, str) else asked.name
                 belief = Belief(tenant, name, token, clock + deadline, last_token)
                 self._held.setdefault(lease, {})[token] = belief
         elif asked.kind == Kind.KEEPALIVE and status in (Status.OK, Status.CHANGED) and first:
-            if not asked.options.session:  # what was said of a session by its id tells nothing of its holds
+            if not asked.options.session:  # a keepalive by session id implies nothing about the session's holds
                 self._alive(clock, lease, asked, status, deadline)
         elif asked.kind == Kind.RELEASE and asked.lease == BY_HOLDER and self._level >= 5:
             self._forget_token(tenant, asked)
         elif asked.kind in (Kind.RELEASE, Kind.FINISH):
-            # Also by somebody else: whoever has the token may let go for the holder, unless an object believes in it.
+            # Any client with the token may release the hold, unless a lock object relies on it.
             self._forget_token(tenant, asked, client)
         elif asked.kind == Kind.SETTLE and status == Status.OK and first:
             self._settled(tenant, asked, client)
         elif asked.kind == Kind.RENEW and asked.options.session and status == Status.OK:
-            # Likewise: the session has it now, and whoever ends that.
+            # The hold now belongs to the session, and ends when any client ends the session.
             self._given[tenant, asked.token] = False
             self._forget_token(tenant, asked)
         elif asked.kind == Kind.FORCE and asked.options.now:
@@ -141,7 +143,7 @@ class Beliefs:
             self._end(lease, whole_tenant=bool(asked.options.session))
 
     def _end(self, lease: LeaseKey, *, whole_tenant: bool) -> None:
-        """Whose session another ended is not known here: then nobody of the tenant counts on anything any more."""
+        """Forget a lease's holds. If the ended session's owner is unknown, forget the holds of the whole tenant."""
         self._held.pop(lease, None)
         if whole_tenant:
             self._held = {key: held for key, held in self._held.items() if key[0] != lease[0]}
@@ -164,7 +166,7 @@ class Beliefs:
         }
 
     def _settled(self, tenant: int, asked: Asked, client: int) -> None:
-        """Whoever relies on a delegated hold relies on this token of it; and leaves it to others if it said so."""
+        """Narrow a delegated hold to the settled token, and stop tracking its owner if the SETTLE gave it up."""
         for (_, holder, _), held in self._held.items():
             for belief in list(held.values()):
                 if (belief.tenant, belief.name) != (tenant, asked.name) or not belief.has(asked.token):

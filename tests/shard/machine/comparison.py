@@ -17,13 +17,14 @@ STEPS = 60
 
 
 def drawn(rng: Random, make: Callable[[Random, int], list[Step]] = trace) -> tuple[list[Step], int]:
-    """A trace, and how much an entry may free of what is over: at times little, for then every order of freeing is
-    met."""
+    """Return a trace and a limit on items freed per entry. The limit is sometimes tiny, to exercise every freeing
+    order."""
     return make(rng, STEPS), rng.choice([limits.FREED_PER_ENTRY_MAX] * 3 + [1, 2])
 
 
 def agree(steps: list[Step], freed_max: int, *, short: bool = True) -> None:
-    """Raises ``AssertionError`` when machine and reference come apart; with a ``short`` trace that shows it."""
+    """Raise ``AssertionError`` if the machine and the reference diverge. With ``short``, shorten the failing trace
+    first."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "FREED_PER_ENTRY_MAX", freed_max)
         error = failure(steps, freed_max)

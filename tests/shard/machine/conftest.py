@@ -1,4 +1,4 @@
-"""A machine and three clients of one tenant."""
+"""Fixtures for a lock machine and three clients of one tenant."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drives a lock machine the way a leader does, with a clock that tests turn by hand."""
+"""Drive a lock machine as a leader would, with a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def section(client: int, watermark: int, ops: list[Op]) -> OperationBatch:
 
 
 def stamped(tenant: int, sec: OperationBatch) -> Stamped:
-    """As a router stamps it."""
+    """Add the tenant and slots to a batch, as a router does."""
     slots = (slot_of(tenant, name) if name else 0xFFFF for name in sec.names)
     return Stamped(tenant, b"".join(slot.to_bytes(2, "little") for slot in slots), sec)
 
@@ -79,7 +79,7 @@ class Answer:
 
 
 class Cluster:
-    """One machine and the log that made it; ``replay`` makes another from the same log."""
+    """A lock machine and the log of entries applied to it."""
 
     def __init__(self, machine: LockMachine | None = None, term: int = 1) -> None:
         self.machine = machine or LockMachine(GENESIS)
@@ -98,7 +98,7 @@ class Cluster:
         return result
 
     def elect(self) -> None:
-        """A new leader; its stopwatch starts at zero."""
+        """Start a new term, whose elapsed time starts at zero."""
         self.term += 1
         self.elapsed = 0
         self.append(None)
@@ -107,7 +107,7 @@ class Cluster:
         return self.append(build_entry(self.term, self.elapsed, frames))
 
     def pass_time(self, ms: int) -> None:
-        """Time passes, and the leader proposes empty entries until nothing is left to do."""
+        """Advance the clock, and apply empty entries until the machine has no backlog."""
         self.elapsed += ms
         self.entry()
         while self.machine.backlog:
@@ -118,7 +118,7 @@ class Cluster:
         return Client(self, tenant, decode_answer_list(result.answers[0])[0].tokens[0])
 
     def restart(self) -> None:
-        """Go on from a snapshot, under a new leader."""
+        """Restore the machine from its own snapshot and start a new term."""
         self.machine.restore(list(self.machine.export()))
         self.elect()
 
@@ -128,7 +128,7 @@ class Cluster:
         self.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=options)])))
 
     def granted(self) -> list[str]:
-        """The names that waiters got since events were last taken."""
+        """Return the names granted to waiters since the events were last taken."""
         return [event.name for event in self.take_events(EventKind.GRANTED)]
 
     def take_events(self, kind: EventKind | None = None) -> list[Event]:
@@ -155,7 +155,7 @@ class Client:
         return unpack(answers)
 
     def batch(self, ops: list[Op]) -> list[Answer]:
-        """Operations under new seqs; the watermark follows, as with an SDK that has got every answer."""
+        """Send operations with new seqs and advance the watermark, like an SDK that has received every response."""
         for op in ops:
             op.seq = self.seq = self.seq + 1
         answers = self.run(ops)
@@ -168,7 +168,7 @@ class Client:
     def look(self, kind: Kind, name: str = "", **fields: Any) -> Answer:
         return self.run([Op(kind, 0, name, **fields)], read=True)[0]
 
-    # The vocabulary of the tests.
+    # Shortcuts for common operations.
 
     def acquire(self, name: str, *, ttl: int = 10_000, wait: int = 0, lease: int = 0, **options: Any) -> Answer:
         return self.op(

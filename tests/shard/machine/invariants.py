@@ -1,4 +1,4 @@
-"""What is true of a lock machine's rows between any two entries."""
+"""The invariants that a lock machine's rows satisfy between entries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.shard.machine.reference_book import are_nested
 
 
 def check(machine: LockMachine) -> None:
-    """For a machine whose shares were never lowered below what is used."""
+    """Check all invariants. The machine's quota shares must never have been lowered below its usage."""
     check_rows(machine)
     for tenant in machine._lock_table.tenants.values():
         assert tenant.held <= tenant.held_max
@@ -31,7 +31,7 @@ def deadlines(machine: LockMachine) -> dict[Lease | Mark, int]:
 
 
 def is_behind(lock_table: LockTable, tenant: Tenant) -> bool:
-    """Return whether the tenant has passed deadlines that are not marked yet."""
+    """Return whether the tenant has deadlines that have passed but are not processed yet."""
     return tenant.timers.has_due(lock_table.clock)
 
 

@@ -1,7 +1,7 @@
-"""The machine and the naive reference under one log, compared after every entry in all that can be seen of them.
+"""Apply one log to the machine and the reference model, and compare all observable state after every entry.
 
-A trace is a list of steps that say little (who, which name, how far back); the world makes operations of them that are
-near what is held, awaited, about to run out or long over, for there the mistakes are.
+A trace is a list of abstract steps that name a client, a lock and an offset into the past. ``World`` turns them into
+operations on locks that are held, awaited, about to expire or long expired, where bugs are most likely.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Caller:
 
 @dataclass(slots=True)
 class Copy:
-    """A snapshot under way: what it must show, and what was applied since."""
+    """A snapshot in progress, with the state that it must contain and the entries applied since it started."""
 
     chunks: list[bytes]
     rest: Iterator[bytes]
@@ -82,13 +82,13 @@ class Copy:
 class World:
     def __init__(self, freed_max: int = FREED_PER_ENTRY_MAX, *, compared: bool = True) -> None:
         self.compared = compared
-        """Without it the beliefs of clients alone are looked at."""
+        """Whether to compare with the reference. If false, only the holds that clients rely on are checked."""
         self.genesis = Genesis("cluster", 1, owned_slots(), GENESIS.quota_shares[:2], level=1)
         self.machine = LockMachine(self.genesis)
         self.reference = Reference(freed_max, self.genesis)
         self.index = self.term = self.elapsed = self.real_ms = 0
         self.stamped = 0
-        """The term whose leader has given its stamp."""
+        """The latest term whose leader has sent its stamp."""
         self.version = GENESIS.quota_shares[0].version
         self.callers: list[Caller] = []
         self.sent: list[Stamped] = []
@@ -153,7 +153,7 @@ class World:
                 self.copy = Copy([next(export)], export, step.pace, digest, rows)
 
     def end(self) -> None:
-        """What is left over is freed, everything is looked at, and a snapshot under way is compared."""
+        """Free the backlog, compare the results of all reads, and check any snapshot in progress."""
         self._close()
         while self.machine.backlog:
             self._close()
@@ -192,7 +192,7 @@ class World:
         caller.watermark = max(caller.watermark, caller.seq - step.unanswered)
         stamp = stamped(caller.tenant, section(caller.number, caller.watermark, [op]))
         if self.reference.level >= COORDINATING and step.who != 2:
-            # The third client is behind a router that does not know of the level yet.
+            # The third client uses a router that does not know about the new level yet.
             who = EACH_CALLER if op.options and op.options.change else f"key{step.who} 10.0.0.{op.seq % 3}"
             stamp = Attributed(stamp.tenant, stamp.slots, stamp.batch, who)
         self.sent.append(stamp)
@@ -259,7 +259,7 @@ class World:
         self._close()
 
     def _join(self, step: Join, instead: int | None = None) -> Caller:
-        """Register a new client, or one that was forgotten anew."""
+        """Register a new client, or re-register one that has expired."""
         self._close()
         answers = self._apply(self.term, [[stamped(step.tenant, section(0, 0, [Op(Kind.REGISTER)]))]])
         caller = Caller(answers[0][0][0][1], step.tenant)
@@ -272,7 +272,7 @@ class World:
     # Entries.
 
     def _close(self) -> None:
-        """One entry of what is pending: two sections to a frame."""
+        """Apply the pending batches as one entry, with two batches per group request."""
         frames = [self.pending[at : at + 2] for at in range(0, len(self.pending), 2)]
         self.pending = []
         control = None
@@ -281,7 +281,7 @@ class World:
         self._apply(self.term, frames, control=control)
 
     def _stamp(self) -> int:
-        """By a clock that is at times behind."""
+        """Return a stamp from a wall clock that is sometimes behind."""
         return STAMP_MIN + self.real_ms // 1000 + self.term % 3
 
     def _apply(
@@ -305,7 +305,7 @@ class World:
         if result.refused:
             return []
         self._learn(frames, answers)
-        # By real time: the group clock may stand, but never run faster.
+        # Use real time, because the group clock may pause but must never run faster.
         self.beliefs.told(self.real_ms, frames, answers, result.events, self.reference.level)
         for belief in self.beliefs.living(self.real_ms):
             assert self._is_held(belief), f"somebody still counts on {belief}"
@@ -326,7 +326,7 @@ class World:
     def _is_held(self, belief: Belief) -> bool:
         body = section(0, 0, [Op(Kind.CHECK, 0, belief.name, token=belief.token)])
         answers = decode_answer_list(self.machine.read(encode([stamped(belief.tenant, body)])))[0]
-        # Of a delegated hold the group does not know which of its tokens has the lock.
+        # The group does not know which token of a delegated hold is in use.
         return answers.statuses in (bytes([Status.OK]), bytes([Status.MOVED]))
 
     def _holds_of(self, tenant: int, client: int, lease: int) -> HoldsView:
@@ -353,7 +353,7 @@ class World:
     def _count(self, what: str) -> None:
         self.seen[what] = self.seen.get(what, 0) + 1
 
-    # What can be seen besides.
+    # Comparing reads and counts.
 
     def _compare(self) -> None:
         machine, reference = self.machine, self.reference
@@ -393,7 +393,7 @@ class World:
             answer = self._read(caller, op)
             recalls = self.machine.take_recalls()
             if recalls:
-                # The leader proposes them with the next entry.
+                # The leader proposes the recalls with the next entry.
                 self._close()
                 self._apply(self.term, [decode_group_request(recall) for recall in recalls])
             cursor = answer[3][1] if step.kind in (Kind.LIST, Kind.SESSIONS) and isinstance(answer[3], list) else ""
@@ -405,7 +405,7 @@ class World:
         body = section(caller.number, 1, [op])
         answer = plain(decode_answer_list(self.machine.read(encode([stamped(caller.tenant, body)])))[0])[0]
         if op.kind in (Kind.LIST, Kind.SESSIONS, Kind.HOLDS, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED):
-            answer = (answer[0], 0, *answer[2:])  # how much was looked at is the machine's own affair
+            answer = (answer[0], 0, *answer[2:])  # the number of rows scanned is an implementation detail
         expected = encoded(Reads(self.reference).read(caller.tenant, body)[0])
         assert answer == expected or not self.compared, f"{Kind(op.kind).name} {op}"
         return answer
@@ -434,7 +434,7 @@ class World:
 
 @cache
 def owned_slots() -> tuple[int, ...]:
-    """All but those of a name that is elsewhere."""
+    """Return all slots except those of the name "elsewhere"."""
     stamps = [stamped(tenant, section(0, 0, [Op(Kind.ACQUIRE, 0, "elsewhere")])) for tenant in set(TENANTS)]
     foreign = {int.from_bytes(stamp.slots, "little") for stamp in stamps}
     return tuple(slot for slot in range(SLOTS) if slot not in foreign)
@@ -445,7 +445,7 @@ def back_in(numbers: list[int], back: int) -> int:
 
 
 def plain(answers: Any) -> list[Answer]:
-    """The columns as rows, without the words of a refusal."""
+    """Convert the response columns to rows, without the error messages."""
     rows = zip(answers.statuses, answers.tokens, answers.deadlines, strict=True)
     return [
         (status, token, deadline, None if status == Status.INVALID else answers.details.get(at))
@@ -454,7 +454,7 @@ def plain(answers: Any) -> list[Answer]:
 
 
 def encoded(answer: Answer) -> Answer:
-    """As it arrives: enums are integers then."""
+    """Return the response as a client decodes it, with enums as integers."""
     status, token, deadline, detail = msgspec.msgpack.decode(encode(answer))
     return (status, token, deadline, detail)
 
@@ -468,7 +468,7 @@ def failure(steps: list[Step], freed_max: int) -> Exception | None:
 
 
 def shortened(steps: list[Step], freed_max: int) -> tuple[list[Step], Exception]:
-    """The trace without the steps that its failure does not need, and that failure; it must fail."""
+    """Remove the steps that a failing trace does not need in order to fail. Return the shorter trace and its error."""
     error = failure(steps, freed_max)
     assert error is not None, "the trace fails"
     size = len(steps) // 2
@@ -481,7 +481,7 @@ def shortened(steps: list[Step], freed_max: int) -> tuple[list[Step], Exception]
                 at += size
             else:
                 steps, error = without, found
-        # What was left out last may have been all that an earlier step was there for.
+        # Repeat, because removing a step can make an earlier step unnecessary.
         if len(steps) == before or size > 1:
             size //= 2
     return steps, error

@@ -1,4 +1,4 @@
-"""Measures of a lock machine that are the same in every run: the memory of a tenant, and the work of an entry."""
+"""Deterministic measures of a lock machine: a tenant's memory use and an entry's work."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ def bytes_of(machine: LockMachine, number: int) -> int:
         if id(item) not in seen and not isinstance(item, type):
             seen.add(id(item))
             size += sys.getsizeof(item)
-            # The collector does not list the keys of a dict that has only strings as keys.
+            # The garbage collector does not list the keys of a dict whose keys are all strings.
             pending += [*gc.get_referents(item), *(item if isinstance(item, dict) else ())]
     return size
 
 
 def work_max(operations: int) -> int:
-    """Return the most by which ``LockMachine.work_of`` may rise in an entry of level 5 with so many operations.
+    """Return the maximum increase of ``LockMachine.work_of`` in a level 5 entry with this many operations.
 
-    A step or a freed row counts up to four times: for example, a lease is marked, its hold is freed, and a waiter is
-    examined and dequeued. An operation that goes through a crowded name adds its holders or waiters to this."""
+    A step or a freed row counts up to four times: for example, a lease expires, its hold is freed, and a waiter is
+    examined and dequeued. An operation on a crowded name also adds the number of its holders or waiters.
+    """
     return 4 * (limits.STEPS_PER_ENTRY_MAX + TREE_STEPS + limits.FREED_PER_ENTRY_MAX + operations)

@@ -47,7 +47,8 @@ class Meta:
         return self.send(Change(number, key, "10.0.0.1:5", 1_000 + self.made, action, expected))
 
     def code(self, action: Action, key: str = RULER, expected: int = 0) -> int:
-        """Of the refusal, which changes nothing and leaves no record."""
+        """Make a change and return its error code. Check that a rejected change leaves the state and audit log
+        untouched."""
         before = self.state()
         changed = self.make(action, key, expected)
         if changed.code:

@@ -1,6 +1,7 @@
-"""The naive reference of the lock machine: entries in, answers and events out (``docs/internals/locks.md``).
+"""A simple reference model of the lock machine (``docs/internals/locks.md``).
 
-It takes what an entry means, not its bytes. Of ``INVALID`` it says no reason, for the words are the machine's own.
+It takes decoded entries and returns responses and events. Its ``INVALID`` responses have no message, because the
+wording is not part of the contract.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from tests.shard.machine.reference_book import Book
 from tests.shard.machine.reference_rows import Allotted, Client, Hold, Lease, Mark, Name, Waiter
 
 Answer = tuple[int, int, int, object]
-"""(status, token, deadline, detail)."""
+"""A response: (status, token, deadline, detail)."""
 
 DONE: Answer = (Status.OK, 0, 0, None)
 INVALID: Answer = (Status.INVALID, 0, 0, None)
@@ -65,7 +66,7 @@ LIMITS = (Status.TOO_MANY_WAITERS, Status.QUOTA_TTL, Status.QUOTA_METADATA)
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """One operation out of its columns."""
+    """One operation, extracted from the columns of its batch."""
 
     kind: int
     seq: int
@@ -77,7 +78,7 @@ class Asked:
     options: Options
     caller: str = ""
     tree: int = 0
-    """Of a tree lock: its turn."""
+    """The arrival number of a tree lock."""
 
 
 class Reference(Book):
@@ -94,7 +95,10 @@ class Reference(Book):
     def apply(
         self, term: int, stamp: int | None, elapsed_ms: int, frames: list[list[Stamped]], control: Control | None = None
     ) -> tuple[list[list[list[Answer]]], list[object]] | None:
-        """Answers by frame and section, and events; None when the entry is refused. No stamp: a term's first entry."""
+        """Return the responses by group request and batch, and the events, or None if the entry is ignored.
+
+        The first entry of a term has no stamp.
+        """
         if term > self.term:
             self.term, self.base = term, self.clock
         if stamp is None:
@@ -329,13 +333,13 @@ class Reference(Book):
         if lease.client is client:
             hold.kept = None
         elif hold.believed and self.level >= 3 and (hold.kept is None or hold.kept[0] != client.number):
-            # Everybody else was told this deadline at most.
+            # No other client has been given a later deadline than this.
             hold.kept = (client.number, lease.deadline)
         ttl = min(asked.ttl, self.quota_share(client.tenant).ttl_ms)
         lease.deadline = max(lease.deadline, self.clock + ttl)
         return (Status.OK, hold.token, lease.deadline - self.clock, None)
 
-    # Letting go.
+    # Releasing.
 
     def _release(self, client: Client, asked: Asked) -> Answer:
         name = (client.tenant, asked.name)
@@ -416,7 +420,7 @@ class Reference(Book):
                 return DONE
         for hold in self.holders((client.tenant, asked.name)):
             if hold.origin == (client.number, target) and not hold.told:
-                # A session has it by now.
+                # The hold now belongs to a session.
                 if hold.count > 1:
                     hold.count -= 1
                     return DONE
@@ -669,7 +673,8 @@ class Reference(Book):
         return (Status.BUSY, 0, 0, self._obstacle(name, len(self.queue(name))))
 
     def _again(self, name: Name, request: bytes) -> Answer | None:
-        """The same request, through whichever client: its hold is answered again, its place in the queue given up."""
+        """Handle a repeated request from any client: return its existing hold, or remove its earlier copy from the
+        queue."""
         for hold in self.holders(name):
             if hold.request == request and hold.revocation is None:
                 hold.told = self.level >= 2
@@ -733,7 +738,7 @@ class Reference(Book):
         obstacle = self._obstacle(name, ahead)
         lease = self._lease_for(client, session, asked)
         self._note_steal(name, options, robs=False)
-        # A try waits for cachers alone, and they are gone before this.
+        # A non-blocking acquire waits only for negative cache entries, which expire sooner than this.
         until = self.clock + (wait or 2 * CACHE_TTL_MS_MAX)
         permits = options.permits if options.mode == Mode.PERMITS else 1
         self.enqueue(
@@ -746,7 +751,7 @@ class Reference(Book):
         return (Status.QUEUED, 0, lease.deadline - self.clock, obstacle)
 
     def _obstacle(self, name: Name, ahead: int) -> list[int]:
-        """[waiters ahead, until the first holder's lease ends, of the lock delay]."""
+        """Return [waiters ahead, ms until the first holder's lease expires, ms of lock delay left]."""
         first = min((self.ends(hold) for hold in self.holders(name)), default=self.clock)
         return [ahead, max(first - self.clock, 0), max(self.closed.get(name, 0) - self.clock, 0)]
 
@@ -803,13 +808,13 @@ def good_name(name: str) -> bool:
 
 
 def good_path(name: str) -> bool:
-    """A tag, and after it no folder that is empty, ``.`` or ``..``."""
+    """Return whether the name has a hash tag that is not followed by an empty, ``.`` or ``..`` folder."""
     tagged = re.fullmatch(r"[^{]*\{[^}]+\}(.*)", name)
     return tagged is not None and not re.search(r"/\.{0,2}(/|$)", tagged[1])
 
 
 def is_plain(options: Options, ttl: int) -> bool:
-    """Whether what is asked for may be delegated."""
+    """Return whether an acquire with these options can be delegated."""
     plain = Options(
         permits=options.permits, capacity=options.capacity, metadata=options.metadata, now=options.now,
         reason=options.reason, cursor=options.cursor, limit=options.limit, change=options.change,

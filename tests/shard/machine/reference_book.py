@@ -1,8 +1,7 @@
-"""Who holds what, as the contract words it (``docs/internals/locks.md``): plain lists, scanned whole for every
-question.
+"""The state of the reference model, kept in plain lists that every query scans (``docs/internals/locks.md``).
 
-Nothing here is kept that can be counted or searched, so that nothing can be forgotten when something else changes. What
-the machine keeps in wheels, indices and counters is judged by it.
+Nothing is stored that can be computed, so nothing can become stale. The machine's timers, indexes and counters are
+checked against it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ def _tenant_of(item: Lease | Hold | Waiter) -> int:
 
 
 def are_nested(one: Name, other: Name) -> bool:
-    """Whether one of two tree locks is above the other."""
+    """Return whether one of two tree locks is above the other."""
     return one[0] == other[0] and (one[1].startswith(other[1] + "/") or other[1].startswith(one[1] + "/"))
 
 
@@ -36,34 +35,34 @@ class Book:
         self.served = 0
         self.clock = 0
         self.tokens: dict[int, list[int]] = {}
-        """By tenant, each that was ever given."""
+        """Every token issued to each tenant."""
         self.client_numbers: dict[int, list[int]] = {}
-        """Likewise."""
+        """Every client number issued to each tenant."""
         self.clients: list[Client] = []
         self.leases: list[Lease] = []
         self.holds: list[Hold] = []
-        """Those of one tenant in the order of their tokens."""
+        """All holds. Each tenant's holds are in token order."""
         self.waiters: list[Waiter] = []
-        """Of all names; those of one name in the order of its queue."""
+        """All waiters. Each name's waiters are in queue order."""
         self.closed: dict[Name, int] = {}
-        """Lock delays: until when nobody gets the name."""
+        """The end of each name's lock delay."""
         self.allotted: dict[int, Allotted] = {}
         self.gone: dict[int, int] = {}
-        """Tenants that were deleted -> when that was said, or was looked last whether anything is left."""
+        """For each deleted tenant, the time of its deletion or of the last check for remaining rows."""
         self.over: list[Lease | Hold | Waiter] = []
-        """Marked, and to be freed in this order."""
+        """The expired items, in the order in which they will be freed."""
         self.events: list[tuple[int, int, int, int, int, str, int, int, int, int, str]] = []
         self.marks: list[Mark] = []
         self.turns = count(1)
         self.free_since: dict[Name, int] = {}
-        """The turn at which a name was last passed on, or newly offered."""
+        """The sequence number at which each name was last passed on or newly offered."""
         self.diaries: dict[int, Diary] = defaultdict(Diary)
         self.ended_requests: dict[tuple[Name, bytes], int] = {}
-        """When the hold of a request id ended."""
+        """The time at which the hold of each request id ended."""
         self.robberies: dict[tuple[Name, bytes], int] = {}
-        """When a steal that has robbed a holder was last accepted."""
+        """The time at which each steal that revoked a holder was last accepted."""
 
-    # Questions.
+    # Queries.
 
     def client(self, tenant: int, number: int) -> Client | None:
         return next((client for client in self.clients if (client.tenant, client.number) == (tenant, number)), None)
@@ -103,7 +102,7 @@ class Book:
         return self.closed.get(name, 0) > self.clock
 
     def ends(self, hold: Hold) -> int:
-        """The last deadline its holder was told."""
+        """Return the last deadline sent to the holder."""
         return hold.revocation[1] if hold.revocation is not None else hold.lease.deadline
 
     def held(self, tenant: int) -> int:
@@ -111,7 +110,7 @@ class Book:
         return len(holds) + sum(mark.name[0] == tenant for mark in self.marks)
 
     def counts(self, hold: Hold) -> bool:
-        """A claimed name and its offer count as one."""
+        """Return whether the hold uses quota. A claimed name and its offer use one unit together."""
         return hold.mode != Mode.CACHE and not self.is_over(hold) and hold.offer not in self.marks
 
     def is_free(self, name: Name) -> bool:
@@ -130,7 +129,7 @@ class Book:
         return self.allotted.get(tenant, Allotted())
 
     def capacity(self, name: Name) -> int:
-        """A semaphore has one while anybody holds or awaits permits of it."""
+        """Return the semaphore's capacity, or 0 if no holder or waiter uses permits."""
         items: list[Hold | Waiter] = [*self.holders(name), *self.queue(name)]
         return next((item.capacity for item in items if item.mode == Mode.PERMITS), 0)
 
@@ -143,7 +142,7 @@ class Book:
         return mode != Mode.PERMITS or sum(hold.permits for hold in holders) + permits <= self.capacity(name)
 
     def due(self) -> int | None:
-        """When the next thing runs out."""
+        """Return the next deadline, if any."""
         times = [client.seen + CLIENT_IDLE_MS for client in self.clients]
         times += [when + CLIENT_IDLE_MS for when in self.gone.values()]
         times += [lease.deadline for lease in self.leases if not lease.dead]
@@ -158,10 +157,10 @@ class Book:
     def backlog(self) -> bool:
         return any(item in self.leases or item in self.holds or item in self.waiters for item in self.over)
 
-    # What time does.
+    # Expiry.
 
     def advance(self, clock: int) -> None:
-        """First everything that has run out is marked; then what it had passes on."""
+        """Flag everything that has expired, and then grant the locks that it held."""
         for hold in self.holds:
             if hold.mode != Mode.CACHE:
                 self.diaries[hold.name[0]].lock_ms += clock - self.clock
@@ -204,12 +203,12 @@ class Book:
         self.settle()
 
     def settle(self) -> None:
-        """Free what is marked, so many holds and waiters for one entry; the rest waits for the next."""
+        """Free expired holds and waiters up to the limit for one entry."""
         while self.over and self.freed_left > 0:
             if self.level == 1:
                 self._settle(self.over, 0)
                 continue
-            # Tenants in turn, beginning behind the one that was served last.
+            # Tenants take turns, starting after the one that was served last.
             numbers = sorted(
                 {_tenant_of(item) for item in self.over}, key=lambda number: (number <= self.served, number)
             )
@@ -256,10 +255,10 @@ class Book:
         self.end_ticket(waiter, reason)
         self.pass_on(waiter.name)
 
-    # Ends of leases.
+    # Ending leases.
 
     def end_lease(self, lease: Lease, reason: int, text: str = "") -> None:
-        """From here on the lease has nothing, though what it had may be freed later."""
+        """End a lease. It holds nothing from now on, although its holds may be freed later."""
         if lease.dead:
             return
         lease.dead = int(reason)
@@ -274,7 +273,7 @@ class Book:
                 self.tell(EventKind.LOST, lease, reason=reason, text=lease.text)
 
     def revoke_session(self, lease: Lease, reason: int, text: str) -> None:
-        """It is told, gets nothing more and dies at the last deadline it was told."""
+        """Notify the session's owner and stop its grants. The session ends at the last deadline sent to its owner."""
         lease.revoked, lease.text = int(reason), text
         lease.change += 1
         self.tell(EventKind.LOST, lease, reason=reason, text=text)
@@ -286,14 +285,14 @@ class Book:
         lease.client.seen = self.clock
 
     def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
-        """Sixty seconds at least; the old ones go when a new one comes."""
+        """Record why a lease ended, for at least 60 seconds. Old records are dropped when a new one is added."""
         kept = [row for row in client.ended if row[1] != number and row[0] >= self.clock - ENDED_REASON_MS]
         client.ended = [*kept, (self.clock, number, int(reason), text)]
 
-    # Ends of holds.
+    # Ending holds.
 
     def _record(self, hold: Hold, reason: int, text: str) -> None:
-        """History tells what first took the hold away."""
+        """Add the hold to the history, with the first reason for which it was revoked or ended."""
         if hold.revocation:
             reason, text = hold.revocation[0], hold.revocation_text
         elif hold.lease.session and (hold.lease.revoked or hold.lease.dead):
@@ -345,7 +344,7 @@ class Book:
         self.pass_on(hold.name)
 
     def free_dead(self, name: Name) -> None:
-        """An operation that meets what is over frees it first."""
+        """Free the name's expired holds before an operation uses it."""
         for hold in [hold for hold in self.holders(name) if self.is_over(hold)]:
             self.release_dead(hold)
         queue = self.queue(name)
@@ -355,7 +354,7 @@ class Book:
     # Delegated holds.
 
     def unsettled(self, name: Name) -> bool:
-        """Whether its client is still to say who has the lock."""
+        """Return whether the name has a delegated hold whose client has yet to report its user."""
         return any(
             hold.last_token and not hold.revocation and (not hold.answer_until or self.clock < hold.answer_until)
             for hold in self.holders(name)
@@ -367,7 +366,7 @@ class Book:
             self.tell(EventKind.RECALL, hold.lease, hold.seq, hold.name[1], hold.token)
 
     def recall_all(self, tenant: int) -> None:
-        """The tenant has used up its share: what nobody uses makes room."""
+        """Recall the tenant's delegated holds, so that unused ones free their quota."""
         for hold in self.holds:
             if hold.name[0] == tenant:
                 self.recall(hold)
@@ -379,7 +378,7 @@ class Book:
             self.recall(hold)
 
     def refuse(self, tenant: int, status: Status, share: int) -> tuple[int, int, int, object]:
-        """One of the tenant's shares is used up."""
+        """Reject a request because one of the tenant's quota shares is used up."""
         self.diaries[tenant].refusals.append(status)
         if status == Status.QUOTA_HELD:
             self.recall_all(tenant)
@@ -388,7 +387,7 @@ class Book:
     # Tree locks and claims.
 
     def is_blocked(self, name: Name, mode: int, turn: int) -> bool:
-        """Whether an earlier request for a tree lock, granted or waiting, conflicts from above or below."""
+        """Return whether an earlier tree lock request, granted or waiting, conflicts from above or below."""
         requests: list[Hold | Waiter] = [*self.holds, *self.waiters]
         return any(
             0 < other.tree < turn and are_nested(name, other.name) and Mode.EXCLUSIVE in (mode, other.mode)
@@ -401,7 +400,7 @@ class Book:
         return wants is not None and name[1] in wants
 
     def claims_for(self, name: Name) -> list[Waiter]:
-        """Oldest first."""
+        """Return the claims that wait for the name, oldest first."""
         return [waiter for waiter in self.waiters if waiter.name[0] == name[0] and self.matches(waiter.wants, name)]
 
     def is_claimable(self, name: Name) -> bool:
@@ -413,11 +412,11 @@ class Book:
         return self.held(name[0]) < self.quota_share(name[0]).held
 
     def free_names(self) -> list[Name]:
-        """All that were ever used and are free now, longest free first."""
+        """Return all names that have been used and are now free, longest free first."""
         return sorted(filter(self.is_free, self.free_since), key=self.free_since.__getitem__)
 
     def serve(self) -> None:
-        """Look at every tree lock that waits, then at every free name. So no wake-up can get lost."""
+        """Check every waiting tree lock and then every free name, so that no wake-up can be missed."""
         while ready := [waiter for waiter in self.waiters if waiter.tree and self._may_go(waiter)]:
             for waiter in sorted(ready, key=lambda waiter: (waiter.name[0], waiter.tree)):
                 self.pass_on(waiter.name)
@@ -465,7 +464,7 @@ class Book:
             self.remove_lease(lease)
 
     def pass_on(self, name: Name) -> None:
-        """To the living at the head of the queue, as far as it fits."""
+        """Grant the lock to as many live waiters at the head of the queue as fit."""
         self.free_since[name] = next(self.turns)
         while self.queue(name) and not self.is_closed(name):
             waiter = self.queue(name)[0]
@@ -512,7 +511,7 @@ class Book:
     # Numbers and events.
 
     def token(self, tenant: int, count: int = 1) -> int:
-        """The next one, of this tenant's alone; the first of ``count``."""
+        """Issue the tenant's next ``count`` tokens and return the first."""
         given = self.tokens.setdefault(tenant, [])
         first = 1 + max([*given, self.stamp << TOKENS_PER_SECOND_BITS])
         given += range(first, first + count)

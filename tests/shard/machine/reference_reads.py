@@ -1,4 +1,4 @@
-"""What an inspector is shown, out of the reference's lists (``docs/internals/protocol.md``, Views)."""
+"""The read operations of the reference model (``docs/internals/protocol.md``, Views)."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ class Reads:
         return (Status.OK, 0, 0, [rows, found[limit - 1].session.hex() if len(found) > limit else ""])
 
     def _held(self, lease: Lease | None, known: list[tuple[int, int, int, str]]) -> list[object]:
-        """``known``: why it ended, when it has."""
+        """Return the view of a lease's holds. If the lease has ended, ``known`` has the reason."""
         book = self._book
         if lease is None:
             reason, text = (int(known[0][2]), known[0][3]) if known else (int(Reason.RELEASED), "")

@@ -1,5 +1,4 @@
-"""Rows of the naive reference: what the contract speaks of, and nothing to find it by
-(``docs/reference/glossary.md``)."""
+"""The rows of the reference model: the terms of ``docs/reference/glossary.md``, without any indexes."""
 
 from __future__ import annotations
 
@@ -8,7 +7,7 @@ from dataclasses import dataclass, field
 from holdfast.protocol.limits import METADATA_BYTES_MAX, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
 
 Name = tuple[int, str]
-"""(tenant, name): what a lock is known by."""
+"""The (tenant, name) that identifies a lock."""
 
 
 @dataclass(slots=True, eq=False)
@@ -19,7 +18,7 @@ class Client:
     watermark: int = 1
     answers: dict[int, tuple[int, int, int, object]] = field(default_factory=dict)
     ended: list[tuple[int, int, int, str]] = field(default_factory=list)
-    """(when, lease or ticket, reason, text)."""
+    """The (time, lease or ticket number, reason, text) of each ended lease or ticket."""
 
     @property
     def known_as(self) -> tuple[int, int]:
@@ -39,7 +38,7 @@ class Lease:
     revoked: int = 0
     text: str = ""
     lost: list[tuple[int, str, int, int]] = field(default_factory=list)
-    """(change number, at level 1 when; name, token, reason)."""
+    """The (change number, name, token, reason) of each lost hold. At level 1 the first field is a time."""
     forgotten: int = 0
     incarnation: bytes = b""
 
@@ -64,20 +63,20 @@ class Hold:
     origin: tuple[int, int] | None = None
     count: int = 1
     revocation: tuple[int, int] | None = None
-    """(reason, until)."""
+    """The reason and end time of a revocation."""
     revocation_text: str = ""
     last_token: int = 0
-    """Of a delegated hold, else 0."""
+    """The last token of a delegated hold's range, otherwise 0."""
     kept: tuple[int, int] | None = None
-    """(client that keeps it alive by its token, until when others may rely on it)."""
+    """The client that renews the hold by token, and the time until which other clients may rely on it."""
     answer_until: int = 0
-    """Once it is recalled: until when others wait for what its client says."""
+    """The time until which other requests wait for the response to a recall."""
     caller: str = ""
     tree: int = 0
-    """Of a tree lock: its turn."""
+    """The arrival number of a tree lock."""
     waited_ms: int = 0
     offer: Mark | None = None
-    """The offer that its name had when it was claimed."""
+    """The offer that the name had when it was claimed."""
 
     def has(self, token: int) -> bool:
         return token == self.token or self.token <= token <= self.last_token
@@ -102,7 +101,7 @@ class Waiter:
     caller: str = ""
     tree: int = 0
     wants: str | frozenset[str] | None = None
-    """Of a claim: a prefix of offers, or names. Its ``name`` is one that no lock can have."""
+    """The offer prefix or names that a claim waits for. A claim's ``name`` is not a valid lock name."""
 
 
 @dataclass(slots=True, eq=False)
@@ -111,7 +110,7 @@ class Mark:
     kind: int
     value: int
     until: float
-    """Infinite if it is kept for ever."""
+    """The expiry time, which is infinite for a permanent mark."""
 
 
 @dataclass(slots=True)
@@ -125,17 +124,17 @@ class Ended:
 
 @dataclass(slots=True)
 class Diary:
-    """All that a tenant has done since level 4."""
+    """A tenant's activity since the group reached level 4."""
 
     writes: int = 0
     lock_ms: int = 0
     waits: list[int] = field(default_factory=list)
-    """Of each grant."""
+    """The wait time of each grant."""
     ended: list[Ended] = field(default_factory=list)
     refusals: list[int] = field(default_factory=list)
-    """Their statuses."""
+    """The status of each rejection."""
     contention: list[tuple[int, str, int | None]] = field(default_factory=list)
-    """(when, name, wait); None for a try."""
+    """The (time, name, wait time) of each contended acquire. The wait time is None for a non-blocking acquire."""
 
 
 @dataclass(slots=True)

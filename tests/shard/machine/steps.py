@@ -1,4 +1,4 @@
-"""Steps of a trace: they say little, and the world makes operations of them (``lockstep``)."""
+"""The abstract steps of a trace, which ``lockstep`` turns into operations."""
 
 from __future__ import annotations
 
@@ -11,38 +11,39 @@ from holdfast.protocol.limits import METADATA_BYTES_MAX, TTL_MS_MAX, WAITERS_PER
 PATHS = ("{t}", "{t}/a", "{t}/a/x", "{t}/a/y:1", "{t}/ab", "q/1", "q/2", "{t}/a/..")
 PREFIXES = ("{t}/", "{t}/a/", "{t}/a/y:", "q/")
 NAMES = ("a", "b", "{a}c", "\x07", "elsewhere", "", *PATHS, *PREFIXES)
-"""The fourth is no name, the fifth one's slot is another group's, and the sixth has none."""
+"""The lock names in traces. The fourth is invalid, the fifth belongs to another group, and the sixth has no slot."""
 SESSIONS = (b"s" * 16, b"t" * 16, b"u" * 16, b"short")
 TENANTS = (1, 1, 1, 2)
-"""Of the clients that a trace begins with."""
+"""The tenants of the clients with which a trace starts."""
 WIDE = (WAITERS_PER_LOCK_MAX, TTL_MS_MAX, METADATA_BYTES_MAX)
-"""Limits of a quota share that limits nothing."""
+"""The highest values that the per-request limits of a quota share can have."""
 
 
 @dataclass(frozen=True, slots=True)
 class Do:
-    """One operation. ``back`` counts back: in the tokens of the name, the leases of the client, or its seqs."""
+    """One operation. ``back`` selects an earlier token of the name, lease of the client or seq, counting backwards."""
 
     kind: Kind
     who: int = 0
     name: int = 0
     lease: int = 0
-    """0: a lease of its own; else one of the client's sessions. With MARK its kind, and ``back`` is the value."""
+    """The client's session to use, or 0 for a plain lease. For MARK it is the kind of mark, and ``back`` is the
+    value."""
     back: int = 0
     ttl: int = 1000
     wait: int = 0
     options: Options | None = None
     unanswered: int = 0
-    """How many of its earlier operations the client still knows no answer of."""
+    """The number of earlier operations for which the client has not received a response."""
     late: bool = False
-    """It stays under way until an :class:`Again` delivers it."""
+    """Whether the operation stays in flight until an :class:`Again` step delivers it."""
     closes: bool = True
-    """Whether the entry is closed behind it."""
+    """Whether this is the last operation of its entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pass:
-    """Time passes, and with ``noticed`` an entry says so."""
+    """Advance the time. With ``noticed``, also apply an entry that carries the new time."""
 
     ms: int
     noticed: bool = True
@@ -50,21 +51,21 @@ class Pass:
 
 @dataclass(frozen=True, slots=True)
 class Again:
-    """A section of before arrives, again or for the first time."""
+    """Deliver an earlier batch, either again or for the first time."""
 
     back: int
 
 
 @dataclass(frozen=True, slots=True)
 class Elect:
-    """A new leader; ``straggler``: an entry of the old one is still proposed to it."""
+    """Elect a new leader. With ``straggler``, an entry built by the old leader is logged in the new term."""
 
     straggler: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Rise:
-    """The group goes to a higher level."""
+    """Upgrade the group to a higher level."""
 
     level: int = NEWEST
 
@@ -77,12 +78,12 @@ class Allot:
     sessions: int
     newer: bool = True
     limits: tuple[int, int, int] = WIDE
-    """Waiters per lock, longest TTL, bytes of metadata."""
+    """The limits on waiters per lock, TTL and metadata bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """The tenant was deleted, and the group is told so."""
+    """Notify the group that a tenant has been deleted."""
 
     tenant: int
 
@@ -103,19 +104,20 @@ class Look:
 
 @dataclass(frozen=True, slots=True)
 class Swap:
-    """The machine is replaced by one that was restored from its snapshot."""
+    """Replace the machine with one restored from its snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Export:
-    """A snapshot is begun; from here on ``pace`` chunks of it are taken after each entry."""
+    """Start a snapshot, and take ``pace`` chunks of it after each later entry."""
 
     pace: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Stray:
-    """A section that is not a client's: ``tenant``'s, under the number of a caller or none, with one operation."""
+    """A batch with one operation for ``tenant`` that its client did not send. It uses another client's number or
+    none."""
 
     kind: Kind
     tenant: int

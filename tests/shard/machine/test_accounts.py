@@ -1,5 +1,4 @@
-"""Who holds, waits and held, what holders proclaim, and what a tenant has used (``docs/internals/locks.md``,
-History)."""
+"""Holder metadata, history, contention and usage totals (``docs/internals/locks.md``, History)."""
 
 from __future__ import annotations
 
@@ -48,7 +47,7 @@ def proclaim(client: Client, name: str, token: int, value: bytes) -> Status:
     return client.op(Kind.PROCLAIM, name, token=token, options=Options(metadata=value)).status
 
 
-def test_only_the_present_holder_proclaims(one: Client) -> None:
+def test_only_current_holder_can_change_metadata(one: Client) -> None:
     stale, value = one.acquire("a").token, bytes(METADATA_BYTES_MAX)
     one.release("a", stale)
     token = one.acquire("a").token
@@ -61,7 +60,7 @@ def test_only_the_present_holder_proclaims(one: Client) -> None:
     assert proclaim(one, "b", one.op(Kind.ACQUIRE, "b", token=SDK_HELD + 10).token, b"") == Status.MOVED
 
 
-def test_watchers_are_told_of_values_and_marks_but_not_of_waiting_claims(cluster: Cluster, one: Client) -> None:
+def test_observer_is_notified_of_metadata_and_marks_but_not_waiting_claims(cluster: Cluster, one: Client) -> None:
     token, told = one.acquire("leader").token, []
     cluster.machine.observe(SimpleNamespace(touched=lambda lock: told.append(lock.name)))
     proclaim(one, "leader", token, b"value")
@@ -72,7 +71,7 @@ def test_watchers_are_told_of_values_and_marks_but_not_of_waiting_claims(cluster
     assert told == ["leader", "gate", "gate", "gate"]
 
 
-def test_history_tells_who_held_and_why_it_ended(cluster: Cluster, one: Client, two: Client) -> None:
+def test_history_records_holder_and_end_reason(cluster: Cluster, one: Client, two: Client) -> None:
     one.caller, two.caller = "key 10.0.0.1", EACH_CALLER
     token = one.acquire("a").token
     two.acquire("a", ttl=1000, wait=5000, change=b"web 10.0.0.2")
@@ -89,14 +88,14 @@ def test_history_tells_who_held_and_why_it_ended(cluster: Cluster, one: Client, 
 
 
 @pytest.mark.parametrize("length", [CALLER_CHARS_MAX, CALLER_CHARS_MAX + 1])
-def test_a_caller_is_cut_at_its_limit(one: Client, two: Client, length: int) -> None:
+def test_caller_is_truncated_to_limit(one: Client, two: Client, length: int) -> None:
     one.caller, two.caller = "x" * length, EACH_CALLER
     one.shared("a", change=b"forged")
     two.shared("a", change=b"\xff" * length)
     assert [hold.caller for hold in one.view("a").holders] == ["x" * CALLER_CHARS_MAX, "\ufffd" * CALLER_CHARS_MAX]
 
 
-def test_short_holds_displace_only_short_holds(cluster: Cluster, one: Client) -> None:
+def test_short_holds_evict_only_short_holds_from_history(cluster: Cluster, one: Client) -> None:
     one.acquire("a", ttl=100)
     cluster.pass_time(100)
     for held_ms in (60_000, 1000, 999):
@@ -111,7 +110,7 @@ def test_short_holds_displace_only_short_holds(cluster: Cluster, one: Client) ->
     assert [hold.held_ms for hold in history(one, "a")] == [1000, 60_000, 100]
 
 
-def test_totals_count_each_write_once_and_survive_a_restart(cluster: Cluster, one: Client) -> None:
+def test_totals_count_each_write_once_and_survive_restart(cluster: Cluster, one: Client) -> None:
     for _ in range(2):
         one.run([Op(Kind.ACQUIRE, 1, "a"), Op(Kind.ACQUIRE, 2, "b", ttl=100), Op(Kind.CANCEL, 4, token=3)])
     cluster.pass_time(100)
@@ -123,21 +122,21 @@ def test_totals_count_each_write_once_and_survive_a_restart(cluster: Cluster, on
     assert cluster.client(2).look(Kind.USAGE, token=one.tenant).status == Status.INVALID
 
 
-def test_damaged_totals_are_not_restored(cluster: Cluster) -> None:
+def test_restore_rejects_corrupt_totals(cluster: Cluster) -> None:
     totals = cluster.machine.totals_of(1)
     damaged = encode(msgspec.structs.replace(totals, ends=[]))
     with pytest.raises(ValueError, match="totals"):
         cluster.machine.restore([chunk.replace(encode(totals), damaged) for chunk in cluster.machine.export()])
 
 
-def test_the_first_waiters_are_shown_in_their_order(one: Client) -> None:
+def test_waiters_read_returns_first_waiters_in_order(one: Client) -> None:
     values = [b"%d" % number for number in range(WAITERS_SHOWN_MAX + 2)]
     one.batch([Op(Kind.ACQUIRE, name="a", wait=5000, options=Options(metadata=value)) for value in values])
     shown = msgspec.convert(one.look(Kind.WAITERS, "a").detail, list[WaiterView])
     assert [waiter.metadata for waiter in shown] == values[1:-1]
 
 
-def test_contention_shows_the_longest_waits_of_the_last_minute(cluster: Cluster, one: Client) -> None:
+def test_contention_lists_longest_waits_of_last_minute(cluster: Cluster, one: Client) -> None:
     for name, wait in [("a", 0), ("a", 0), ("b", 0), ("b", 100)]:
         one.acquire(name, wait=wait)
     cluster.pass_time(100)
@@ -149,14 +148,14 @@ def test_contention_shows_the_longest_waits_of_the_last_minute(cluster: Cluster,
     assert contended(one) == [("b", 1, 100, 0)]
 
 
-def test_the_sample_of_contention_is_bounded(one: Client) -> None:
+def test_contention_sample_is_bounded(one: Client) -> None:
     one.batch([Op(Kind.ACQUIRE, name="a") for _ in range(CONTENTION_MAX + 2)])
     assert contended(one) == [("a", 0, 0, CONTENTION_MAX)]
     one.batch([Op(Kind.ACQUIRE, name=str(number // 2)) for number in range(2 * CONTENDED_SHOWN_MAX)])
     assert len(contended(one)) == CONTENDED_SHOWN_MAX
 
 
-def test_a_read_of_contention_stops_at_its_budget(one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contention_read_stops_at_budget(one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "READ_ROWS_PER_GROUP_REQUEST_MAX", 10)
     for name in "ab":
         for _ in range(10):

@@ -1,7 +1,7 @@
-"""With a budget of one or two steps, nearly every entry leaves work for the next. The guarantees hold all the same.
+"""The guarantees must hold with a budget of one or two steps, where nearly every entry defers work.
 
-The reference model has no budget of steps, so these traces are judged by the invariants of the rows, by what clients
-were told, and by replicas that were restored in the middle of a backlog.
+The reference model has no step budget. These traces are therefore checked against the row invariants, the responses
+that clients received, and replicas restored in the middle of a backlog.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def test_traces_with_tiny_budgets_keep_all_invariants(seeds: range, monkeypatch:
 
 @pytest.fixture
 def behind(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give the first tenant 50 gates that expire at 100 ms, and let an entry mark only one deadline."""
+    """Give the first tenant 50 gates that expire at 100 ms, and let each entry process only one deadline."""
     monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 1)
     one.batch([Op(Kind.MARK, 0, f"early/{at}", MarkKind.GATE, ttl=100) for at in range(50)])
 
@@ -71,22 +71,22 @@ def overdue(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("behind")
-class TestBeforeItsDeadlineIsMarked:
-    def test_an_expired_gate_is_neither_shown_nor_compared(self, cluster: Cluster, one: Client) -> None:
+class TestWithUnprocessedDeadlines:
+    def test_expired_gate_is_neither_shown_nor_compared(self, cluster: Cluster, one: Client) -> None:
         one.mark("gate", MarkKind.GATE, 9, ttl=200)
         overdue(cluster)
         assert one.view("gate").marks == ()
         assert one.look(Kind.LIST).detail[0] == []
         assert one.mark("gate", MarkKind.GATE, 1).status == Status.OK
 
-    def test_an_expired_offer_is_not_claimed(self, cluster: Cluster, one: Client) -> None:
+    def test_expired_offer_cannot_be_claimed(self, cluster: Cluster, one: Client) -> None:
         one.mark("q/old", MarkKind.OFFER, ttl=200)
         one.mark("q/new", MarkKind.OFFER)
         overdue(cluster)
         answers = [one.op(Kind.CLAIM, "q/") for _ in range(2)]
         assert [answer.detail for answer in answers if answer.status == Status.OK] == ["q/new"]
 
-    def test_an_expired_lease_holds_nothing_and_is_not_extended(self, cluster: Cluster, one: Client) -> None:
+    def test_expired_lease_holds_nothing_and_cannot_be_extended(self, cluster: Cluster, one: Client) -> None:
         first, lease = one.acquire("a", ttl=200), one.seq
         second = one.acquire("b", ttl=200)
         one.acquire("c", ttl=200)
@@ -97,7 +97,7 @@ class TestBeforeItsDeadlineIsMarked:
         assert one.op(Kind.RENEW, "b", token=second.token).status == Status.NOT_HELD
         assert one.acquire("c").status == Status.OK
 
-    def test_an_expired_session_acquires_nothing(self, cluster: Cluster, one: Client) -> None:
+    def test_expired_session_cannot_acquire(self, cluster: Cluster, one: Client) -> None:
         lease = one.open(b"s" * 16, ttl=200)
         one.open(b"t" * 16, ttl=200)
         overdue(cluster)
@@ -105,14 +105,14 @@ class TestBeforeItsDeadlineIsMarked:
         assert one.acquire("a", lease=lease).status == Status.LEASE_ENDED
         assert one.acquire("a", session=b"t" * 16).status == Status.LEASE_ENDED
 
-    def test_an_expired_session_is_not_revived_by_its_seal(self, cluster: Cluster, one: Client) -> None:
+    def test_seal_does_not_revive_expired_session(self, cluster: Cluster, one: Client) -> None:
         lease = one.open(b"s" * 16, ttl=200)
         overdue(cluster)
         other = cluster.client()
         sealed = other.op(Kind.SEAL, token=one.number, lease=lease, options=Options(session=b"s" * 24))
         assert sealed.status == Status.LEASE_ENDED
 
-    def test_a_withdrawal_does_not_overtake_an_offer_that_is_put_off(self, cluster: Cluster, one: Client) -> None:
+    def test_withdraw_does_not_overtake_postponed_offer(self, cluster: Cluster, one: Client) -> None:
         cluster.allow(held=10)
         overdue(cluster)
         offer, withdrawal = Op(Kind.MARK, 0, "q/a", MarkKind.OFFER, ttl=0), Op(Kind.WITHDRAW, 0, "q/a")
@@ -120,7 +120,7 @@ class TestBeforeItsDeadlineIsMarked:
         assert [answer.status for answer in answers] == [Status.MOVED, Status.MOVED, Status.NOT_HELD]
         assert one.batch([withdrawal])[0].status == Status.NOT_HELD
 
-    def test_an_expired_waiter_is_passed_over(self, cluster: Cluster, one: Client) -> None:
+    def test_expired_waiter_is_skipped(self, cluster: Cluster, one: Client) -> None:
         token = one.acquire("a").token
         one.acquire("a", ttl=200, wait=5000)
         one.acquire("a", wait=5000)
@@ -129,14 +129,14 @@ class TestBeforeItsDeadlineIsMarked:
         one.release("a", token)
         assert [event.seq for event in cluster.events if event.token] == [living]
 
-    def test_expired_marks_cause_no_refusal_by_the_quota(self, cluster: Cluster, one: Client) -> None:
+    def test_expired_marks_do_not_cause_quota_rejection(self, cluster: Cluster, one: Client) -> None:
         cluster.allow(held=10)
         overdue(cluster)
         assert one.acquire("a").status == Status.MOVED
         cluster.pass_time(0)
         assert one.acquire("a").status == Status.OK
 
-    def test_the_lock_of_another_tenant_passes_on_at_once(self, cluster: Cluster) -> None:
+    def test_other_tenants_lock_is_handed_over_without_delay(self, cluster: Cluster) -> None:
         other = cluster.client(2)
         other.acquire("a", ttl=200)
         other.acquire("a", wait=5000)
@@ -144,7 +144,7 @@ class TestBeforeItsDeadlineIsMarked:
         assert cluster.granted() == ["a"]
 
 
-def test_a_newcomer_does_not_overtake_deferred_grants(
+def test_new_acquire_does_not_overtake_deferred_grants(
     cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 1)
@@ -158,7 +158,7 @@ def test_a_newcomer_does_not_overtake_deferred_grants(
     assert [event.seq for event in cluster.events] == [*waiting, one.seq]
 
 
-def test_a_new_claim_does_not_overtake_one_behind_expired_claims(
+def test_new_claim_does_not_overtake_claim_queued_behind_expired_ones(
     cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = one.acquire("a").token

@@ -1,4 +1,4 @@
-"""Leases renewed by what they hold, holds handed over to sessions, and acquires asked for again under a request id."""
+"""Renewal by token, handover of holds to sessions, and acquires repeated with a request id."""
 
 from __future__ import annotations
 
@@ -27,9 +27,7 @@ def hand_over(client: Client, name: str, token: int, session: bytes = S) -> Answ
 # Renewing.
 
 
-def test_anybody_of_the_tenant_renews_a_plain_lease_by_name_and_token(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_any_client_of_tenant_can_renew_plain_lease_by_token(cluster: Cluster, one: Client, two: Client) -> None:
     token = one.acquire("a", ttl=1000).token
     cluster.pass_time(900)
     answer = renew(two, "a", token, 5000)
@@ -41,12 +39,12 @@ def test_anybody_of_the_tenant_renews_a_plain_lease_by_name_and_token(
     assert renew(two, "a", token).status == Status.NOT_HELD
 
 
-def test_renewing_shortens_nothing_and_says_how_long_the_lease_lasts(one: Client) -> None:
+def test_renew_never_shortens_lease_and_returns_time_left(one: Client) -> None:
     token = one.acquire("a", ttl=9000).token
     assert renew(one, "a", token, 1000).deadline == 9000
 
 
-def test_what_cannot_be_renewed_is_said(one: Client, two: Client, other: Client) -> None:
+def test_renew_rejects_wrong_token_ttl_name_or_session_hold(one: Client, two: Client, other: Client) -> None:
     assert renew(one, "a", 1).status == Status.NOT_HELD
     token = one.acquire("a").token
     assert renew(two, "a", token + 1).status == Status.NOT_HELD
@@ -60,7 +58,7 @@ def test_what_cannot_be_renewed_is_said(one: Client, two: Client, other: Client)
     assert renew(one, "c", cached).status == Status.INVALID
 
 
-def test_what_is_being_taken_away_is_renewed_no_more(cluster: Cluster, one: Client, two: Client) -> None:
+def test_revoked_hold_cannot_be_renewed(cluster: Cluster, one: Client, two: Client) -> None:
     token = one.acquire("a", ttl=1000).token
     two.op(Kind.FORCE, "a", options=Options(reason="deploy"))
     answer = renew(one, "a", token, 5000)
@@ -69,10 +67,10 @@ def test_what_is_being_taken_away_is_renewed_no_more(cluster: Cluster, one: Clie
     assert renew(one, "a", token).status == Status.NOT_HELD
 
 
-# Sessions by their id.
+# Sessions addressed by id.
 
 
-def test_another_client_keeps_a_session_alive_and_ends_it(cluster: Cluster, one: Client, two: Client) -> None:
+def test_other_client_can_extend_and_end_session_by_id(cluster: Cluster, one: Client, two: Client) -> None:
     lease = one.open(S, ttl=1000)
     token = one.acquire("a", lease=lease).token
     cluster.pass_time(900)
@@ -85,7 +83,7 @@ def test_another_client_keeps_a_session_alive_and_ends_it(cluster: Cluster, one:
     assert two.op(Kind.KEEPALIVE, ttl=1000, options=Options(session=S)).status == Status.LEASE_ENDED
 
 
-def test_another_tenants_session_is_not_there(one: Client, other: Client) -> None:
+def test_session_is_invisible_to_other_tenants(one: Client, other: Client) -> None:
     one.open(S)
     assert other.op(Kind.KEEPALIVE, ttl=1000, options=Options(session=S)).status == Status.LEASE_ENDED
     assert other.acquire("a", session=S).status == Status.LEASE_ENDED
@@ -93,9 +91,7 @@ def test_another_tenants_session_is_not_there(one: Client, other: Client) -> Non
     assert hand_over(other, "a", token).status == Status.LEASE_ENDED
 
 
-def test_a_hold_that_was_handed_over_lives_and_dies_with_the_session(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_handed_over_hold_is_extended_and_ended_with_session(cluster: Cluster, one: Client, two: Client) -> None:
     lease = one.open(S, ttl=2000)
     answer = two.acquire("a", ttl=2000, session=S)
     assert answer.status == Status.OK
@@ -110,7 +106,7 @@ def test_a_hold_that_was_handed_over_lives_and_dies_with_the_session(
     assert not two.check("a", answer.token)
 
 
-def test_a_hold_handed_over_ends_no_sooner_than_its_holder_was_told(cluster: Cluster, one: Client, two: Client) -> None:
+def test_handover_does_not_shorten_hold(cluster: Cluster, one: Client, two: Client) -> None:
     one.open(S, ttl=1000)
     token = two.acquire("a", ttl=5000, session=S).token
     assert hand_over(two, "a", token).deadline == 5000
@@ -118,7 +114,7 @@ def test_a_hold_handed_over_ends_no_sooner_than_its_holder_was_told(cluster: Clu
     assert two.check("a", token)
 
 
-def test_the_sessions_owner_learns_of_what_was_handed_over(one: Client, two: Client) -> None:
+def test_session_owner_is_notified_of_handover(one: Client, two: Client) -> None:
     lease = one.open(S)
     token = two.acquire("a", session=S).token
     hand_over(two, "a", token)
@@ -128,7 +124,7 @@ def test_the_sessions_owner_learns_of_what_was_handed_over(one: Client, two: Cli
     assert [row[:3] for row in held] == [["a", token, 0]]
 
 
-def test_whoever_has_its_id_sees_what_a_session_holds(one: Client, two: Client, other: Client) -> None:
+def test_session_holds_can_be_read_by_session_id(one: Client, two: Client, other: Client) -> None:
     lease = one.open(S)
     token = two.acquire("a", session=S).token
     hand_over(two, "a", token)
@@ -143,7 +139,7 @@ def test_whoever_has_its_id_sees_what_a_session_holds(one: Client, two: Client, 
         assert client.look(Kind.HOLDS, options=Options(session=session)).detail[1] == Reason.RELEASED
 
 
-def test_a_session_gets_no_name_twice_and_nothing_of_anothers(one: Client, two: Client) -> None:
+def test_session_cannot_get_name_twice_or_another_sessions_hold(one: Client, two: Client) -> None:
     one.open(S)
     one.open(T)
     token = two.acquire("a", session=S).token
@@ -156,10 +152,8 @@ def test_a_session_gets_no_name_twice_and_nothing_of_anothers(one: Client, two: 
 
 
 @pytest.mark.parametrize("handed_over", ["the first", "the second"])
-def test_a_session_with_two_holds_of_a_name_is_asked_about_the_older(
-    one: Client, two: Client, handed_over: str
-) -> None:
-    """In whatever order it got them: that does not survive a snapshot, and replicas have to answer alike."""
+def test_session_with_two_holds_of_name_reports_older_token(one: Client, two: Client, handed_over: str) -> None:
+    """The order in which the session got the holds does not survive a snapshot, so it must not affect the response."""
     lease = one.open(S)
     if handed_over == "the first":
         plain = two.permits("a", 1, 3).token
@@ -172,17 +166,15 @@ def test_a_session_with_two_holds_of_a_name_is_asked_about_the_older(
     assert (again.status, again.detail) == (Status.ALREADY_HELD, min(own, plain))
 
 
-def test_what_is_being_taken_away_is_not_handed_over(one: Client, two: Client) -> None:
+def test_revoked_hold_cannot_be_handed_over(one: Client, two: Client) -> None:
     one.open(S)
     token = two.acquire("a", session=S).token
     one.op(Kind.FORCE, "a")
     assert hand_over(two, "a", token).status == Status.CHANGED
 
 
-def test_what_is_being_taken_away_from_its_session_is_not_promised_for_longer(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
-    """Whoever asks again to hand over what was handed over is told no more than the session was."""
+def test_repeated_handover_of_revoked_hold_does_not_extend_deadline(cluster: Cluster, one: Client, two: Client) -> None:
+    """A repeated handover must not return a later deadline than the session was given."""
     lease = one.open(S, ttl=10_000)
     token = two.acquire("a", session=S).token
     hand_over(two, "a", token)
@@ -193,7 +185,7 @@ def test_what_is_being_taken_away_from_its_session_is_not_promised_for_longer(
     assert (again.status, again.deadline) == (Status.CHANGED, 6000)
 
 
-def test_who_watches_sees_under_which_session_a_lock_is_held(cluster: Cluster, one: Client, two: Client) -> None:
+def test_observer_sees_session_of_handed_over_hold(cluster: Cluster, one: Client, two: Client) -> None:
     one.open(S)
     token = two.acquire("a", session=S).token
     seen: list[str] = []
@@ -213,7 +205,7 @@ class Notes:
 # Request ids.
 
 
-def test_the_same_request_through_another_client_finds_its_hold(cluster: Cluster, one: Client, two: Client) -> None:
+def test_request_repeated_through_other_client_finds_its_hold(cluster: Cluster, one: Client, two: Client) -> None:
     first = one.acquire("a", ttl=1000, request=R)
     cluster.pass_time(400)
     again = two.acquire("a", ttl=1000, request=R)
@@ -223,9 +215,7 @@ def test_the_same_request_through_another_client_finds_its_hold(cluster: Cluster
     assert two.acquire("a", request=R).status == Status.NOT_HELD
 
 
-def test_of_two_copies_of_a_request_that_wait_the_later_one_waits_on(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_repeated_request_replaces_waiting_copy(cluster: Cluster, one: Client, two: Client) -> None:
     held = two.acquire("a").token
     one.acquire("a", wait=5000, request=R)
     early = one.seq
@@ -238,7 +228,7 @@ def test_of_two_copies_of_a_request_that_wait_the_later_one_waits_on(
     assert one.acquire("a", request=R).token == granted[0].token
 
 
-def test_what_is_being_taken_away_is_no_answer_to_its_request(one: Client, two: Client) -> None:
+def test_repeated_request_does_not_get_revoked_hold(one: Client, two: Client) -> None:
     one.acquire("a", request=R)
     two.op(Kind.FORCE, "a")
     assert two.acquire("a", wait=5000, request=R).status == Status.NOT_HELD

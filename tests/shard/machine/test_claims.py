@@ -1,4 +1,4 @@
-"""Any one of several names (``docs/internals/locks.md``, Claims)."""
+"""Claims, which acquire any one of several names (``docs/internals/locks.md``, Claims)."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def offer(client: Client, *names: str) -> None:
         assert client.mark(name, MarkKind.OFFER).status == Status.OK
 
 
-def test_a_claim_takes_the_first_free_name(one: Client, two: Client) -> None:
+def test_claim_takes_first_free_name(one: Client, two: Client) -> None:
     one.shared("b")
     assert [claim(two, "", "b", "c", "a").detail for _ in range(2)] == ["c", "a"]
     assert claim(two, "", "b", "c", "a").status == Status.BUSY
 
 
-def test_offers_go_in_the_order_in_which_they_became_free(cluster: Cluster, one: Client) -> None:
+def test_offers_are_claimed_in_order_they_became_free(cluster: Cluster, one: Client) -> None:
     offer(one, "q/3", "q/1", "q/2", "other/1")
     one.release("q/3", claim(one, "q/").token)
     one.release("q/1", one.acquire("q/1").token)
@@ -41,7 +41,7 @@ def test_offers_go_in_the_order_in_which_they_became_free(cluster: Cluster, one:
     assert claim(one, "q/").status == claim(cluster.client(2), "other/").status == Status.BUSY
 
 
-def test_acquires_go_first_and_then_the_oldest_claim(cluster: Cluster, one: Client) -> None:
+def test_waiting_acquires_are_served_before_oldest_claim(cluster: Cluster, one: Client) -> None:
     token = one.acquire("q/1").token
     offer(one, "q/1")
     first, second, third, by_name = (cluster.client() for _ in range(4))
@@ -57,7 +57,7 @@ def test_acquires_go_first_and_then_the_oldest_claim(cluster: Cluster, one: Clie
         token = granted.token
 
 
-def test_the_work_of_a_dead_worker_is_claimed_again(cluster: Cluster, one: Client, two: Client) -> None:
+def test_offer_can_be_claimed_again_after_lease_expires(cluster: Cluster, one: Client, two: Client) -> None:
     offer(one, "q/1")
     token = one.op(Kind.CLAIM, "q/", ttl=100).token
     claim(two, "q/", wait=5000)
@@ -66,7 +66,7 @@ def test_the_work_of_a_dead_worker_is_claimed_again(cluster: Cluster, one: Clien
     assert one.op(Kind.WITHDRAW, "q/1", token=token).status == Status.NOT_HELD
 
 
-def test_an_offer_that_was_repeated_after_the_grant_stays(one: Client, two: Client) -> None:
+def test_offer_repeated_after_grant_survives_withdraw(one: Client, two: Client) -> None:
     offer(two, "q/1")
     token = claim(one, "q/").token
     offer(two, "q/1")
@@ -76,7 +76,7 @@ def test_an_offer_that_was_repeated_after_the_grant_stays(one: Client, two: Clie
     assert one.view("q/1").marks == ()
 
 
-def test_offers_that_fill_the_quota_can_be_worked_off(cluster: Cluster, one: Client) -> None:
+def test_offers_can_be_claimed_when_they_fill_quota(cluster: Cluster, one: Client) -> None:
     cluster.allow(held=1)
     offer(one, "q/1")
     assert claim(one, "", "a").status == Status.QUOTA_HELD
@@ -87,7 +87,7 @@ def test_offers_that_fill_the_quota_can_be_worked_off(cluster: Cluster, one: Cli
     assert cluster.machine.counts()["held"] == 0
 
 
-def test_waiting_claims_are_refused_when_the_quota_has_no_room(cluster: Cluster, one: Client) -> None:
+def test_waiting_claims_are_rejected_when_quota_is_full(cluster: Cluster, one: Client) -> None:
     token = one.acquire("a").token
     for _ in range(2):
         claim(one, "", "a", wait=5000)
@@ -96,7 +96,7 @@ def test_waiting_claims_are_refused_when_the_quota_has_no_room(cluster: Cluster,
     assert [(event.name, event.reason) for event in cluster.take_events()] == [("", Reason.REFUSED)] * 2
 
 
-def test_a_claim_that_is_over_gets_nothing(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timed_out_claim_is_not_granted(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 1)
     for wait in (100, 100, 100, 100, 5000):
         claim(one, "q/", wait=wait)
@@ -107,7 +107,7 @@ def test_a_claim_that_is_over_gets_nothing(cluster: Cluster, one: Client, monkey
     assert [event.seq for event in cluster.take_events(EventKind.GRANTED)] == [5]
 
 
-def test_wanted_names_are_recalled_from_agents_and_caches(cluster: Cluster, one: Client, two: Client) -> None:
+def test_claim_recalls_names_from_agents_and_caches(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a")
     one.op(Kind.ACQUIRE, "b", token=SDK_HELD + 10)
     one.cache("c")
@@ -123,7 +123,7 @@ def test_offered_names_are_neither_delegated_nor_cached(one: Client) -> None:
     assert not one.view("q/1").holders[0].delegated
 
 
-def test_a_deleted_tenant_claims_nothing_and_leaves_no_offers(cluster: Cluster, one: Client) -> None:
+def test_deleted_tenant_cannot_claim_and_its_offers_are_removed(cluster: Cluster, one: Client) -> None:
     offer(one, "q/1", "q/2")
     one.acquire("q/1", ttl=100, lock_delay_ms=100)
     cluster.allow(held=0, version=GONE)
@@ -135,25 +135,25 @@ def test_a_deleted_tenant_claims_nothing_and_leaves_no_offers(cluster: Cluster, 
 
 
 @pytest.mark.parametrize("given", [[""], ["q"], ["\n/"], ["mine/", "mine/1", "theirs/1"], ["", "a", ""]])
-def test_a_bad_choice_is_refused(one: Client, given: list[str]) -> None:
+def test_claim_with_invalid_prefix_or_names_is_rejected(one: Client, given: list[str]) -> None:
     assert claim(one, *given).status == Status.INVALID
 
 
-def test_limits_of_the_names_of_a_claim(one: Client) -> None:
+def test_claim_name_count_and_size_are_limited(one: Client) -> None:
     names = [str(number) for number in range(CLAIM_NAMES_MAX)]
     assert [claim(one, "", *names, *more).status for more in ([], ["x"])] == [Status.OK, Status.INVALID]
     names = ["é" * 127 + "x"] * (CLAIM_BYTES_MAX // 256 - 1)
     assert [claim(one, "", *names, "y" * size).status for size in (256, 257)] == [Status.OK, Status.INVALID]
 
 
-def test_limit_of_the_names_of_a_batch(one: Client) -> None:
+def test_claimed_names_per_batch_are_limited(one: Client) -> None:
     options, count = Options(cursor="\n".join(map(str, range(256)))), CLAIM_NAMES_PER_BATCH_MAX // 256
     answers = one.batch([Op(Kind.CLAIM, options=options) for _ in range(count + 1)])
     assert [answer.status for answer in answers] == [Status.OK] * count + [Status.MOVED]
     assert one.op(Kind.CLAIM, options=options).status == Status.OK
 
 
-def test_limit_of_the_choices_that_claims_wait_for(one: Client) -> None:
+def test_number_of_claim_pools_is_limited(one: Client) -> None:
     answers = one.batch([Op(Kind.CLAIM, name=f"{number}/", wait=5000) for number in range(POOLS_MAX + 1)])
     assert [answer.status for answer in answers] == [Status.QUEUED] * POOLS_MAX + [Status.TOO_MANY_WAITERS]
     assert claim(one, "1/", wait=5000).status == Status.QUEUED

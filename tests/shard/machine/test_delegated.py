@@ -1,4 +1,4 @@
-"""Delegated holds: who has the lock is known to its client alone, until somebody else needs to know."""
+"""Delegated holds. Only the hold's client knows who uses the lock, until the group recalls the hold."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ def recalls(cluster: Cluster) -> list[tuple[int, str, int]]:
 
 
 def look(client: Client, kind: Kind = Kind.GET, **fields: Any) -> Answer:
-    """As a leader does: what the read would like to be recalled is proposed next."""
+    """Execute a read and then apply the recalls that it requested, as a leader does."""
     answer = client.look(kind, "a", **fields)
     for recall in client.cluster.machine.take_recalls():
         client.cluster.entry(recall)
     return answer
 
 
-# Granted.
+# Granting.
 
 
-def test_a_free_name_comes_with_a_range_of_tokens(one: Client, two: Client) -> None:
+def test_delegated_hold_reserves_token_range(one: Client, two: Client) -> None:
     first = delegated(one)
     assert (first.status, first.deadline, first.detail) == (Status.OK, MINUTE, first.token + 15)
     assert two.acquire("b").token == first.detail + 1
@@ -69,7 +69,9 @@ def test_only_plain_exclusive_locks_are_delegated(one: Client, options: dict[str
     assert (answer.status, answer.detail) == (Status.OK, None)
 
 
-def test_limits(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delegation_respects_ttl_token_and_hold_limits(
+    cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert delegated(one, "long", ttl=DELEGATED_TTL_MS_MAX + 1).detail is None
     most = delegated(one, "most", DELEGATED_TOKENS_MAX)
     assert most.detail == most.token + DELEGATED_TOKENS_MAX - 1
@@ -82,8 +84,8 @@ def test_limits(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) 
     assert delegated(one, "one too many").detail is None
 
 
-def test_ranges_leave_room_for_the_tokens_of_the_next_stamp(cluster: Cluster, one: Client) -> None:
-    """A group that was put back goes on above the stamp: no range may reach beyond."""
+def test_token_ranges_stay_below_next_stamp(cluster: Cluster, one: Client) -> None:
+    """A group restored from a backup issues tokens above the next stamp, so no range may reach that far."""
     second = 1 << TOKENS_PER_SECOND_BITS
     for number in range(second // DELEGATED_TOKENS_MAX):
         assert delegated(one, f"n{number}", DELEGATED_TOKENS_MAX).status == Status.OK
@@ -94,7 +96,7 @@ def test_ranges_leave_room_for_the_tokens_of_the_next_stamp(cluster: Cluster, on
     assert again.detail == again.token + DELEGATED_TOKENS_MAX - 1
 
 
-def test_below_its_level_a_group_delegates_nothing_and_settles_nothing() -> None:
+def test_group_below_level_3_neither_delegates_nor_settles() -> None:
     cluster = Cluster(LockMachine(type(GENESIS)("cluster", 1, GENESIS.slots, GENESIS.quota_shares, DELEGATING - 1)))
     one = cluster.client()
     held = delegated(one)
@@ -108,10 +110,10 @@ def test_below_its_level_a_group_delegates_nothing_and_settles_nothing() -> None
     assert settle(one, held.token).status == Status.OK
 
 
-# Others need it.
+# Acquires by other clients.
 
 
-def test_a_try_waits_for_the_answer_and_gets_what_nobody_uses(cluster: Cluster, one: Client, two: Client) -> None:
+def test_nonblocking_acquire_waits_for_recall_and_gets_unused_lock(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     assert two.acquire("a").status == Status.QUEUED
     assert recalls(cluster) == [(one.number, "a", first.token)]
@@ -120,7 +122,7 @@ def test_a_try_waits_for_the_answer_and_gets_what_nobody_uses(cluster: Cluster, 
     assert (granted.client, granted.token) == (two.number, first.detail + 1)
 
 
-def test_a_try_is_refused_once_somebody_is_known_to_have_the_lock(cluster: Cluster, one: Client, two: Client) -> None:
+def test_nonblocking_acquire_fails_once_hold_is_settled(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     tries = [two.acquire("a").status, two.acquire("a").status]
     waiting = two.acquire("a", wait=MINUTE)
@@ -135,7 +137,7 @@ def test_a_try_is_refused_once_somebody_is_known_to_have_the_lock(cluster: Clust
     assert [event.client for event in cluster.take_events(EventKind.GRANTED)] == [two.number]
 
 
-def test_a_try_waits_two_seconds_for_a_silent_client_and_later_ones_not_at_all(
+def test_nonblocking_acquires_wait_for_silent_client_only_for_two_seconds(
     cluster: Cluster, one: Client, two: Client
 ) -> None:
     delegated(one)
@@ -149,7 +151,7 @@ def test_a_try_waits_two_seconds_for_a_silent_client_and_later_ones_not_at_all(
 
 
 @pytest.mark.parametrize("limits", [(0, 100), (100, 0)], ids=["waiters", "waiters_per_lock"])
-def test_who_may_not_wait_is_not_refused_a_free_lock(
+def test_acquire_that_cannot_queue_is_not_denied_unused_lock(
     cluster: Cluster, one: Client, two: Client, limits: tuple[int, int]
 ) -> None:
     waiters, per_lock = limits
@@ -164,7 +166,7 @@ def test_who_may_not_wait_is_not_refused_a_free_lock(
     assert one.acquire("a", wait=MINUTE).status in (Status.QUOTA_WAITERS, Status.TOO_MANY_WAITERS)
 
 
-def test_one_who_gives_up_ends_nobody_elses_try(cluster: Cluster, one: Client, two: Client) -> None:
+def test_cancelling_waiter_does_not_end_other_nonblocking_acquire(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     two.acquire("a", wait=MINUTE)
     waiting = two.seq
@@ -175,13 +177,13 @@ def test_one_who_gives_up_ends_nobody_elses_try(cluster: Cluster, one: Client, t
     assert len(cluster.take_events(EventKind.GRANTED)) == 1
 
 
-def test_nobody_remembers_that_it_is_free(cluster: Cluster, one: Client, two: Client) -> None:
+def test_delegated_lock_cannot_be_cached_as_free(cluster: Cluster, one: Client, two: Client) -> None:
     delegated(one)
     assert two.cache("a").status == Status.BUSY
     assert len(recalls(cluster)) == 1
 
 
-def test_a_recalled_hold_is_not_extended_until_it_is_settled(cluster: Cluster, one: Client, two: Client) -> None:
+def test_recalled_hold_is_not_extended_until_settled(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one, ttl=1000)
     lease = one.seq
     cluster.pass_time(300)
@@ -197,10 +199,10 @@ def test_a_recalled_hold_is_not_extended_until_it_is_settled(cluster: Cluster, o
     assert (extended.status, extended.deadline) == (Status.OK, 1000)
 
 
-# Settled.
+# Settling.
 
 
-def test_a_settled_hold_is_an_ordinary_one_under_its_users_token(cluster: Cluster, one: Client, two: Client) -> None:
+def test_settle_creates_ordinary_hold_with_users_token(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     cluster.pass_time(5000)
     settle(one, first.token + 2, b"job 7", ttl=1200)
@@ -214,16 +216,16 @@ def test_a_settled_hold_is_an_ordinary_one_under_its_users_token(cluster: Cluste
     assert one.holds(1 + 0)[2] == [["a", first.token + 2, 1, MINUTE, 0, 0, False]]
 
 
-def test_any_client_settles_what_a_dead_one_had(cluster: Cluster, one: Client, two: Client) -> None:
+def test_any_client_can_settle_hold_of_dead_client(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     assert settle(two, first.token + 1).status == Status.OK
     assert two.op(Kind.RENEW, "a", token=first.token + 1, ttl=MINUTE).status == Status.OK
-    # The object that relied on it may do so still.
+    # The original lock object may still rely on the hold.
     assert two.release("a", first.token + 1).detail == MINUTE
     assert two.acquire("a").status == Status.BUSY
 
 
-def test_whoever_keeps_a_dead_clients_hold_alive_frees_it_once_nobody_else_relies_on_it(
+def test_renewing_client_can_free_dead_clients_hold_after_original_deadline(
     cluster: Cluster, one: Client, two: Client
 ) -> None:
     three = cluster.client()
@@ -245,7 +247,7 @@ def test_whoever_keeps_a_dead_clients_hold_alive_frees_it_once_nobody_else_relie
     assert two.acquire("c").status == Status.OK
 
 
-def test_what_its_client_leaves_to_the_token_anybody_releases(one: Client, two: Client) -> None:
+def test_hold_settled_without_owner_can_be_released_by_any_client(one: Client, two: Client) -> None:
     first = delegated(one)
     settle(one, first.token, mark=0)
     assert two.release("a", first.token).status == Status.OK
@@ -256,7 +258,9 @@ def test_what_its_client_leaves_to_the_token_anybody_releases(one: Client, two: 
     assert two.acquire("b").status == Status.OK
 
 
-def test_who_takes_over_what_was_left_is_told_before_others_free_it(cluster: Cluster, one: Client, two: Client) -> None:
+def test_client_that_takes_over_hold_is_notified_before_others_free_it(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     three = cluster.client()
     for is_taken in (False, True):
         first = delegated(one, ttl=10_000)
@@ -271,7 +275,7 @@ def test_who_takes_over_what_was_left_is_told_before_others_free_it(cluster: Clu
 
 
 @pytest.mark.parametrize("is_left_again", [False, True])
-def test_who_takes_over_what_was_left_frees_it_at_once(
+def test_client_that_takes_over_hold_can_free_it_immediately(
     cluster: Cluster, one: Client, two: Client, is_left_again: bool
 ) -> None:
     first = delegated(one)
@@ -287,7 +291,7 @@ def test_who_takes_over_what_was_left_frees_it_at_once(
     assert one.acquire("a").status == Status.OK
 
 
-def test_what_users_say_of_themselves_costs_nobody_the_lock(cluster: Cluster, one: Client, two: Client) -> None:
+def test_settle_drops_metadata_over_quota_and_keeps_hold(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     assert settle(one, first.token, b"m" * (METADATA_BYTES_MAX + 1)).status == Status.INVALID
     narrow = QuotaShare(1, 2, 100, 100, 100, metadata_bytes=3)
@@ -296,11 +300,13 @@ def test_what_users_say_of_themselves_costs_nobody_the_lock(cluster: Cluster, on
     assert two.look(Kind.GET, "a").detail[3][0][6] == b""
 
 
-# By token, from others.
+# Operations by token from other clients.
 
 
 @pytest.mark.parametrize("kind", [Kind.RELEASE, Kind.RENEW, Kind.FORCE])
-def test_others_ask_again_until_it_is_settled(cluster: Cluster, one: Client, two: Client, kind: Kind) -> None:
+def test_operations_by_token_must_retry_until_hold_is_settled(
+    cluster: Cluster, one: Client, two: Client, kind: Kind
+) -> None:
     before = two.acquire("b").token
     first = delegated(one)
     assert two.op(kind, "a", token=before).status == Status.NOT_HELD
@@ -314,7 +320,7 @@ def test_others_ask_again_until_it_is_settled(cluster: Cluster, one: Client, two
     assert two.op(kind, "a", token=first.token + 1).status == Status.OK
 
 
-def test_no_other_client_ever_frees_it(cluster: Cluster, one: Client, two: Client) -> None:
+def test_other_client_cannot_release_delegated_hold(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     for _ in range(3):
         assert two.release("a", first.token).status == Status.MOVED
@@ -332,7 +338,7 @@ def force(client: Client, *, now: bool) -> Answer:
 
 @pytest.mark.parametrize("take", [steal, force])
 @pytest.mark.parametrize("now", [False, True])
-def test_it_is_taken_away_as_a_whole_when_its_client_is_silent(
+def test_delegated_hold_of_silent_client_can_be_broken(
     cluster: Cluster, one: Client, two: Client, take: Any, now: bool
 ) -> None:
     first = delegated(one, ttl=10_000)
@@ -351,10 +357,10 @@ def test_it_is_taken_away_as_a_whole_when_its_client_is_silent(
         assert one.release("a", first.token).status == Status.NOT_HELD
 
 
-# Looking.
+# Reads.
 
 
-def test_a_look_waits_until_the_client_has_said_who_uses_it(cluster: Cluster, one: Client, two: Client) -> None:
+def test_get_must_retry_until_hold_is_settled(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     assert look(two).status == Status.MOVED
     assert recalls(cluster) == [(one.number, "a", first.token)]
@@ -364,7 +370,7 @@ def test_a_look_waits_until_the_client_has_said_who_uses_it(cluster: Cluster, on
     assert look(two).detail[3][0][0] == first.token
 
 
-def test_a_silent_clients_hold_is_shown_as_delegated(cluster: Cluster, one: Client, two: Client) -> None:
+def test_hold_of_silent_client_is_shown_as_delegated(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one, metadata=b"the first of its users")
     (listed,) = two.look(Kind.LIST).detail[0]
     assert listed[3][0][12]
@@ -375,7 +381,7 @@ def test_a_silent_clients_hold_is_shown_as_delegated(cluster: Cluster, one: Clie
     assert (holder[0], holder[6], holder[12]) == (first.token, b"", True)
 
 
-def test_whether_a_token_has_the_lock_is_never_guessed(cluster: Cluster, one: Client, two: Client) -> None:
+def test_check_never_guesses_which_delegated_token_is_in_use(cluster: Cluster, one: Client, two: Client) -> None:
     first = delegated(one)
     assert look(two, Kind.CHECK, token=first.token - 1).status == Status.NOT_HELD
     assert look(two, Kind.CHECK, token=first.token + 1).status == Status.MOVED
@@ -398,7 +404,7 @@ def stamped_frame(op: Op) -> bytes:
     return frame(0, section(0, 0, [op]))
 
 
-def test_they_count_and_make_room_when_the_share_is_used_up(cluster: Cluster, one: Client, two: Client) -> None:
+def test_delegated_holds_use_quota_and_are_recalled_when_it_is_full(cluster: Cluster, one: Client, two: Client) -> None:
     allot(cluster, 2, 3)
     tokens = [delegated(one, name).token for name in ("a", "b")]
     two.acquire("c")
@@ -411,7 +417,7 @@ def test_they_count_and_make_room_when_the_share_is_used_up(cluster: Cluster, on
     assert two.acquire("d").status == Status.OK
 
 
-def test_they_make_room_when_the_share_shrinks_below_what_is_held(cluster: Cluster, one: Client) -> None:
+def test_delegated_holds_are_recalled_when_share_drops_below_usage(cluster: Cluster, one: Client) -> None:
     token = delegated(one).token
     allot(cluster, 2, 1)
     assert recalls(cluster) == []
@@ -422,7 +428,7 @@ def test_they_make_room_when_the_share_shrinks_below_what_is_held(cluster: Clust
 # Snapshots.
 
 
-def test_a_snapshot_keeps_range_and_recall(cluster: Cluster, one: Client, two: Client) -> None:
+def test_snapshot_preserves_token_range_and_recall(cluster: Cluster, one: Client, two: Client) -> None:
     first, other = delegated(one), delegated(one, "b")
     two.acquire("a", wait=MINUTE)
     restored = LockMachine(GENESIS)

@@ -1,4 +1,4 @@
-"""A deleted tenant gets nothing more, loses nothing before its time, and leaves no row anywhere."""
+"""A deleted tenant gets no new grants, keeps its locks until their deadlines, and eventually leaves no rows."""
 
 from __future__ import annotations
 
@@ -40,9 +40,7 @@ def acme(cluster: Cluster) -> Client:
     return cluster.client(TENANT)
 
 
-def test_it_gets_nothing_more_and_keeps_what_it_has_until_the_last_deadline_it_was_told(
-    cluster: Cluster, acme: Client
-) -> None:
+def test_deleted_tenant_gets_no_grants_and_keeps_holds_until_deadline(cluster: Cluster, acme: Client) -> None:
     lease = acme.open(b"s" * 16, ttl=5000)
     acme.acquire("a", lease=lease)
     token = acme.acquire("b", ttl=7000).token
@@ -63,9 +61,7 @@ def test_it_gets_nothing_more_and_keeps_what_it_has_until_the_last_deadline_it_w
     assert cluster.machine.counts()["held"] == 0
 
 
-def test_its_row_goes_ten_minutes_after_its_last_client_was_heard_and_not_before(
-    cluster: Cluster, acme: Client
-) -> None:
+def test_deleted_tenant_row_is_removed_ten_minutes_after_last_client_activity(cluster: Cluster, acme: Client) -> None:
     held = acme.acquire("a", ttl=5000, lock_delay_ms=60_000)
     delete(cluster)
     cluster.pass_time(CLIENT_IDLE_MS - 1)
@@ -84,7 +80,7 @@ def test_its_row_goes_ten_minutes_after_its_last_client_was_heard_and_not_before
     assert cluster.machine.due_ms() is None
 
 
-def test_a_late_word_of_it_finds_its_counters_and_is_no_way_back(cluster: Cluster, acme: Client) -> None:
+def test_late_message_does_not_reset_or_revive_deleted_tenant(cluster: Cluster, acme: Client) -> None:
     acme.acquire("a", ttl=1000)
     cluster.pass_time(1000)
     cluster.pass_time(CLIENT_IDLE_MS)
@@ -99,7 +95,7 @@ def test_a_late_word_of_it_finds_its_counters_and_is_no_way_back(cluster: Cluste
 
 
 class World:
-    """The meta group and a lock group, and what is carried between them."""
+    """The meta group, one lock group, and the messages between them."""
 
     def __init__(self) -> None:
         groups = tuple(GroupRecord(group, (1,)) for group in (0, GROUP))
@@ -107,7 +103,7 @@ class World:
         self.locks = Cluster()
 
     def carry(self) -> None:
-        """QuotaShares to the group, and what it says of them back."""
+        """Send the quota shares to the lock group, and its usage report back."""
         for quota_share in list(self.meta.machine.quota_shares.unreported(GROUP)):
             tell(self.locks, quota_share)
         self.report(self.locks.machine.take_noteworthy())
@@ -124,7 +120,7 @@ class World:
         return len(self.locks.machine.tenant_numbers()), len(self.meta.machine.quota_shares.export()), len(snapshot)
 
 
-def test_many_tenants_that_come_and_go_leave_no_rows() -> None:
+def test_created_and_deleted_tenants_leave_no_rows() -> None:
     world = World()
     world.carry()
     before = world.rows()
@@ -132,7 +128,7 @@ def test_many_tenants_that_come_and_go_leave_no_rows() -> None:
         tenant = world.meta.make(create(f"acme{number}")).tenant
         assert tenant == 2 + number, "a number is given once"
         world.carry()
-        if tenant not in (2, 3):  # whose quota shares stand in the genesis of the group
+        if tenant not in (2, 3):  # these two already have quota shares in the group's genesis
             client = world.locks.client(tenant)
             client.open(b"s" * 16, ttl=1000)
             assert client.acquire("a", ttl=1000).status == Status.OK
@@ -150,7 +146,7 @@ def test_many_tenants_that_come_and_go_leave_no_rows() -> None:
     assert world.locks.machine.counts()["clients"] == 0
 
 
-def test_a_row_that_a_late_word_made_is_reported_and_goes_again() -> None:
+def test_row_recreated_by_late_message_is_reported_and_removed() -> None:
     world = World()
     tenant = world.meta.make(create()).tenant
     world.carry()

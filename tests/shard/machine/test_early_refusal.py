@@ -1,7 +1,8 @@
-"""How much is refused early: by a group whose share is used up while the total is not (``docs/internals/quotas.md``).
+"""Measure early rejections, where a group's share is used up but the total is not (``docs/internals/quotas.md``).
 
-Time is simulated: a report or a quota share takes 10 ms, as two entries of a log do here, groups report as nodes do,
-and whoever is refused asks again as the SDK does. Demand sits in one group at a time and moves on every two seconds.
+Time is simulated. A report or a quota share takes 10 ms to arrive, about as long as two log entries. Groups report as
+nodes do, and rejected requests are retried as the SDK does. Demand is concentrated in one group and moves every two
+seconds.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Group:
 
 @dataclass(slots=True)
 class Run:
-    """``total`` is what the tenant may hold, ``load`` the share of it that is held on average."""
+    """One simulation. ``total`` is the tenant's quota, and ``load`` is the fraction of it that is held on average."""
 
     total: int
     load: float
@@ -51,9 +52,9 @@ class Run:
     now: float = 0.0
     asked: int = 0
     first_early: int = 0
-    """Refused at the first asking though the total was not used up."""
+    """The number of requests rejected on the first attempt although the total was not used up."""
     last_early: int = 0
-    """Refused for good, likewise."""
+    """The number of requests rejected on the last attempt although the total was not used up."""
     moves: int = 0
     meta: QuotaShares = field(init=False)
     groups: dict[int, Group] = field(init=False)
@@ -143,7 +144,7 @@ class Run:
 @pytest.mark.parametrize(
     ("total", "load", "first_max", "last_max"), [(10, 0.5, 0.3, 0.03), (100, 0.8, 0.2, 0.02), (1000, 0.8, 0.08, 0.01)]
 )
-def test_little_is_refused_while_the_total_is_not_used_up(
+def test_few_requests_are_rejected_while_total_quota_has_room(
     total: int, load: float, first_max: float, last_max: float
 ) -> None:
     run = Run(total, load).run()

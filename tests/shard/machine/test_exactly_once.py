@@ -1,4 +1,4 @@
-"""An operation may arrive zero to many times, late and out of order; it happens once."""
+"""An operation takes effect at most once, even if it arrives several times, late or out of order."""
 
 from __future__ import annotations
 
@@ -9,30 +9,28 @@ from tests.shard.machine.driver import Client, Cluster, Op
 A = b"a" * 16
 
 
-def test_a_repeated_acquire_gets_the_first_answer_and_one_hold(cluster: Cluster, one: Client) -> None:
+def test_repeated_acquire_gets_first_response_and_one_hold(cluster: Cluster, one: Client) -> None:
     first = one.run([Op(Kind.ACQUIRE, 1, "a")])
     cluster.pass_time(4000)
     assert one.run([Op(Kind.ACQUIRE, 1, "a")]) == first
     assert cluster.machine.counts()["held"] == 1
 
 
-def test_a_late_copy_of_an_acquire_after_its_release_holds_nothing(one: Client, two: Client) -> None:
+def test_duplicate_acquire_after_release_holds_nothing(one: Client, two: Client) -> None:
     held = one.acquire("a")
     one.release("a", held.token)
     assert one.run([Op(Kind.ACQUIRE, 1, "a")], watermark=1)[0].status == Status.STALE
     assert two.acquire("a").status == Status.OK
 
 
-def test_a_late_copy_of_an_acquire_after_its_lease_expired_holds_nothing(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_duplicate_acquire_after_lease_expiry_holds_nothing(cluster: Cluster, one: Client, two: Client) -> None:
     first = one.run([Op(Kind.ACQUIRE, 1, "a", ttl=100)])
     cluster.pass_time(100)
     assert one.run([Op(Kind.ACQUIRE, 1, "a", ttl=100)]) == first
     assert two.acquire("a").status == Status.OK
 
 
-def test_a_late_copy_of_a_release_never_takes_a_later_hold(one: Client) -> None:
+def test_duplicate_release_does_not_release_later_hold(one: Client) -> None:
     held = one.acquire("a")
     one.release("a", held.token)
     again = one.acquire("a")
@@ -40,20 +38,20 @@ def test_a_late_copy_of_a_release_never_takes_a_later_hold(one: Client) -> None:
     assert one.check("a", again.token)
 
 
-def test_a_cancel_that_comes_first_voids_the_acquire(one: Client, two: Client) -> None:
+def test_cancel_arriving_before_acquire_prevents_grant(one: Client, two: Client) -> None:
     assert one.run([Op(Kind.CANCEL, 2, "a", token=1)], watermark=1)[0].status == Status.OK
     assert one.run([Op(Kind.ACQUIRE, 1, "a")], watermark=1)[0].status == Status.CANCELLED
     assert two.acquire("a").status == Status.OK
 
 
-def test_a_cancel_frees_what_the_acquire_holds(one: Client, two: Client) -> None:
+def test_cancel_frees_hold_of_acquire(one: Client, two: Client) -> None:
     one.run([Op(Kind.ACQUIRE, 1, "a")])
     one.run([Op(Kind.CANCEL, 2, "a", token=1)], watermark=1)
     assert two.acquire("a").status == Status.OK
     assert one.run([Op(Kind.ACQUIRE, 1, "a")], watermark=1)[0].status == Status.CANCELLED
 
 
-def test_a_cancel_takes_a_waiter_from_the_queue(cluster: Cluster, one: Client, two: Client) -> None:
+def test_cancel_removes_waiter_from_queue(cluster: Cluster, one: Client, two: Client) -> None:
     held = two.acquire("a")
     one.run([Op(Kind.ACQUIRE, 1, "a", wait=60_000)])
     one.run([Op(Kind.CANCEL, 2, "a", token=1)], watermark=1)
@@ -62,16 +60,14 @@ def test_a_cancel_takes_a_waiter_from_the_queue(cluster: Cluster, one: Client, t
     assert cluster.machine.counts()["waiters"] == 0
 
 
-def test_a_cancel_that_names_no_lock_finds_what_the_acquire_got_by_its_lease(one: Client, two: Client) -> None:
+def test_cancel_without_name_finds_hold_by_lease(one: Client, two: Client) -> None:
     lease = one.open(A)
     one.acquire("a", lease=lease)
     assert one.op(Kind.CANCEL, lease=lease, token=one.seq).status == Status.OK
     assert two.acquire("a").status == Status.OK
 
 
-def test_a_ticket_is_cancelled_also_when_its_answer_was_long_acknowledged(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_waiter_can_be_cancelled_after_response_was_acknowledged(cluster: Cluster, one: Client, two: Client) -> None:
     held = two.acquire("a")
     one.acquire("a", wait=60_000)
     ticket = one.seq
@@ -81,7 +77,7 @@ def test_a_ticket_is_cancelled_also_when_its_answer_was_long_acknowledged(
     assert cluster.take_events(EventKind.GRANTED) == []
 
 
-def test_a_cancel_of_a_session_acquire_leaves_the_session(one: Client, two: Client) -> None:
+def test_cancelling_session_acquire_keeps_session(one: Client, two: Client) -> None:
     lease = one.open(A)
     one.acquire("b", lease=lease)
     one.run([Op(Kind.ACQUIRE, 3, "a", lease=lease)], watermark=1)
@@ -90,21 +86,21 @@ def test_a_cancel_of_a_session_acquire_leaves_the_session(one: Client, two: Clie
     assert two.acquire("b").status == Status.BUSY
 
 
-def test_a_late_copy_after_the_session_ended_changes_nothing(one: Client, two: Client) -> None:
+def test_late_acquire_after_session_end_changes_nothing(one: Client, two: Client) -> None:
     lease = one.open(A)
     one.op(Kind.END, lease=lease)
     assert one.run([Op(Kind.ACQUIRE, 9, "a", lease=lease)])[0].status == Status.LEASE_ENDED
     assert two.acquire("a").status == Status.OK
 
 
-def test_the_window_of_unanswered_operations_is_bounded(one: Client) -> None:
+def test_seq_too_far_above_watermark_is_rejected(one: Client) -> None:
     last = ANSWERS_PER_CLIENT_MAX
     assert one.run([Op(Kind.RELEASE, last, "a", token=1)], watermark=1)[0].status == Status.NOT_HELD
     assert one.run([Op(Kind.RELEASE, last + 1, "a", token=1)], watermark=1)[0].status == Status.TOO_FAR
     assert one.run([Op(Kind.RELEASE, last + 1, "a", token=1)], watermark=2)[0].status == Status.NOT_HELD
 
 
-def test_a_client_row_outlives_its_last_lease_by_ten_minutes(cluster: Cluster, one: Client) -> None:
+def test_client_is_removed_ten_minutes_after_last_lease(cluster: Cluster, one: Client) -> None:
     one.acquire("a", ttl=1000)
     cluster.pass_time(1000)
     cluster.pass_time(CLIENT_IDLE_MS - 1)
@@ -114,13 +110,13 @@ def test_a_client_row_outlives_its_last_lease_by_ten_minutes(cluster: Cluster, o
     assert one.acquire("a").status == Status.UNREGISTERED
 
 
-def test_a_client_with_a_lease_stays(cluster: Cluster, one: Client) -> None:
+def test_idle_client_with_lease_is_not_removed(cluster: Cluster, one: Client) -> None:
     one.acquire("a", ttl=10 * CLIENT_IDLE_MS)
     cluster.pass_time(2 * CLIENT_IDLE_MS)
     assert cluster.machine.counts()["clients"] == 1
 
 
-def test_client_numbers_and_tokens_never_repeat_and_are_the_tenants_own(cluster: Cluster) -> None:
+def test_client_numbers_and_tokens_are_unique_and_counted_per_tenant(cluster: Cluster) -> None:
     clients = [cluster.client(tenant) for tenant in (1, 2, 1, 1, 2)]
     assert [client.number for client in clients] == [1, 1, 2, 3, 2]
     for expected in ([1, 1, 2, 3, 2], [4, 3, 5, 6, 4]):
@@ -131,7 +127,7 @@ def test_client_numbers_and_tokens_never_repeat_and_are_the_tenants_own(cluster:
         assert tokens == expected
 
 
-def test_clients_of_two_tenants_with_one_number_are_two(cluster: Cluster) -> None:
+def test_clients_of_different_tenants_with_same_number_are_distinct(cluster: Cluster) -> None:
     one, other = cluster.client(1), cluster.client(2)
     assert one.number == other.number
     first, second = one.acquire("a", ttl=1000), other.acquire("a", ttl=1000)

@@ -1,4 +1,4 @@
-"""FINISH, and releases that say on whose behalf they come (``docs/internals/protocol.md``, Operations)."""
+"""FINISH, and releases made on behalf of another party (``docs/internals/protocol.md``, Operations)."""
 
 from holdfast.protocol.frames import BY_HOLDER, FOR_OTHER, SDK_HELD, Kind, MarkKind, Reason, Status
 
@@ -7,7 +7,7 @@ def marks(client, name):
     return [(mark.kind, mark.value) for mark in client.view(name).marks]
 
 
-def test_finish_records_the_window_and_releases_even_at_the_quota(cluster, one):
+def test_finish_records_window_and_releases_when_quota_is_full(cluster, one):
     cluster.allow(1)
     token = one.acquire("job").token
     assert one.op(Kind.FINISH, "job", token=token, lease=MarkKind.WINDOW, wait=7).status == Status.OK
@@ -15,7 +15,7 @@ def test_finish_records_the_window_and_releases_even_at_the_quota(cluster, one):
     assert not one.check("job", token)
 
 
-def test_finish_with_a_token_that_holds_nothing_records_nothing(one, two):
+def test_finish_with_stale_token_records_nothing(one, two):
     one.mark("q/1", MarkKind.OFFER)
     token = one.acquire("q/1").token
     two.release("q/1", token)
@@ -24,7 +24,7 @@ def test_finish_with_a_token_that_holds_nothing_records_nothing(one, two):
     assert [kind for kind, _ in marks(one, "q/1")] == [MarkKind.OFFER]
 
 
-def test_finish_withdraws_an_offer_unless_it_was_repeated_after_the_grant(one):
+def test_finish_withdraws_offer_unless_repeated_after_grant(one):
     one.mark("q/1", MarkKind.OFFER)
     token = one.acquire("q/1").token
     one.mark("q/1", MarkKind.OFFER)
@@ -34,7 +34,7 @@ def test_finish_withdraws_an_offer_unless_it_was_repeated_after_the_grant(one):
     assert not marks(one, "q/1")
 
 
-def test_release_for_a_third_party_revokes_and_only_the_holder_frees(one, two):
+def test_third_party_release_revokes_and_holder_release_frees(one, two):
     token = one.op(Kind.ACQUIRE, "a", token=SDK_HELD).token
     assert one.op(Kind.RELEASE, "a", token=token, lease=FOR_OTHER).status == Status.OK
     assert [holder.leaving for holder in one.view("a").holders] == [Reason.RELEASED]

@@ -1,4 +1,4 @@
-"""The meta machine adds up routers' reports: once each, within bounds, and only from level 4 on."""
+"""The meta machine sums router reports exactly once, with bounded memory, from level 4 on."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Meta:
         return msgspec.convert(decode_answer_list(answers)[0].details[0], Reported)
 
 
-def test_a_repeated_report_counts_once_also_after_a_snapshot() -> None:
+def test_duplicate_report_counts_once_across_snapshot() -> None:
     meta, restored = Meta(), Meta()
     assert [meta.report(1), meta.report(1), meta.report(2), meta.report(1, "b")] == [Status.OK] * 4
     chunks, digest = meta.machine.export(), meta.machine.rows_digest()
@@ -62,7 +62,7 @@ def test_a_repeated_report_counts_once_also_after_a_snapshot() -> None:
     assert (meta.machine.record, meta.machine.tenancy.audit.seq) == (meta_of(), 0)
 
 
-def test_the_rate_is_the_sum_of_the_routers_that_still_report() -> None:
+def test_rate_is_sum_over_routers_that_still_report() -> None:
     meta = Meta()
     meta.report(1, "a")
     meta.report(1, "b")
@@ -72,7 +72,7 @@ def test_the_rate_is_the_sum_of_the_routers_that_still_report() -> None:
     assert meta.read().rate == 10
 
 
-def test_the_latest_addresses_and_revoked_keys_are_kept_and_the_total_has_all() -> None:
+def test_only_latest_addresses_and_revoked_keys_are_kept_but_total_counts_all() -> None:
     meta = Meta()
     for seq in range(1, 21):
         meta.report(seq, "a", host=str(seq))
@@ -84,7 +84,7 @@ def test_the_latest_addresses_and_revoked_keys_are_kept_and_the_total_has_all() 
 
 
 @pytest.mark.parametrize(("others", "reads"), [(REPORTERS_MAX - 1, 1), (REPORTERS_MAX, 2)])
-def test_the_router_that_was_silent_longest_is_forgotten(others: int, reads: int) -> None:
+def test_least_recently_reporting_router_is_evicted(others: int, reads: int) -> None:
     meta = Meta()
     meta.report(1)
     for other in range(others):
@@ -93,7 +93,7 @@ def test_the_router_that_was_silent_longest_is_forgotten(others: int, reads: int
     assert meta.read().counts[0] == reads
 
 
-def test_a_deleted_tenant_leaves_nothing_even_with_a_late_report() -> None:
+def test_deleted_tenant_leaves_no_usage_even_after_late_report() -> None:
     meta = Meta()
     meta.report(1)
     actions: list[Action] = [SuspendTenant("tenant1"), DeleteTenant("tenant1")]
@@ -103,7 +103,7 @@ def test_a_deleted_tenant_leaves_nothing_even_with_a_late_report() -> None:
     assert meta.read() == Reported(NO_COUNTS, 0, [])
 
 
-def test_malformed_reports_and_those_below_level_4_are_refused() -> None:
+def test_report_is_rejected_if_malformed_or_below_level_4() -> None:
     assert Meta(DELEGATING).report(1) == Status.INVALID
     for counts, addresses in (((1,), {"a": 1}), ((-1, *NO_COUNTS[1:]), {"a": 1}), (ONE_READ, {})):
         report = RouterReport("a", 1, [TenantReport(1, 0, [KeyCounts(KEY, counts, addresses)])])

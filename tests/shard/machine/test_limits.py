@@ -1,4 +1,5 @@
-"""Every limit of an operation: at the limit it is taken; one beyond is refused, with the limit, and changes nothing."""
+"""For each limit, an operation at the limit is accepted. One beyond it is rejected, names the limit and changes
+nothing."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ def cluster() -> Cluster:
 
 
 def many(client: Client, ops: list[Op]) -> list[Answer]:
-    """As an SDK sends them: a section after another, each answered before the next."""
+    """Send operations as an SDK does: in consecutive batches, each after the response to the previous one."""
     found: list[Answer] = []
     for at in range(0, len(ops), OPERATIONS_PER_BATCH_MAX):
         part = ops[at : at + OPERATIONS_PER_BATCH_MAX]
@@ -54,7 +55,7 @@ FIELDS = [
 
 
 @pytest.mark.parametrize(("field", "at", "beyond"), FIELDS)
-def test_times_of_an_acquire(one: Client, field: str, at: int, beyond: int) -> None:
+def test_acquire_ttl_and_wait_are_limited(one: Client, field: str, at: int, beyond: int) -> None:
     assert one.op(Kind.ACQUIRE, "a", **{field: at}).status == Status.OK
     refused = one.op(Kind.ACQUIRE, "b", **{field: beyond})
     assert (refused.status, str(TTL_MS_MAX) in refused.detail) == (Status.INVALID, True)
@@ -74,13 +75,13 @@ OPTIONS = [
 
 
 @pytest.mark.parametrize(("at", "beyond"), OPTIONS)
-def test_options_of_an_acquire(one: Client, at: Options, beyond: Options) -> None:
+def test_acquire_options_are_limited(one: Client, at: Options, beyond: Options) -> None:
     assert one.op(Kind.ACQUIRE, "a", options=at).status == Status.OK
     assert one.op(Kind.ACQUIRE, "b", options=beyond).status == Status.INVALID
     assert one.cluster.machine.counts()["held"] == 1
 
 
-def test_cached_not_held(one: Client) -> None:
+def test_negative_cache_ttl_is_limited(one: Client) -> None:
     assert one.cache("a", CACHE_TTL_MS_MAX).status == Status.OK
     assert one.cache("b", CACHE_TTL_MS_MAX + 1).status == Status.INVALID
 
@@ -93,12 +94,12 @@ def test_cached_not_held(one: Client) -> None:
         ("n", Status.OK),
     ],
 )
-def test_a_name(one: Client, name: str, status: Status) -> None:
+def test_lock_name_is_validated(one: Client, name: str, status: Status) -> None:
     assert one.acquire(name).status == status
     assert one.op(Kind.RELEASE, name, token=99).status == (Status.NOT_HELD if status == Status.OK else status)
 
 
-def test_a_session(one: Client) -> None:
+def test_session_id_ttl_and_metadata_are_validated(one: Client) -> None:
     for wrong in (A[:-1], A + b"a", b""):
         assert one.op(Kind.OPEN, options=Options(session=wrong)).status == Status.INVALID
     assert one.op(Kind.OPEN, ttl=TTL_MS_MAX + 1, options=Options(session=A)).status == Status.INVALID
@@ -109,7 +110,7 @@ def test_a_session(one: Client) -> None:
     assert one.keepalive(lease, ttl=TTL_MS_MIN).status == Status.OK
 
 
-def test_reasons_of_what_is_taken(one: Client, two: Client) -> None:
+def test_reason_length_is_limited(one: Client, two: Client) -> None:
     one.acquire("a")
     long = Options(reason="r" * (REASON_BYTES_MAX + 1))
     assert two.op(Kind.FORCE, "a", options=long).status == Status.INVALID
@@ -118,7 +119,7 @@ def test_reasons_of_what_is_taken(one: Client, two: Client) -> None:
     assert two.op(Kind.FORCE, "a", options=Options(reason="r" * REASON_BYTES_MAX)).status == Status.OK
 
 
-def test_waiters_of_a_lock(one: Client, two: Client) -> None:
+def test_waiters_per_lock_are_limited(one: Client, two: Client) -> None:
     one.acquire("a")
     answers = many(two, [Op(Kind.ACQUIRE, 0, "a", wait=60_000) for _ in range(WAITERS_PER_LOCK_MAX + 1)])
     assert {answer.status for answer in answers[:-1]} == {Status.QUEUED}
@@ -126,7 +127,7 @@ def test_waiters_of_a_lock(one: Client, two: Client) -> None:
     assert one.cluster.machine.counts()["waiters"] == WAITERS_PER_LOCK_MAX
 
 
-def test_holders_of_a_lock(one: Client) -> None:
+def test_holders_per_lock_are_limited(one: Client) -> None:
     shared = Options(mode=1)
     answers = many(one, [Op(Kind.ACQUIRE, 0, "a", options=shared) for _ in range(HOLDERS_PER_LOCK_MAX + 1)])
     assert {answer.status for answer in answers[:-1]} == {Status.OK}
@@ -135,7 +136,7 @@ def test_holders_of_a_lock(one: Client) -> None:
     assert one.shared("a").status == Status.OK
 
 
-def test_locks_of_a_session(one: Client, two: Client) -> None:
+def test_locks_per_session_are_limited(one: Client, two: Client) -> None:
     lease = one.open(A, ttl=600_000)
     two.acquire("held")
     answers = many(one, [Op(Kind.ACQUIRE, 0, f"n{n}", lease) for n in range(LOCKS_PER_SESSION_MAX)])
@@ -148,8 +149,8 @@ def test_locks_of_a_session(one: Client, two: Client) -> None:
 
 
 @pytest.mark.parametrize("limit", [3])
-def test_leases_of_a_client(one: Client, monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
-    """The real limit is a million, whose rows would take most of this test's machine."""
+def test_leases_per_client_are_limited(one: Client, monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
+    """The test lowers the limit, because a million leases would need too much memory."""
     monkeypatch.setattr("holdfast_shard.machine.acquire.LEASES_PER_CLIENT_MAX", limit)
     monkeypatch.setattr("holdfast_shard.machine.leases.LEASES_PER_CLIENT_MAX", limit)
     for n in range(limit):
@@ -159,14 +160,14 @@ def test_leases_of_a_client(one: Client, monkeypatch: pytest.MonkeyPatch, limit:
     assert one.op(Kind.OPEN, options=Options(session=A)).status == Status.TOO_MANY_LEASES
 
 
-def test_how_often_a_session_holds_one_name(one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reentrant_acquires_are_limited(one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_shard.machine.acquire.REENTRANCY_MAX", 3)
     lease = one.open(A)
     statuses = [one.acquire("a", lease=lease, reentrant=True).status for _ in range(4)]
     assert statuses == [Status.OK] * 3 + [Status.ALREADY_HELD]
 
 
-def test_operations_of_a_section(cluster: Cluster, one: Client) -> None:
+def test_operations_per_batch_are_limited(cluster: Cluster, one: Client) -> None:
     at = [Op(Kind.ACQUIRE, n + 1, f"n{n}") for n in range(OPERATIONS_PER_BATCH_MAX)]
     assert {answer.status for answer in one.run(at, watermark=1)} == {Status.OK}
     beyond = [Op(Kind.RELEASE, n + 3000, "x", token=1) for n in range(OPERATIONS_PER_BATCH_MAX + 1)]
@@ -175,13 +176,13 @@ def test_operations_of_a_section(cluster: Cluster, one: Client) -> None:
 
 
 def allot(cluster: Cluster, **limits: int) -> None:
-    """Plenty of everything, but for these limits."""
+    """Give the tenant a large quota share with these limits."""
     version = cluster.index
     quota_share = QuotaShare(1, version, PLENTY, PLENTY, PLENTY, **limits)
     cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=Options(quota_share=quota_share))])))
 
 
-def test_a_tenant_without_a_quota_share_holds_nothing(cluster: Cluster) -> None:
+def test_tenant_without_quota_share_cannot_acquire(cluster: Cluster) -> None:
     stranger = cluster.client(tenant=77)
     refused = stranger.acquire("a")
     assert (refused.status, refused.detail) == (Status.QUOTA_HELD, 0)
@@ -190,7 +191,7 @@ def test_a_tenant_without_a_quota_share_holds_nothing(cluster: Cluster) -> None:
     assert cluster.machine.counts()["held"] == 0
 
 
-def test_the_longest_ttl_of_a_tenant(cluster: Cluster, one: Client) -> None:
+def test_tenant_ttl_quota_is_enforced(cluster: Cluster, one: Client) -> None:
     allot(cluster, ttl_ms=5000)
     assert one.acquire("a", ttl=5000).status == Status.OK
     lease = one.open(A, ttl=5000)
@@ -199,7 +200,7 @@ def test_the_longest_ttl_of_a_tenant(cluster: Cluster, one: Client) -> None:
     assert one.acquire("b", lease=lease, ttl=60_000).status == Status.OK, "a session's own lease is what counts"
 
 
-def test_a_lowered_ttl_ends_no_lease(cluster: Cluster, one: Client) -> None:
+def test_lowering_ttl_quota_does_not_end_leases(cluster: Cluster, one: Client) -> None:
     held = one.acquire("a", ttl=20_000)
     allot(cluster, ttl_ms=5000)
     plain = one.seq
@@ -211,7 +212,7 @@ def test_a_lowered_ttl_ends_no_lease(cluster: Cluster, one: Client) -> None:
     assert one.check("a", held.token)
 
 
-def test_the_metadata_of_a_tenant(cluster: Cluster, one: Client) -> None:
+def test_tenant_metadata_quota_is_enforced(cluster: Cluster, one: Client) -> None:
     allot(cluster, metadata_bytes=4)
     assert one.acquire("a", metadata=b"host").status == Status.OK
     session = Options(session=A, metadata=b"hosts")
@@ -221,7 +222,7 @@ def test_the_metadata_of_a_tenant(cluster: Cluster, one: Client) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 2])
-def test_the_waiters_per_lock_of_a_tenant(cluster: Cluster, one: Client, limit: int) -> None:
+def test_tenant_waiters_per_lock_quota_is_enforced(cluster: Cluster, one: Client, limit: int) -> None:
     allot(cluster, waiters_per_lock=limit)
     other = cluster.client(tenant=2)
     for client in (one, other):
@@ -233,7 +234,7 @@ def test_the_waiters_per_lock_of_a_tenant(cluster: Cluster, one: Client, limit: 
     assert other.acquire("a", wait=60_000).status == Status.QUEUED
 
 
-def test_limits_beyond_the_services_own_say_nothing(cluster: Cluster, one: Client) -> None:
+def test_tenant_quotas_cannot_exceed_service_limits(cluster: Cluster, one: Client) -> None:
     allot(cluster, ttl_ms=TTL_MS_MAX * 2, metadata_bytes=METADATA_BYTES_MAX * 2, waiters_per_lock=10**9)
     assert one.acquire("a", ttl=TTL_MS_MAX + 1).status == Status.INVALID
     assert one.acquire("a", metadata=b"m" * (METADATA_BYTES_MAX + 1)).status == Status.INVALID

@@ -1,4 +1,4 @@
-"""What each operation promises, one test for each promise."""
+"""The guarantees of each lock operation, with one test per guarantee."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ A, B, C = b"a" * 16, b"b" * 16, b"c" * 16
 # Exclusive, shared, permits.
 
 
-def test_a_second_try_is_busy_until_the_first_lets_go(one: Client, two: Client) -> None:
+def test_second_acquire_is_busy_until_first_is_released(one: Client, two: Client) -> None:
     first = one.acquire("a")
     assert (first.status, first.deadline) == (Status.OK, 10_000)
     assert two.acquire("a").status == Status.BUSY
@@ -26,7 +26,7 @@ def test_a_second_try_is_busy_until_the_first_lets_go(one: Client, two: Client) 
     assert second.token > first.token
 
 
-def test_tokens_rise_across_release_expiry_steal_and_a_new_leader(cluster: Cluster, one: Client, two: Client) -> None:
+def test_tokens_increase_across_release_expiry_steal_and_failover(cluster: Cluster, one: Client, two: Client) -> None:
     tokens = [one.acquire("a").token]
     one.release("a", tokens[-1])
     tokens.append(one.acquire("a", ttl=100).token)
@@ -39,7 +39,7 @@ def test_tokens_rise_across_release_expiry_steal_and_a_new_leader(cluster: Clust
     assert tokens == sorted(set(tokens))
 
 
-def test_readers_share_and_a_writer_waits_for_all_of_them(cluster: Cluster, one: Client, two: Client) -> None:
+def test_readers_share_lock_and_writer_waits_for_all(cluster: Cluster, one: Client, two: Client) -> None:
     first, second = one.shared("a"), two.shared("a")
     assert (first.status, second.status) == (Status.OK, Status.OK)
     assert one.acquire("a", wait=5000).status == Status.QUEUED
@@ -49,14 +49,14 @@ def test_readers_share_and_a_writer_waits_for_all_of_them(cluster: Cluster, one:
     assert [event.client for event in cluster.take_events(EventKind.GRANTED)] == [one.number]
 
 
-def test_a_reader_behind_a_waiting_writer_waits(one: Client, two: Client, three: Client) -> None:
+def test_reader_waits_behind_waiting_writer(one: Client, two: Client, three: Client) -> None:
     one.shared("a")
     assert two.acquire("a", wait=5000).status == Status.QUEUED
     assert three.shared("a").status == Status.BUSY
     assert three.shared("a", wait=5000).status == Status.QUEUED
 
 
-def test_permits_up_to_the_capacity_and_a_heavy_waiter_is_not_overtaken(
+def test_semaphore_grants_up_to_capacity_and_large_waiter_is_not_overtaken(
     cluster: Cluster, one: Client, two: Client
 ) -> None:
     first = one.permits("s", 2, 4)
@@ -67,18 +67,18 @@ def test_permits_up_to_the_capacity_and_a_heavy_waiter_is_not_overtaken(
     assert cluster.take_events(EventKind.GRANTED) == []
 
 
-def test_another_capacity_is_refused_naming_both(one: Client, two: Client) -> None:
+def test_capacity_mismatch_is_rejected_with_both_values(one: Client, two: Client) -> None:
     one.permits("s", 1, 4)
     answer = two.permits("s", 1, 5)
     assert (answer.status, answer.detail) == (Status.CAPACITY_MISMATCH, [4, 5])
 
 
-def test_a_lock_that_is_free_again_has_no_capacity(one: Client, two: Client) -> None:
+def test_free_semaphore_accepts_new_capacity(one: Client, two: Client) -> None:
     one.release("s", one.permits("s", 1, 4).token)
     assert two.permits("s", 1, 5).status == Status.OK
 
 
-def test_a_lock_whose_last_waiter_for_permits_has_gone_shows_no_capacity(one: Client, two: Client) -> None:
+def test_capacity_is_not_shown_after_last_permit_waiter_leaves(one: Client, two: Client) -> None:
     one.acquire("s", ttl=60_000)
     two.permits("s", 1, 4, wait=60_000)
     ticket = two.seq
@@ -90,7 +90,7 @@ def test_a_lock_whose_last_waiter_for_permits_has_gone_shows_no_capacity(one: Cl
 # Waiting.
 
 
-def test_first_come_first_served_one_wake_each(cluster: Cluster, one: Client) -> None:
+def test_waiters_are_granted_in_order_one_per_release(cluster: Cluster, one: Client) -> None:
     held = one.acquire("a")
     waiters = [cluster.client() for _ in range(50)]
     for waiter in waiters:
@@ -108,7 +108,7 @@ def test_first_come_first_served_one_wake_each(cluster: Cluster, one: Client) ->
     assert order == [waiter.number for waiter in waiters]
 
 
-def test_a_wait_ends_at_its_deadline_on_the_group_clock(cluster: Cluster, one: Client, two: Client) -> None:
+def test_wait_times_out_at_deadline_on_group_clock(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a", ttl=60_000)
     two.acquire("a", wait=500, ttl=60_000)
     cluster.pass_time(499)
@@ -118,7 +118,7 @@ def test_a_wait_ends_at_its_deadline_on_the_group_clock(cluster: Cluster, one: C
     assert (event.kind, event.reason, event.client) == (EventKind.ENDED, Reason.TIMED_OUT, two.number)
 
 
-def test_a_grant_tells_the_deadline_from_the_waiters_own_acquire(cluster: Cluster, one: Client, two: Client) -> None:
+def test_grant_deadline_is_relative_to_waiters_acquire(cluster: Cluster, one: Client, two: Client) -> None:
     held = one.acquire("a", ttl=60_000)
     two.acquire("a", wait=60_000, ttl=10_000)
     cluster.pass_time(4000)
@@ -129,7 +129,7 @@ def test_a_grant_tells_the_deadline_from_the_waiters_own_acquire(cluster: Cluste
     assert event.deadline_ms == 14_000
 
 
-def test_a_waiter_whose_lease_ended_by_the_same_reading_is_passed_over(
+def test_waiter_whose_lease_expires_in_same_entry_is_skipped(
     cluster: Cluster, one: Client, two: Client, three: Client
 ) -> None:
     one.acquire("a", ttl=1000)
@@ -139,7 +139,7 @@ def test_a_waiter_whose_lease_ended_by_the_same_reading_is_passed_over(
     assert [event.client for event in cluster.take_events(EventKind.GRANTED)] == [three.number]
 
 
-def test_a_try_that_misses_leaves_nothing(cluster: Cluster, one: Client, two: Client) -> None:
+def test_failed_nonblocking_acquire_leaves_no_state(cluster: Cluster, one: Client, two: Client) -> None:
     held = one.acquire("a")
     two.acquire("a")
     one.release("a", held.token)
@@ -147,9 +147,7 @@ def test_a_try_that_misses_leaves_nothing(cluster: Cluster, one: Client, two: Cl
     assert one.look(Kind.GET, "a").detail[3] == []
 
 
-def test_a_busy_answer_says_how_many_wait_and_how_long_the_lease_still_runs(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_busy_response_reports_waiters_and_lease_time_left(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a", ttl=10_000)
     two.acquire("a", wait=60_000)
     cluster.pass_time(4000)
@@ -159,7 +157,7 @@ def test_a_busy_answer_says_how_many_wait_and_how_long_the_lease_still_runs(
 # Leases and sessions.
 
 
-def test_a_lease_runs_exactly_its_ttl_and_a_keepalive_extends_it(cluster: Cluster, one: Client, two: Client) -> None:
+def test_lease_lasts_exactly_ttl_and_keepalive_extends_it(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a", ttl=1000)
     lease = one.seq
     cluster.pass_time(999)
@@ -172,14 +170,14 @@ def test_a_lease_runs_exactly_its_ttl_and_a_keepalive_extends_it(cluster: Cluste
     assert one.keepalive(lease).detail == [Reason.EXPIRED, ""]
 
 
-def test_an_expired_holder_is_told_with_the_reason(cluster: Cluster, one: Client) -> None:
+def test_expired_holder_is_notified_with_reason(cluster: Cluster, one: Client) -> None:
     held = one.acquire("a", ttl=100)
     cluster.pass_time(100)
     (event,) = cluster.take_events()
     assert (event.kind, event.token, event.reason) == (EventKind.LOST, held.token, Reason.EXPIRED)
 
 
-def test_one_keepalive_keeps_every_lock_of_a_session(cluster: Cluster, one: Client, two: Client) -> None:
+def test_one_keepalive_extends_all_session_locks(cluster: Cluster, one: Client, two: Client) -> None:
     lease = one.open(A, ttl=1000)
     for name in "abc":
         assert one.acquire(name, lease=lease).status == Status.OK
@@ -191,7 +189,7 @@ def test_one_keepalive_keeps_every_lock_of_a_session(cluster: Cluster, one: Clie
     assert [two.acquire(name).status for name in "abc"] == [Status.OK] * 3
 
 
-def test_ending_ones_own_session_frees_all_of_it_at_once(one: Client, two: Client) -> None:
+def test_ending_own_session_frees_all_locks_immediately(one: Client, two: Client) -> None:
     lease = one.open(A)
     for name in "abc":
         one.acquire(name, lease=lease)
@@ -200,7 +198,7 @@ def test_ending_ones_own_session_frees_all_of_it_at_once(one: Client, two: Clien
     assert one.acquire("d", lease=lease).status == Status.LEASE_ENDED
 
 
-def test_a_session_holds_a_name_once_unless_it_says_reentrant(one: Client, two: Client) -> None:
+def test_session_can_reacquire_name_only_if_reentrant(one: Client, two: Client) -> None:
     lease = one.open(A)
     first = one.acquire("a", lease=lease)
     assert one.acquire("a", lease=lease).status == Status.ALREADY_HELD
@@ -212,9 +210,7 @@ def test_a_session_holds_a_name_once_unless_it_says_reentrant(one: Client, two: 
     assert two.acquire("a").status == Status.OK
 
 
-def test_a_lock_delay_closes_the_name_after_an_expiry_and_not_after_a_release(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_lock_delay_applies_after_expiry_but_not_after_release(cluster: Cluster, one: Client, two: Client) -> None:
     held = one.acquire("a", lock_delay_ms=5000)
     one.release("a", held.token)
     assert two.acquire("a", ttl=100, lock_delay_ms=5000).status == Status.OK
@@ -227,10 +223,10 @@ def test_a_lock_delay_closes_the_name_after_an_expiry_and_not_after_a_release(
     assert len(cluster.take_events(EventKind.GRANTED)) == 1
 
 
-# Revocation away.
+# Stealing and breaking.
 
 
-def test_a_steal_waits_for_the_victim_to_let_go_and_passes_the_queue(
+def test_steal_skips_queue_and_waits_for_holder_to_release(
     cluster: Cluster, one: Client, two: Client, three: Client
 ) -> None:
     held = one.acquire("a")
@@ -242,15 +238,13 @@ def test_a_steal_waits_for_the_victim_to_let_go_and_passes_the_queue(
     assert [event.client for event in cluster.take_events(EventKind.GRANTED)] == [two.number]
 
 
-def test_a_stealer_is_told_that_nobody_is_ahead_of_it(one: Client, two: Client, three: Client) -> None:
+def test_queued_steal_reports_no_waiters_ahead(one: Client, two: Client, three: Client) -> None:
     one.acquire("a")
     three.acquire("a", wait=60_000)
     assert two.acquire("a", steal=True, wait=60_000).detail[0] == 0
 
 
-def test_a_stolen_hold_of_a_living_session_ends_at_the_deadline_it_was_told(
-    cluster: Cluster, one: Client, two: Client
-) -> None:
+def test_stolen_session_hold_ends_at_last_reported_deadline(cluster: Cluster, one: Client, two: Client) -> None:
     lease = one.open(A, ttl=10_000)
     one.acquire("a", lease=lease)
     one.acquire("b", lease=lease)
@@ -265,7 +259,7 @@ def test_a_stolen_hold_of_a_living_session_ends_at_the_deadline_it_was_told(
     assert two.acquire("b").status == Status.BUSY
 
 
-def test_a_lost_steal_event_is_found_by_the_change_number(cluster: Cluster, one: Client, two: Client) -> None:
+def test_missed_steal_event_is_detected_by_change_number(cluster: Cluster, one: Client, two: Client) -> None:
     lease = one.open(A)
     held = one.acquire("a", lease=lease)
     assert one.keepalive(lease, change=0).status == Status.OK
@@ -276,7 +270,7 @@ def test_a_lost_steal_event_is_found_by_the_change_number(cluster: Cluster, one:
     assert one.keepalive(lease, change=change).status == Status.OK
 
 
-def test_a_plain_hold_being_stolen_is_not_extended(cluster: Cluster, one: Client, two: Client) -> None:
+def test_plain_hold_being_stolen_is_not_extended(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a", ttl=1000)
     lease = one.seq
     two.acquire("a", steal=True, wait=60_000, ttl=60_000)
@@ -287,7 +281,7 @@ def test_a_plain_hold_being_stolen_is_not_extended(cluster: Cluster, one: Client
     assert len(cluster.take_events(EventKind.GRANTED)) == 1
 
 
-def test_a_steal_now_that_finds_no_room_takes_nothing(
+def test_immediate_steal_over_limit_leaves_holder_intact(
     cluster: Cluster, one: Client, two: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast_shard.machine.acquire.LOCKS_PER_SESSION_MAX", 1)
@@ -301,7 +295,7 @@ def test_a_steal_now_that_finds_no_room_takes_nothing(
     assert cluster.take_events() == []
 
 
-def test_force_release_with_and_without_now(cluster: Cluster, one: Client, two: Client) -> None:
+def test_force_revokes_by_default_and_frees_immediately_with_now(cluster: Cluster, one: Client, two: Client) -> None:
     held = one.acquire("a")
     assert two.op(Kind.FORCE, "a", token=held.token + 1).status == Status.NOT_HELD
     assert two.op(Kind.FORCE, "a", options=Options(reason="stuck")).status == Status.OK
@@ -311,7 +305,9 @@ def test_force_release_with_and_without_now(cluster: Cluster, one: Client, two: 
     assert [event.reason for event in cluster.take_events(EventKind.LOST)] == [Reason.FORCED]
 
 
-def test_ending_anothers_session_is_told_and_waits_for_its_deadline(cluster: Cluster, one: Client, two: Client) -> None:
+def test_ending_other_clients_session_notifies_it_and_waits_for_deadline(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     lease = one.open(A, ttl=5000)
     one.acquire("a", lease=lease)
     assert two.op(Kind.END, options=Options(session=A, reason="retired")).status == Status.OK
@@ -322,21 +318,21 @@ def test_ending_anothers_session_is_told_and_waits_for_its_deadline(cluster: Clu
     assert two.op(Kind.END, options=Options(session=A)).status == Status.LEASE_ENDED
 
 
-def test_ending_anothers_session_now_frees_at_once(one: Client, two: Client) -> None:
+def test_ending_other_clients_session_with_now_frees_immediately(one: Client, two: Client) -> None:
     lease = one.open(A)
     one.acquire("a", lease=lease)
     two.op(Kind.END, options=Options(session=A, now=True))
     assert two.acquire("a").status == Status.OK
 
 
-def test_release_by_somebody_else_tells_the_holder(cluster: Cluster, one: Client, two: Client) -> None:
+def test_release_by_other_client_notifies_holder(cluster: Cluster, one: Client, two: Client) -> None:
     held = one.acquire("a")
     assert two.release("a", held.token).status == Status.OK
     (event,) = cluster.take_events()
     assert (event.client, event.kind, event.reason) == (one.number, EventKind.LOST, Reason.RELEASED)
 
 
-def test_what_a_session_lost_is_shown_until_its_owner_knows(cluster: Cluster, one: Client, two: Client) -> None:
+def test_session_losses_are_listed_until_acknowledged(cluster: Cluster, one: Client, two: Client) -> None:
     lease = one.open(A, ttl=600_000)
     first = one.acquire("a", lease=lease)
     two.op(Kind.FORCE, "a", options=Options(now=True))
@@ -350,7 +346,7 @@ def test_what_a_session_lost_is_shown_until_its_owner_knows(cluster: Cluster, on
     assert one.holds(lease)[4] == [["a", second.token, Reason.FORCED]]
 
 
-def test_a_session_that_awaits_a_name_does_not_await_it_twice(one: Client, two: Client) -> None:
+def test_session_cannot_wait_twice_for_same_name(one: Client, two: Client) -> None:
     for name in "abc":
         two.acquire(name)
     lease = one.open(A)
@@ -360,10 +356,10 @@ def test_a_session_that_awaits_a_name_does_not_await_it_twice(one: Client, two: 
     assert (again.status, again.detail) == (Status.ALREADY_HELD, 0)
 
 
-# Cached "not held".
+# Negative cache entries.
 
 
-def test_an_acquire_waits_for_cachers_and_is_granted_when_the_last_lets_go(
+def test_acquire_waits_until_last_cache_entry_is_released(
     cluster: Cluster, one: Client, two: Client, three: Client
 ) -> None:
     first, second = one.cache("a"), two.cache("a")
@@ -377,21 +373,21 @@ def test_an_acquire_waits_for_cachers_and_is_granted_when_the_last_lets_go(
     assert [event.client for event in cluster.take_events(EventKind.GRANTED)] == [three.number]
 
 
-def test_silent_cachers_run_out_within_a_second(cluster: Cluster, one: Client, two: Client) -> None:
+def test_unreleased_cache_entries_expire_within_one_second(cluster: Cluster, one: Client, two: Client) -> None:
     one.cache("a")
     two.acquire("a")
     cluster.pass_time(1000)
     assert len(cluster.take_events(EventKind.GRANTED)) == 1
 
 
-def test_a_cacher_cannot_close_the_name_behind_it(one: Client, two: Client) -> None:
-    """With a lock delay, what is at most a second long would have kept others away for a minute."""
+def test_cache_entry_with_lock_delay_is_rejected(one: Client, two: Client) -> None:
+    """A lock delay would let an entry that lasts at most a second block the name for a minute."""
     answer = one.acquire("a", ttl=1000, mode=int(Mode.CACHE), lock_delay_ms=60_000)
     assert answer.status == Status.INVALID
     assert two.acquire("a").status == Status.OK
 
 
-def test_a_held_name_is_not_cached_and_a_cache_is_no_hold(one: Client, two: Client) -> None:
+def test_held_name_cannot_be_cached_and_cache_entry_is_not_a_hold(one: Client, two: Client) -> None:
     one.acquire("a")
     assert two.cache("a").status == Status.BUSY
     assert two.cache("b").status == Status.OK
@@ -402,7 +398,7 @@ def test_a_held_name_is_not_cached_and_a_cache_is_no_hold(one: Client, two: Clie
 # Counts and quota shares.
 
 
-def test_counts_are_exact_and_limits_hold(cluster: Cluster, one: Client, two: Client) -> None:
+def test_usage_counts_are_exact_and_quotas_are_enforced(cluster: Cluster, one: Client, two: Client) -> None:
     cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=Options(quota_share=QuotaShare(1, 2, 2, 1, 1)))])))
     first = one.acquire("a", ttl=60_000)
     one.acquire("b", ttl=60_000)
@@ -418,9 +414,7 @@ def test_counts_are_exact_and_limits_hold(cluster: Cluster, one: Client, two: Cl
     assert (counts["held"], counts["waiters"]) == (2, 0)
 
 
-def test_only_a_higher_version_of_a_quota_share_counts_and_a_lower_total_takes_nothing(
-    cluster: Cluster, one: Client
-) -> None:
+def test_older_quota_share_is_ignored_and_lower_share_revokes_nothing(cluster: Cluster, one: Client) -> None:
     def allot(version: int, held: int) -> None:
         quota_share = QuotaShare(1, version, held, 10, 10)
         cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=Options(quota_share=quota_share))])))
@@ -434,7 +428,7 @@ def test_only_a_higher_version_of_a_quota_share_counts_and_a_lower_total_takes_n
     assert one.acquire("c").status == Status.QUOTA_HELD
 
 
-def test_a_tenant_cannot_allot(cluster: Cluster, one: Client) -> None:
+def test_tenant_cannot_set_quota_share(cluster: Cluster, one: Client) -> None:
     mine = Op(Kind.ALLOT, options=Options(quota_share=QuotaShare(1, 9, 0, 0, 0)))
     cluster.entry(frame(-1, section(0, 0, [mine])))
     assert one.acquire("a").status == Status.OK
@@ -444,7 +438,7 @@ def test_a_tenant_cannot_allot(cluster: Cluster, one: Client) -> None:
 # Tenants.
 
 
-def test_tenants_do_not_meet(cluster: Cluster, one: Client) -> None:
+def test_tenants_are_isolated(cluster: Cluster, one: Client) -> None:
     other = cluster.client(tenant=2)
     one.acquire("b")
     held = one.acquire("a")
@@ -460,7 +454,7 @@ def test_tenants_do_not_meet(cluster: Cluster, one: Client) -> None:
 # Reads.
 
 
-def test_get_shows_the_holder_why_and_since_when(cluster: Cluster, one: Client, two: Client) -> None:
+def test_get_shows_holder_grant_reason_and_age(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a", metadata=b"host-1")
     two.acquire("a", wait=60_000)
     cluster.pass_time(3000)
@@ -470,7 +464,7 @@ def test_get_shows_the_holder_why_and_since_when(cluster: Cluster, one: Client, 
     assert (metadata, held, remaining, why, client) == (b"host-1", 3000, 7000, "free", one.number)
 
 
-def test_list_pages_through_everything_under_a_prefix_once(one: Client) -> None:
+def test_list_pages_return_each_name_under_prefix_once(one: Client) -> None:
     names = {f"jobs/{n}" for n in range(100)}
     for name in [*names, "other"]:
         one.acquire(name)
@@ -486,7 +480,7 @@ def test_list_pages_through_everything_under_a_prefix_once(one: Client) -> None:
     assert set(seen) == names
 
 
-def test_wrong_limits_and_cursors_are_answered(one: Client) -> None:
+def test_list_tolerates_bad_limit_and_rejects_bad_cursor(one: Client) -> None:
     one.open(A)
     one.acquire("a")
     for kind in (Kind.LIST, Kind.SESSIONS):
@@ -496,7 +490,7 @@ def test_wrong_limits_and_cursors_are_answered(one: Client) -> None:
             assert one.look(kind, options=Options(cursor=cursor)).status == Status.INVALID
 
 
-def test_many_reads_in_one_frame_are_bounded_and_the_rest_asks_again(one: Client) -> None:
+def test_reads_over_request_budget_must_be_retried(one: Client) -> None:
     for n in range(300):
         one.acquire(f"jobs/{n}", metadata=b"m" * 1024)
     answers = one.run([Op(Kind.LIST, 0, "jobs/") for _ in range(200)], read=True)
@@ -508,7 +502,7 @@ def test_many_reads_in_one_frame_are_bounded_and_the_rest_asks_again(one: Client
     assert sum(answer.status == Status.AGAIN for answer in nothing) > 150
 
 
-def test_a_page_that_ends_early_says_where_to_go_on(one: Client) -> None:
+def test_truncated_page_returns_cursor(one: Client) -> None:
     names = {f"jobs/{n}" for n in range(5000)}
     for name in names:
         one.acquire(name, metadata=b"m" * 1024)
@@ -522,14 +516,14 @@ def test_a_page_that_ends_early_says_where_to_go_on(one: Client) -> None:
     assert sorted(seen) == sorted(names)
 
 
-def test_a_crowd_of_holders_is_shown_in_part(one: Client) -> None:
+def test_get_truncates_long_holder_list(one: Client) -> None:
     for _ in range(HOLDERS_SHOWN_MAX + 1):
         one.shared("a")
     _, _, _, holders, _, count, _ = one.look(Kind.GET, "a").detail
     assert (len(holders), count) == (HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX + 1)
 
 
-def test_sessions_are_listed_with_what_they_have(one: Client, two: Client) -> None:
+def test_sessions_are_listed_with_hold_count_and_metadata(one: Client, two: Client) -> None:
     lease = one.open(A, metadata=b"worker")
     one.acquire("a", lease=lease)
     two.open(B)
@@ -551,7 +545,7 @@ def test_expired_holds_are_never_shown(cluster: Cluster, one: Client) -> None:
     assert one.acquire(names[-1]).status == Status.OK
 
 
-def test_a_ticket_can_be_asked_for(cluster: Cluster, one: Client, two: Client) -> None:
+def test_ticket_state_can_be_read(cluster: Cluster, one: Client, two: Client) -> None:
     held = one.acquire("a", ttl=60_000)
     two.acquire("a", wait=60_000, ttl=60_000)
     ticket = two.seq
@@ -564,7 +558,7 @@ def test_a_ticket_can_be_asked_for(cluster: Cluster, one: Client, two: Client) -
     assert two.look(Kind.TICKETS, "a", token=ticket).detail[1] == Status.NOT_HELD
 
 
-def test_a_name_of_another_groups_slot_is_moved() -> None:
+def test_name_owned_by_other_group_returns_moved() -> None:
     slot = slot_of(1, "mine")
     cluster = Cluster(LockMachine(Genesis("cluster", 1, (slot,), GENESIS.quota_shares)))
     one = cluster.client()

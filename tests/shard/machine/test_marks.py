@@ -13,13 +13,13 @@ from tests.shard.machine.driver import ALL_SLOTS, GENESIS, Client, Cluster
 GATE, WINDOW, OFFER = MarkKind
 
 
-def test_a_gate_passes_the_same_token_again_and_no_lower_one(one: Client, two: Client) -> None:
+def test_gate_accepts_same_token_and_rejects_lower_token(one: Client, two: Client) -> None:
     assert [one.mark("db", GATE, token).status for token in (5, 5, 7)] == [Status.OK] * 3
     late = two.mark("db", GATE, 6)
     assert (late.status, late.token) == (Status.BUSY, 7)
 
 
-def test_a_window_passes_once_and_outlives_its_client(cluster: Cluster, one: Client) -> None:
+def test_window_is_accepted_once_and_outlives_client(cluster: Cluster, one: Client) -> None:
     assert one.mark("job", WINDOW, 60).status == Status.OK
     cluster.pass_time(CLIENT_IDLE_MS)
     cluster.restart()
@@ -28,7 +28,7 @@ def test_a_window_passes_once_and_outlives_its_client(cluster: Cluster, one: Cli
     assert cluster.client(2).mark("job", WINDOW, 60).status == Status.OK
 
 
-def test_the_life_of_a_mark_only_gets_longer(cluster: Cluster, one: Client) -> None:
+def test_mark_expiry_is_never_shortened(cluster: Cluster, one: Client) -> None:
     for name, ttl in [("a", 500), ("a", 1000), ("a", 100), ("b", 100), ("b", 0), ("b", 100)]:
         one.mark(name, GATE, 1, ttl)
     cluster.pass_time(999)
@@ -37,7 +37,7 @@ def test_the_life_of_a_mark_only_gets_longer(cluster: Cluster, one: Client) -> N
     assert [len(one.view(name).marks) for name in "ab"] == [0, 1]
 
 
-def test_a_break_leaves_marks_and_their_removal_leaves_the_lock(one: Client) -> None:
+def test_force_keeps_marks_and_unmark_keeps_lock(one: Client) -> None:
     one.mark("a", GATE, 1)
     one.mark("a", WINDOW, 1)
     one.acquire("a")
@@ -48,7 +48,7 @@ def test_a_break_leaves_marks_and_their_removal_leaves_the_lock(one: Client) -> 
     assert one.check("a", token)
 
 
-def test_only_a_new_mark_needs_quota(cluster: Cluster, one: Client) -> None:
+def test_only_new_mark_needs_quota(cluster: Cluster, one: Client) -> None:
     cluster.allow(held=1)
     assert [one.mark(name, GATE, 1).status for name in "aab"] == [Status.OK, Status.OK, Status.QUOTA_HELD]
 
@@ -65,14 +65,14 @@ def test_only_a_new_mark_needs_quota(cluster: Cluster, one: Client) -> None:
         ("name", "a:1", "a"),
     ],
 )
-def test_limits_of_a_mark(cluster: Cluster, one: Client, field: str, at: object, beyond: object) -> None:
+def test_mark_arguments_are_validated(cluster: Cluster, one: Client, field: str, at: object, beyond: object) -> None:
     good = {"name": "a/1", "kind": OFFER}
     assert one.mark(**{**good, field: beyond}).status == Status.INVALID
     assert cluster.machine.counts()["held"] == 0
     assert one.mark(**{**good, field: at}).status == Status.OK
 
 
-def test_a_group_below_level_4_refuses_its_operations() -> None:
+def test_group_below_level_4_rejects_level_4_operations() -> None:
     one = Cluster(LockMachine(Genesis("cluster", 1, ALL_SLOTS, GENESIS.quota_shares, DELEGATING))).client()
     for kind in (Kind.MARK, Kind.WITHDRAW, Kind.UNMARK, Kind.CLAIM, Kind.PROCLAIM):
         assert one.op(kind, "a/").status == Status.INVALID

@@ -1,4 +1,4 @@
-"""The meta machine: nodes announce where they listen, and a snapshot of it is all of it."""
+"""The meta machine: node address announcements and snapshots."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Meta:
         return self.run([Op(Kind.ANNOUNCE, name=address, token=node)])[0]
 
 
-def test_a_node_says_where_it_listens_and_saying_it_again_changes_nothing() -> None:
+def test_announce_records_address_and_is_idempotent() -> None:
     meta = Meta()
     assert meta.announce(2, "c:3") == Status.OK
     assert meta.announce(2, "c:3") == Status.OK
@@ -37,13 +37,13 @@ def test_a_node_says_where_it_listens_and_saying_it_again_changes_nothing() -> N
 
 
 @pytest.mark.parametrize("address", ["", "c", ":3", "c:", "c:x", "c" * 256 + ":1"])
-def test_an_address_that_is_none_changes_nothing(address: str) -> None:
+def test_invalid_address_changes_nothing(address: str) -> None:
     meta = Meta()
     assert meta.announce(1, address) == Status.INVALID
     assert meta.machine.record == RECORD
 
 
-def test_only_the_service_announces_only_nodes_that_there_are_and_nothing_else_is_asked() -> None:
+def test_announce_is_accepted_only_from_service_for_known_node() -> None:
     meta = Meta()
     good = Op(Kind.ANNOUNCE, name="c:3", token=1)
     assert meta.announce(3, "c:3") == Status.INVALID
@@ -54,7 +54,7 @@ def test_only_the_service_announces_only_nodes_that_there_are_and_nothing_else_i
     assert meta.machine.record == RECORD
 
 
-def test_it_knows_no_clients_and_waits_for_nothing() -> None:
+def test_meta_machine_has_no_clients_or_deadlines() -> None:
     machine = Meta().machine
     assert not machine.knows(1, 1)
     assert machine.due_ms() is None
@@ -62,7 +62,7 @@ def test_it_knows_no_clients_and_waits_for_nothing() -> None:
     assert set(machine.counts().values()) == {0}
 
 
-def test_a_snapshot_goes_on_in_lock_step() -> None:
+def test_restored_meta_machine_stays_identical() -> None:
     meta, other = Meta(), Meta()
     meta.announce(1, "c:3")
     other.machine.restore(list(meta.machine.export()))
@@ -73,7 +73,7 @@ def test_a_snapshot_goes_on_in_lock_step() -> None:
     assert other.machine.record == meta.machine.record
 
 
-def test_what_is_no_snapshot_leaves_the_state() -> None:
+def test_invalid_snapshot_leaves_state_unchanged() -> None:
     meta = Meta()
     good = list(meta.machine.export())
     head = msgspec.msgpack.decode(good[0])
@@ -95,7 +95,7 @@ def test_what_is_no_snapshot_leaves_the_state() -> None:
         assert (meta.machine.digest, meta.machine.record) == (before, RECORD)
 
 
-def test_a_snapshot_of_the_one_machine_is_none_of_the_other() -> None:
+def test_meta_and_lock_machines_reject_each_others_snapshots() -> None:
     meta, locks = MetaMachine(RECORD), LockMachine(GENESIS)
     with pytest.raises(ValueError, match="snapshot"):
         meta.restore(locks.export())

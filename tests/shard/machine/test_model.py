@@ -1,4 +1,4 @@
-"""The machine against the naive reference, in lock step over traces that Hypothesis makes up."""
+"""Compare the lock machine with the reference model, step by step, on random traces."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from hypothesis import strategies as st
 from tests.shard.machine.comparison import TRACES, agree, drawn
 from tests.shard.machine.traces import coordinating_trace, trace
 
-# Hypothesis would shrink a seed; leaving out steps is what makes a trace short.
+# Shrinking is disabled: Hypothesis would only shrink the seed, while a trace gets shorter by dropping steps.
 run = settings(max_examples=TRACES, deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generate])
 
 
 @run
 @given(st.randoms(use_true_random=True))
-def test_the_machine_and_the_reference_agree_on_everything(rng: Random) -> None:
+def test_machine_matches_reference_on_random_traces(rng: Random) -> None:
     agree(*drawn(rng))
 
 
 @settings(run, max_examples=100)
 @given(st.randoms(use_true_random=True))
-def test_they_agree_on_marks_claims_and_tree_locks(rng: Random) -> None:
+def test_machine_matches_reference_on_marks_claims_and_tree_locks(rng: Random) -> None:
     agree(*drawn(rng, coordinating_trace))
 
 
@@ -32,5 +32,5 @@ def test_they_agree_on_marks_claims_and_tree_locks(rng: Random) -> None:
 @pytest.mark.timeout(3600)
 @settings(run, max_examples=20_000)
 @given(st.randoms(use_true_random=True))
-def test_the_machine_and_the_reference_agree_for_long(rng: Random) -> None:
+def test_machine_matches_reference_in_soak_run(rng: Random) -> None:
     agree(*drawn(rng, rng.choice([trace, coordinating_trace])))

@@ -1,4 +1,4 @@
-"""The comparison with the reference finds seeded bugs, within the traces that every run of the tests makes up."""
+"""The comparison with the reference model catches every mutant within the traces of a normal test run."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ LIKELY = {
     "history_lost_in_a_snapshot": 9,
     "restored_waiters_never_time_out": 8,
 }
-"""The first traces that found those which few find, when this was written: they are tried first."""
+"""A seed that is known to catch each rarely caught mutant. It is tried first."""
 LIKELY_TO_CONTRADICT = {"ended_session_frees_at_once": 8, "steal_leaves_the_change_number": 51}
 
 
@@ -52,13 +52,13 @@ def is_found(name: str) -> bool:
                 agree(*drawn(Random(seed), make), short=False)
             except AssertionError as error:
                 if not isinstance(error.__cause__, AssertionError):
-                    raise  # the mutant is mistaken itself
+                    raise  # the mutant itself is broken
                 return True
     return False
 
 
 @pytest.mark.parametrize("name", list(PATCHES))
-def test_every_mutant_is_found_within_the_traces_of_one_run(name: str) -> None:
+def test_every_mutant_is_caught_within_default_traces(name: str) -> None:
     assert is_found(name)
 
 
@@ -71,8 +71,8 @@ def test_every_mutant_is_found_within_the_traces_of_one_run(name: str) -> None:
         "ended_session_frees_at_once",
     ],
 )
-def test_what_takes_from_a_client_what_it_counts_on_is_found_by_its_beliefs_alone(name: str) -> None:
-    """Machine and reference might be wrong in the same way; what clients were told is no opinion of either."""
+def test_mutants_that_end_holds_early_are_caught_without_reference(name: str) -> None:
+    """The machine and the reference could share a bug. The responses that clients received depend on neither."""
     with pytest.MonkeyPatch.context() as patch:
         PATCHES[name](patch)
         assert any(map(contradicts_a_belief, (LIKELY_TO_CONTRADICT.get(name, 0), *range(TRACES))))
@@ -89,7 +89,7 @@ def contradicts_a_belief(seed: int) -> bool:
     return False
 
 
-def test_what_is_found_is_shown_by_a_short_trace() -> None:
+def test_failing_trace_is_shortened() -> None:
     with pytest.MonkeyPatch.context() as patch:
         PATCHES["lost_steal_event"](patch)
         found = next(error for error in map(disagreement, range(TRACES)) if error is not None)

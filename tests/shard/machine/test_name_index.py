@@ -1,4 +1,4 @@
-"""The index of names against a plain list."""
+"""Compare the name index with a plain list."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast_shard.machine.name_index import NONE, NameIndex
 
 
 @pytest.mark.parametrize("page_max", [2, 16, 512])
-def test_the_index_finds_what_a_scan_finds(page_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_index_matches_linear_scan(page_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(name_index, "PAGE_MAX", page_max)
     rng, index, entries = Random(page_max), NameIndex(), []
     for order in range(1, 1500):

@@ -1,4 +1,4 @@
-"""docs/operations/tenants.md tells the quotas of every plan, and in which bounds each may be set."""
+"""Check that docs/operations/tenants.md lists the quotas of every plan and the allowed range of each."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def rows_of(page: str, head: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
 
 
-def test_the_page_shows_every_quota_of_every_plan() -> None:
+def test_docs_list_every_quota_of_every_plan() -> None:
     shown = rows_of(PAGE, f"| quota | what | {' | '.join(PLANS)} | may be |")
     wanted = [
         [f"`{name}`", *(f"{getattr(plan.quotas, name):,}" for plan in PLANS.values()), f"{low:,} to {high:,}"]
@@ -27,5 +27,5 @@ def test_the_page_shows_every_quota_of_every_plan() -> None:
     assert [name, *weights] == ["`weight`", *(f"{plan.weight:,}" for plan in PLANS.values()), f"1 to {WEIGHT_MAX:,}"]
 
 
-def test_the_page_says_which_plan_is_the_default() -> None:
+def test_docs_name_default_plan() -> None:
     assert f"without `--plan` it is `{DEFAULT_PLAN}`" in PAGE

@@ -1,4 +1,4 @@
-"""Shares of a tenant's totals: their sum never exceeds the total, and all of it can be had wherever it is wanted."""
+"""Quota shares never add up to more than the tenant's total, and any one group can get the whole total."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def quotas(held: int, **others: int) -> Quotas:
 
 @dataclass(slots=True)
 class Group:
-    """A lock group as far as one tenant's held locks go: durable, exact, and told by quota shares alone."""
+    """A model of a lock group that tracks only one tenant's held locks and quota share."""
 
     quota_share: QuotaShare
     used: int = 0
@@ -50,7 +50,7 @@ class Group:
 
 @dataclass(slots=True)
 class World:
-    """Groups, the meta group, and a network that loses, repeats and reorders what goes between them."""
+    """The lock groups, the meta group, and a network that loses, duplicates and reorders their messages."""
 
     rng: Random
     total: int
@@ -61,14 +61,14 @@ class World:
     network: list[Callable[[], None]] = field(init=False)
     asked: int = 0
     early: int = 0
-    """Refused though the groups together held less than the total."""
+    """The number of requests rejected while the groups together held less than the total."""
 
     def __post_init__(self) -> None:
         self.meta = QuotaShares(self.numbers, {TENANT: quotas(self.total)})
         self.groups = {number: Group(self.meta.quota_share(TENANT, number)) for number in self.numbers}
         self.network = []
 
-    # What happens.
+    # Events.
 
     def take(self, number: int) -> bool:
         self.asked += 1
@@ -78,7 +78,7 @@ class World:
 
     def report(self, number: int) -> None:
         report = Report(number, [self.groups[number].use()])
-        self._send(lambda: self.meta.report(report))  # to whoever leads when it arrives
+        self._send(lambda: self.meta.report(report))  # delivered to the meta leader at the time of arrival
 
     def carry(self, number: int) -> None:
         for quota_share in list(self.meta.unreported(number)):
@@ -93,7 +93,7 @@ class World:
             self.network.pop(self.rng.randrange(len(self.network)) if self.lossy else 0)()
 
     def restart(self) -> None:
-        """Another meta leader, from a snapshot; what was under way is lost."""
+        """Restore a new meta leader from a snapshot, and drop the messages in flight."""
         self.network.clear()
         tenants = {TENANT: quotas(self.total)}
         self.meta = QuotaShares.restored(self.numbers, tenants, 2, self.meta.export())
@@ -103,7 +103,7 @@ class World:
         self.meta.set_quotas(TENANT, quotas(total))
 
     def settle(self) -> None:
-        """Everything arrives, until nothing changes any more."""
+        """Deliver all messages until nothing changes."""
         lossy, self.lossy = self.lossy, 0.0
         for _ in range(20):
             for number in self.numbers:
@@ -113,7 +113,7 @@ class World:
                 self.deliver()
         self.lossy = lossy
 
-    # What is reserved.
+    # Checks.
 
     @property
     def used(self) -> int:
@@ -131,7 +131,7 @@ class World:
 
 
 def move(world: World) -> None:
-    """Something at random; groups ask in phases, so that now this one and now that one wants it all."""
+    """Take a random step. Demand comes in phases, so that different groups want the whole total at different times."""
     rng = world.rng
     number = rng.choice(world.numbers)
     kind = rng.randrange(20)
@@ -152,7 +152,7 @@ def move(world: World) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_thousand_random_moves_never_exceed_the_total(seed: int) -> None:
+def test_random_operations_never_exceed_total(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, rng.choice([1, 7, 10, 100]), tuple(range(1, rng.choice([2, 3, 5]))))
     moved = 0
@@ -166,7 +166,7 @@ def test_a_thousand_random_moves_never_exceed_the_total(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_total_that_changes_takes_nothing_away_and_lets_nothing_more_in_until_it_fits(seed: int) -> None:
+def test_lowered_total_revokes_nothing_and_blocks_grants_until_usage_fits(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, 20, (1, 2, 3))
     for _ in range(10):
@@ -189,7 +189,7 @@ def test_a_total_that_changes_takes_nothing_away_and_lets_nothing_more_in_until_
 
 @pytest.mark.parametrize("total", [1, 2, 10, 11, 1000])
 @pytest.mark.parametrize("groups", [1, 2, 3, 16])
-def test_all_of_a_total_can_be_had_in_one_group(total: int, groups: int) -> None:
+def test_one_group_can_use_whole_total(total: int, groups: int) -> None:
     world = World(Random(1), total, tuple(range(1, groups + 1)), lossy=0.0)
     last = world.numbers[-1]
     while world.used < total:
@@ -204,7 +204,7 @@ def test_all_of_a_total_can_be_had_in_one_group(total: int, groups: int) -> None
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_all_of_a_total_can_be_had_wherever_it_is_wanted(seed: int) -> None:
+def test_whole_total_follows_demand_between_groups(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, 10, (1, 2, 3, 4), lossy=0.0)
     for _ in range(5):
@@ -226,7 +226,7 @@ def test_all_of_a_total_can_be_had_wherever_it_is_wanted(seed: int) -> None:
         assert not any(world.take(number) for number in world.numbers)
 
 
-def test_what_was_lowered_counts_until_the_group_has_said_what_it_holds() -> None:
+def test_lowered_share_stays_reserved_until_group_reports() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     meta.report(Report(1, [Usage(TENANT, 1, (5, 0, 0), (3, 0, 0))]))
     lowered = meta.quota_share(TENANT, 2)
@@ -240,7 +240,7 @@ def test_what_was_lowered_counts_until_the_group_has_said_what_it_holds() -> Non
     assert meta.quota_share(TENANT, 1).held == 6, "an older report of the same version raises no promise"
 
 
-def test_a_new_tenant_is_told_everywhere_until_all_have_said_so() -> None:
+def test_new_tenant_share_is_resent_until_every_group_confirms() -> None:
     meta = QuotaShares((1, 2, 3), {})
     meta.set_quotas(TENANT, quotas(10))
     assert [[quota_share.held for quota_share in meta.unreported(group)] for group in (1, 2, 3)] == [[4], [3], [3]]
@@ -248,7 +248,7 @@ def test_a_new_tenant_is_told_everywhere_until_all_have_said_so() -> None:
     assert [len(list(meta.unreported(group))) for group in (1, 2, 3)] == [1, 0, 1]
 
 
-def test_a_deleted_tenant_is_told_everywhere_and_forgotten_when_all_have_said_so() -> None:
+def test_deleted_tenant_is_dropped_after_every_group_confirms() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     meta.remove(TENANT)
     gone = QuotaShare(TENANT, GONE, 0, 0, 0, 0, 0, 0)
@@ -269,7 +269,7 @@ def test_a_deleted_tenant_is_told_everywhere_and_forgotten_when_all_have_said_so
         assert list(each.unreported(1)) == [gone]
 
 
-def test_numbers_that_were_never_given_are_not_gone() -> None:
+def test_unassigned_tenant_numbers_are_not_treated_as_deleted() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     for number in (-1, 0, TENANT + 1):
         use = Usage(number, 0, (0, 0, 0), (0, 0, 0))
@@ -282,7 +282,7 @@ def test_numbers_that_were_never_given_are_not_gone() -> None:
         QuotaShares.restored((1, 2), {TENANT: quotas(10)}, TENANT + 1, [*meta.export(), row])
 
 
-def test_other_limits_are_told_without_moving_a_share() -> None:
+def test_changed_request_limits_are_sent_without_moving_shares() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     meta.set_quotas(TENANT, quotas(10, ttl_ms=5000))
     told = [quota_share for group in (1, 2) for quota_share in meta.unreported(group)]
@@ -291,7 +291,7 @@ def test_other_limits_are_told_without_moving_a_share() -> None:
     assert [quota_share.version for group in (1, 2) for quota_share in meta.unreported(group)] == [2, 2]
 
 
-def test_a_report_that_says_nothing_new_is_none() -> None:
+def test_unchanged_usage_needs_no_report() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     use = Usage(TENANT, 1, (2, 0, 0), (0, 0, 0))
     assert meta.is_news(1, use)
@@ -304,7 +304,7 @@ def test_a_report_that_says_nothing_new_is_none() -> None:
     assert meta.is_news(1, Usage(TENANT, 2, (2, 0, 0), (0, 0, 0)))
 
 
-def test_a_snapshot_says_it_all_and_one_of_other_tenants_is_refused() -> None:
+def test_snapshot_round_trips_and_mismatched_tenants_are_rejected() -> None:
     world = World(Random(3), 10, (1, 2, 3))
     for _ in range(300):
         move(world)
@@ -319,7 +319,7 @@ def test_a_snapshot_says_it_all_and_one_of_other_tenants_is_refused() -> None:
             QuotaShares.restored(world.numbers, {TENANT: quotas(10)}, 2, wrong)
 
 
-def test_splits() -> None:
+def test_even_and_max_min_fair_splits() -> None:
     assert even_split(10, 3) == [4, 3, 3]
     assert max_min_fair(10, [1, 8, 8]) == [1, 4, 5]
     assert max_min_fair(100, [1, 8, 8]) == [1, 8, 8]

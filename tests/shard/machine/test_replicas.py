@@ -1,4 +1,5 @@
-"""Same entries, same bytes: on every replica, under any hash seed, through any snapshot; and no bytes make it raise."""
+"""The same entries give the same state on every replica, with any hash seed and across snapshots. No input causes a
+crash."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ def random_options(rng: random.Random) -> Options | None:
 
 
 def random_trace(seed: int, length: int = 250) -> list[tuple[int, int, bytes | None]]:
-    """A log of plausible and implausible operations."""
+    """Return a log of random valid and invalid operations."""
     rng = random.Random(seed)
     cluster = Cluster()
     clients = [cluster.client(rng.choice([1, 1, 2])) for _ in range(4)]
@@ -94,8 +95,8 @@ def apply_all(machine: LockMachine, log: list[tuple[int, int, bytes | None]]) ->
 
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 2**32), cut=st.floats(0, 1), pace=st.integers(0, 4000))
-@example(seed=0, cut=0.25, pace=0)  # a plain lease freed before its client's piece was written came back twice
-def test_a_snapshot_at_any_point_written_while_apply_goes_on_changes_nothing(seed: int, cut: float, pace: int) -> None:
+@example(seed=0, cut=0.25, pace=0)  # a plain lease freed before its client was written must not be restored twice
+def test_snapshot_taken_during_apply_restores_identical_replica(seed: int, cut: float, pace: int) -> None:
     log = random_trace(seed)
     at = int(cut * len(log))
     machine = apply_all(LockMachine(GENESIS), log[:at])
@@ -121,9 +122,7 @@ def test_a_snapshot_at_any_point_written_while_apply_goes_on_changes_nothing(see
     [range(4), pytest.param(range(4, 100), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600)))],
 )
 @pytest.mark.parametrize("freed_max", [1, 2, 3, 1000])
-def test_rows_counts_and_queues_are_true_after_every_entry(
-    freed_max: int, seeds: range, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_row_invariants_hold_after_every_entry(freed_max: int, seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", freed_max)
     for seed in seeds:
         machine = LockMachine(GENESIS)
@@ -137,7 +136,7 @@ def test_rows_counts_and_queues_are_true_after_every_entry(
 
 
 def run_out(machine: LockMachine) -> bytes:
-    """Hours pass; nothing is left but idle clients."""
+    """Advance the clock by hours, check that only idle clients remain, and return the digest."""
     term = machine.term + 1
     machine.apply(machine.applied_index + 1, term, None)
     for elapsed_ms in (100_000, 200_000):
@@ -151,7 +150,7 @@ def run_out(machine: LockMachine) -> bytes:
     return machine.digest
 
 
-def test_one_log_under_two_hash_seeds_gives_the_same_bytes() -> None:
+def test_digest_does_not_depend_on_hash_seed() -> None:
     code = (
         "from tests.shard.machine.test_replicas import *\n"
         "m = apply_all(LockMachine(GENESIS), random_trace(7))\n"
@@ -168,7 +167,7 @@ def test_one_log_under_two_hash_seeds_gives_the_same_bytes() -> None:
     assert len(outputs) == 1
 
 
-def test_random_reads_are_answered() -> None:
+def test_random_reads_get_responses() -> None:
     rng = random.Random(1)
     machine = apply_all(LockMachine(GENESIS), random_trace(3))
     kinds = [Kind.GET, Kind.CHECK, Kind.LIST, Kind.HOLDS, Kind.TICKETS, Kind.SESSIONS, 3, 200]
@@ -184,14 +183,14 @@ def test_random_reads_are_answered() -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(payload=st.binary(max_size=200), framed=st.booleans())
-def test_no_bytes_make_apply_or_read_raise(payload: bytes, framed: bool) -> None:
+def test_arbitrary_bytes_do_not_crash_apply_or_read(payload: bytes, framed: bool) -> None:
     machine = LockMachine(GENESIS)
     with contextlib.suppress(NewerRelease):
         machine.apply(1, 1, build_entry(1, 5, [payload]) if framed else payload)
     machine.read(payload)
 
 
-def test_an_entry_is_applied_once() -> None:
+def test_entry_is_applied_only_once() -> None:
     cluster = Cluster()
     client = cluster.client()
     client.acquire("a")
@@ -202,10 +201,8 @@ def test_an_entry_is_applied_once() -> None:
 
 
 @pytest.mark.parametrize("freed", [0, 1, 2, 3])
-def test_a_snapshot_names_everything_that_is_over_and_not_yet_freed(
-    freed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A stolen hold, a waiter, a plain lease and a session with two waiters, all over by one reading."""
+def test_snapshot_includes_all_expired_but_unfreed_items(freed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stolen hold, a waiter, a plain lease and a session with two waiters all expire in the same entry."""
     cluster = Cluster()
     one, two = cluster.client(), cluster.client()
     lease = one.open(b"s" * 16, ttl=500)
@@ -232,8 +229,8 @@ def test_a_snapshot_names_everything_that_is_over_and_not_yet_freed(
     assert run_out(restored) == run_out(cluster.machine)
 
 
-def test_a_snapshot_that_was_given_up_does_not_end_the_next_one() -> None:
-    """What is left of the first goes when it likes; the second still shows one moment."""
+def test_abandoned_snapshot_does_not_disturb_next_snapshot() -> None:
+    """The second snapshot must be consistent regardless of when the first one is garbage collected."""
     cluster = Cluster()
     client = cluster.client()
     client.acquire("a", ttl=60_000)
@@ -249,7 +246,7 @@ def test_a_snapshot_that_was_given_up_does_not_end_the_next_one() -> None:
     assert restored.rows_digest() == rows
 
 
-def test_columns_of_different_length_and_foreign_kinds_change_nothing() -> None:
+def test_mismatched_columns_and_unknown_kinds_change_nothing() -> None:
     cluster = Cluster()
     client = cluster.client()
     bad = section(client.number, 1, [Op(Kind.ACQUIRE, 1, "a")])
@@ -260,7 +257,7 @@ def test_columns_of_different_length_and_foreign_kinds_change_nothing() -> None:
     assert cluster.machine.counts()["held"] == 0
 
 
-def test_an_entry_of_another_term_than_its_stamp_changes_nothing_not_even_the_clock() -> None:
+def test_entry_built_in_other_term_changes_neither_state_nor_clock() -> None:
     cluster = Cluster()
     client = cluster.client()
     body = frame(1, section(client.number, 1, [Op(Kind.ACQUIRE, 1, "a")]))
@@ -271,7 +268,7 @@ def test_an_entry_of_another_term_than_its_stamp_changes_nothing_not_even_the_cl
     assert (cluster.machine.clock_ms, cluster.machine.counts()["held"]) == (0, 0)
 
 
-def test_what_is_over_and_not_freed_yet_is_freed_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_but_unfreed_items_are_freed_after_restore(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 1)
     cluster = Cluster()
     client = cluster.client()
@@ -291,7 +288,7 @@ def test_what_is_over_and_not_freed_yet_is_freed_after_a_restore(monkeypatch: py
     assert restored.machine.rows_digest() == cluster.machine.rows_digest()
 
 
-def test_replicas_that_differ_have_different_digests() -> None:
+def test_diverged_replicas_have_different_digests() -> None:
     one, other = Cluster(), Cluster()
     assert one.machine.digest == other.machine.digest
     client = one.client()
@@ -302,12 +299,12 @@ def test_replicas_that_differ_have_different_digests() -> None:
     assert one.machine.digest != other.machine.digest
 
 
-def test_the_same_entry_with_another_answer_gives_another_digest() -> None:
+def test_different_response_to_same_entry_changes_digest() -> None:
     one, other = Cluster(), Cluster()
     client = one.client()
     other.client()
     other.machine.restore(one.machine.export())
-    # As after a fault of memory: what was granted there is not known here.
+    # Simulate memory corruption in one replica.
     other.machine._lock_table.tenant(1).last_token += 1
     body = frame(1, section(client.number, 1, [Op(Kind.ACQUIRE, 1, "a")]))
     one.entry(body)
@@ -316,7 +313,7 @@ def test_the_same_entry_with_another_answer_gives_another_digest() -> None:
     assert one.machine.digest != other.machine.digest
 
 
-def test_the_clock_goes_on_from_where_the_new_term_found_it() -> None:
+def test_clock_continues_across_terms() -> None:
     cluster = Cluster()
     cluster.pass_time(5000)
     cluster.elect()
@@ -328,8 +325,8 @@ def test_the_clock_goes_on_from_where_the_new_term_found_it() -> None:
     assert cluster.machine.clock_ms == 5700
 
 
-def test_a_slot_and_a_client_of_any_size_are_written_in_chunks_of_bounded_size() -> None:
-    """All names of one tag share a slot; sixty megabytes of it once were one chunk, and a megabyte more was none."""
+def test_large_slot_and_client_are_written_in_bounded_chunks() -> None:
+    """All names with the same hash tag share a slot, so one slot can be larger than the largest allowed chunk."""
     cluster = Cluster()
     client = cluster.client()
     fat = Options(metadata=b"m" * 1024)
@@ -347,7 +344,7 @@ def test_a_slot_and_a_client_of_any_size_are_written_in_chunks_of_bounded_size()
     assert restored.counts() == cluster.machine.counts()
 
 
-def test_ten_thousand_leases_that_end_together_are_bounded_entries_and_nobody_else_waits() -> None:
+def test_mass_lease_expiry_is_spread_over_entries_without_blocking_others() -> None:
     cluster = Cluster()
     client = cluster.client()
     for batch in range(10):
@@ -368,7 +365,7 @@ def test_ten_thousand_leases_that_end_together_are_bounded_entries_and_nobody_el
     assert cluster.machine.counts()["held"] == 1
 
 
-def test_waiters_of_many_names_that_time_out_together_are_bounded_entries() -> None:
+def test_mass_waiter_timeout_is_spread_over_entries() -> None:
     cluster = Cluster()
     holder, waiter = cluster.client(), cluster.client()
     names = [f"n{n}" for n in range(10)]
@@ -386,7 +383,7 @@ def test_waiters_of_many_names_that_time_out_together_are_bounded_entries() -> N
     assert ended == [1000] * 5 + [0]
 
 
-def test_a_machine_forgets_what_was_released() -> None:
+def test_released_locks_leave_no_rows() -> None:
     cluster = Cluster()
     client = cluster.client()
     for n in range(2000):

@@ -1,4 +1,4 @@
-"""What is no snapshot of a lock machine is refused, and the state stays."""
+"""An invalid snapshot is rejected and leaves the lock machine's state unchanged."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Chunk = list[object]
 
 @pytest.fixture
 def chunks(cluster: Cluster, one: Client) -> list[Chunk]:
-    """A snapshot with a lock that is held and awaited, and a session, as its pieces."""
+    """Return the decoded chunks of a snapshot that has a session and a lock with a holder and a waiter."""
     lease = one.open(b"s" * 16)
     one.acquire("a", lease=lease)
     cluster.client().acquire("a", wait=5000)
@@ -42,7 +42,7 @@ def head_of(chunks: list[Chunk]) -> Chunk:
     return row[0]
 
 
-def test_the_pieces_are_read_in_any_order(chunks: list[Chunk]) -> None:
+def test_chunks_can_be_restored_in_any_order(chunks: list[Chunk]) -> None:
     machines = []
     for order in (chunks, chunks[::-1]):
         machine = LockMachine(GENESIS)
@@ -52,7 +52,7 @@ def test_the_pieces_are_read_in_any_order(chunks: list[Chunk]) -> None:
     assert machines[0].counts() == machines[1].counts()
 
 
-def test_bytes_that_are_none_and_nesting_without_end() -> None:
+def test_garbage_and_deep_nesting_are_rejected() -> None:
     refused([])
     refused([b""])
     refused([b"\x93\x00\x00" + b"\x91" * 100_000])
@@ -60,40 +60,40 @@ def test_bytes_that_are_none_and_nesting_without_end() -> None:
 
 
 @pytest.mark.parametrize("kind", [0, 1, 3])
-def test_a_piece_that_others_need_is_missing(chunks: list[Chunk], kind: int) -> None:
+def test_snapshot_missing_required_chunk_is_rejected(chunks: list[Chunk], kind: int) -> None:
     refused([encode(chunk) for chunk in chunks if chunk[0] != kind])
 
 
-def test_rows_of_a_kind_that_is_not_known_are_not_dropped(chunks: list[Chunk]) -> None:
+def test_unknown_chunk_kind_is_rejected(chunks: list[Chunk]) -> None:
     assert "kind 99" in refused([*(encode(chunk) for chunk in chunks), encode([99, 0, ["rows"]])])
 
 
-def test_an_older_version_is_named(chunks: list[Chunk]) -> None:
+def test_unsupported_old_version_is_named_in_error(chunks: list[Chunk]) -> None:
     head_of(chunks)[0] = 2
     assert "version 2" in refused([encode(chunk) for chunk in chunks])
 
 
-def test_a_later_version_is_no_damage(chunks: list[Chunk]) -> None:
-    """A replica that passed it over would ask for it for ever."""
+def test_newer_version_raises_newer_release(chunks: list[Chunk]) -> None:
+    """A replica that treated the snapshot as corrupt would request it again forever."""
     head_of(chunks)[0] = 99
     with pytest.raises(NewerRelease, match="version 99"):
         LockMachine(GENESIS).restore([encode(chunk) for chunk in chunks])
 
 
-def test_a_later_level_is_no_damage_either(chunks: list[Chunk]) -> None:
-    """Its entries would be applied by the rules of an earlier one."""
+def test_newer_level_raises_newer_release(chunks: list[Chunk]) -> None:
+    """Otherwise the replica would apply the group's entries by the rules of an older level."""
     head_of(chunks)[8] = NEWEST + 1
     with pytest.raises(NewerRelease, match=f"level {NEWEST + 1}"):
         LockMachine(GENESIS).restore([encode(chunk) for chunk in chunks])
 
 
-def test_slots_are_all_or_none(chunks: list[Chunk]) -> None:
+def test_truncated_slot_table_is_rejected(chunks: list[Chunk]) -> None:
     head_of(chunks)[7] = b"\x01"
     assert "head" in refused([encode(chunk) for chunk in chunks])
 
 
 @pytest.mark.parametrize("place", [{"token": 99}, {"seq": 99}, {"name": "b", "token": 1}])
-def test_what_is_over_is_a_row_that_there_is(chunks: list[Chunk], place: dict[str, object]) -> None:
+def test_unfreed_item_without_row_is_rejected(chunks: list[Chunk], place: dict[str, object]) -> None:
     globals_row = of_kind(chunks, 0)[2]
     lock_chunk = of_kind(chunks, 2)
     assert isinstance(globals_row, list)

@@ -1,4 +1,4 @@
-"""Reads that may look at many rows say at how many they did, for their tenant is charged by that."""
+"""Reads that can scan many rows report the number of rows, because their tenant is charged for them."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from holdfast_shard.machine.inspection import SLOTS_PER_ROW
 from tests.shard.machine.driver import GENESIS, Cluster
 
 NOTHING = SLOTS // SLOTS_PER_ROW + 1
-"""What a list costs besides what it finds."""
+"""The cost of a list that finds nothing."""
 
 
-def test_lists_and_holds_say_what_they_looked_at() -> None:
+def test_list_and_holds_report_rows_scanned() -> None:
     cluster = Cluster(LockMachine(GENESIS))
     mine, theirs = cluster.client(), cluster.client(2)
     assert mine.look(Kind.LIST).token == NOTHING
@@ -27,7 +27,7 @@ def test_lists_and_holds_say_what_they_looked_at() -> None:
     assert mine.look(Kind.GET, "a1").token == mine.look(Kind.LIST, options=Options(cursor="x")).token - 1 == 0
 
 
-def test_a_list_cut_short_says_what_it_looked_at_until_then() -> None:
+def test_truncated_list_reports_rows_scanned_so_far() -> None:
     cluster = Cluster(LockMachine(GENESIS))
     mine = cluster.client()
     for at in range(3 * READ_ROWS_PER_GROUP_REQUEST_MAX // 2):

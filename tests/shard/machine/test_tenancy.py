@@ -1,4 +1,4 @@
-"""Tenants and keys in the meta machine: who may change what, once, with the record it leaves."""
+"""Tenants and API keys in the meta machine: permissions, exactly-once changes and audit records."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def meta() -> Meta:
     return Meta()
 
 
-def test_a_tenant_comes_changes_and_goes_and_its_number_is_not_used_again(meta: Meta) -> None:
+def test_tenant_is_created_updated_and_deleted_and_number_is_not_reused(meta: Meta) -> None:
     assert meta.make(create(key=new("acme"))) == Changed(2, 2, key=new("acme").id)
     made = meta.tenant(2)
     assert (made.id, made.state, made.quotas, made.version, made.created_ms) == ("acme", "active", QUOTAS, 1, 1_001)
@@ -66,7 +66,7 @@ def test_a_tenant_comes_changes_and_goes_and_its_number_is_not_used_again(meta: 
     assert meta.machine.version == 8
 
 
-def test_keys_are_made_turned_over_and_revoked(meta: Meta) -> None:
+def test_keys_are_created_rotated_and_revoked(meta: Meta) -> None:
     assert meta.make(CreateKey("tenant1", new("worker", prefix="orders/"))).code == 0
     worker = new("worker").id
     secret = "n" * 43
@@ -81,7 +81,7 @@ def test_keys_are_made_turned_over_and_revoked(meta: Meta) -> None:
     assert meta.tenant(1).version == meta.machine.version == 4
 
 
-def test_a_tenants_admin_rules_its_own_keys_and_nothing_else(meta: Meta) -> None:
+def test_tenant_admin_can_manage_only_own_keys(meta: Meta) -> None:
     meta.make(create(key=new("acme")))
     stranger = new("acme").id
     assert meta.make(CreateKey("tenant1", new("worker")), OWNER).code == 0
@@ -101,7 +101,7 @@ def test_a_tenants_admin_rules_its_own_keys_and_nothing_else(meta: Meta) -> None
     assert meta.make(RevokeKey(new("worker").id), OWNER).code == 0
 
 
-def test_a_key_that_is_no_admins_was_revoked_or_whose_tenant_is_suspended_changes_nothing(meta: Meta) -> None:
+def test_non_admin_revoked_or_suspended_key_cannot_make_changes(meta: Meta) -> None:
     for role in (KeyRole.READ, KeyRole.LOCKS):
         meta.make(CreateKey("tenant1", new(role, role)))
         assert meta.code(CreateKey("tenant1", new("x")), new(role).id) == Code.FORBIDDEN
@@ -112,7 +112,7 @@ def test_a_key_that_is_no_admins_was_revoked_or_whose_tenant_is_suspended_change
     assert meta.make(CreateKey("tenant1", new("x"))).code == 0, "the operator may"
 
 
-def test_a_key_with_a_prefix_gives_no_more_than_it_has(meta: Meta) -> None:
+def test_prefixed_key_cannot_create_broader_key(meta: Meta) -> None:
     meta.make(CreateKey("tenant1", new("narrow", KeyRole.ADMIN, "a/")))
     narrow = new("narrow").id
     assert meta.code(CreateKey("tenant1", new("x")), narrow) == Code.FORBIDDEN
@@ -124,7 +124,7 @@ def test_a_key_with_a_prefix_gives_no_more_than_it_has(meta: Meta) -> None:
     assert meta.make(RevokeKey(new("x").id), narrow).code == 0
 
 
-def test_the_operator_cannot_lock_itself_out_and_takes_no_locks(meta: Meta) -> None:
+def test_operator_cannot_lock_itself_out_or_have_lock_keys(meta: Meta) -> None:
     assert meta.code(SuspendTenant("operator")) == Code.CONFLICT
     assert meta.code(DeleteTenant("operator")) == Code.CONFLICT
     assert meta.make(CreateKey("operator", new("viewer", KeyRole.READ))).code == 0
@@ -137,7 +137,7 @@ def test_the_operator_cannot_lock_itself_out_and_takes_no_locks(meta: Meta) -> N
 
 
 @pytest.mark.parametrize("name", ["", "A", "-a", "a b", "ä", "a" * 64, "a\n"])
-def test_a_tenants_id_outside_its_rules_is_refused(meta: Meta, name: str) -> None:
+def test_invalid_tenant_id_is_rejected(meta: Meta, name: str) -> None:
     assert meta.code(create(name)) == Code.INVALID
 
 
@@ -161,11 +161,11 @@ def test_a_tenants_id_outside_its_rules_is_refused(meta: Meta, name: str) -> Non
         CreateKey("tenant1", msgspec.structs.replace(new("a"), name="n" * 65)),
     ],
 )
-def test_what_is_out_of_range_is_refused(meta: Meta, action: Action) -> None:
+def test_out_of_range_values_are_rejected(meta: Meta, action: Action) -> None:
     assert meta.code(action) == Code.INVALID
 
 
-def test_the_limits_are_what_fits(meta: Meta) -> None:
+def test_values_at_limits_are_accepted(meta: Meta) -> None:
     assert meta.make(create("a" * 63)).code == 0
     assert meta.make(SetTenant("tenant1", display="ä" * 64, weight=1_000, quotas={"metadata_bytes": 1_024})).code == 0
     for at in range(KEYS_PER_TENANT_MAX - 1):
@@ -174,7 +174,7 @@ def test_the_limits_are_what_fits(meta: Meta) -> None:
     assert meta.code(CreateKey("tenant1", new("toomany"))) == Code.CONFLICT
 
 
-def test_names_and_key_ids_are_taken_once(meta: Meta) -> None:
+def test_tenant_ids_and_key_ids_must_be_unique(meta: Meta) -> None:
     meta.make(create(key=new("acme")))
     assert meta.code(create()) == Code.CONFLICT
     assert meta.code(create("other", new("acme"))) == Code.CONFLICT
@@ -183,13 +183,13 @@ def test_names_and_key_ids_are_taken_once(meta: Meta) -> None:
     assert meta.code(taken) == Code.CONFLICT
 
 
-def test_who_looked_at_an_older_version_is_told_so(meta: Meta) -> None:
+def test_change_with_stale_expected_version_conflicts(meta: Meta) -> None:
     meta.make(SetTenant("tenant1", weight=5))
     assert meta.code(SetTenant("tenant1", weight=6), expected=1) == Code.CONFLICT
     assert meta.make(SetTenant("tenant1", weight=6), expected=2) == Changed(3, 1)
 
 
-def test_a_change_sent_again_is_made_once_and_answered_as_at_first(meta: Meta) -> None:
+def test_duplicate_change_is_applied_once_and_gets_first_response(meta: Meta) -> None:
     change = Change(b"c" * 16, RULER, "", 1, create())
     refused = Change(b"r" * 16, RULER, "", 1, SuspendTenant("late"))
     first, no = meta.send(change), meta.send(refused)
@@ -205,7 +205,7 @@ def test_a_change_sent_again_is_made_once_and_answered_as_at_first(meta: Meta) -
     assert meta.state() == other.state() == before
 
 
-def test_so_many_changes_are_remembered(meta: Meta) -> None:
+def test_number_of_remembered_changes_is_bounded(meta: Meta) -> None:
     change = Change(b"c" * 16, RULER, "", 1, SetTenant("tenant1", weight=2))
     meta.send(change)
     for _ in range(CHANGES_REMEMBERED_MAX - 1):
@@ -218,7 +218,7 @@ def test_so_many_changes_are_remembered(meta: Meta) -> None:
     assert meta.last.seq == seq + 2
 
 
-def test_every_change_leaves_a_record_of_who_what_when_from_where_before_and_after(meta: Meta) -> None:
+def test_every_change_leaves_complete_audit_record(meta: Meta) -> None:
     meta.make(SetTenant("tenant1", weight=5, quotas={"held": 7}))
     unlimited = PLANS["unlimited"]
     assert meta.last == AuditRecord(
@@ -238,7 +238,7 @@ def test_every_change_leaves_a_record_of_who_what_when_from_where_before_and_aft
     assert repr(new("acme").digest) not in text
 
 
-def test_the_end_of_what_was_begun_is_noted_also_when_the_key_was_revoked_meanwhile(meta: Meta) -> None:
+def test_action_outcome_is_recorded_after_key_is_revoked(meta: Meta) -> None:
     meta.make(CreateKey("tenant1", new("helper", KeyRole.ADMIN)))
     helper = new("helper").id
     assert meta.make(Note(1, "lock.break", "a", {"token": "5"}, before={"holders": "b"}), helper).code == 0
@@ -252,7 +252,7 @@ def test_the_end_of_what_was_begun_is_noted_also_when_the_key_was_revoked_meanwh
     assert meta.machine.version == version + 1, "a note is no change that routers have to hear of"
 
 
-def test_the_log_is_read_by_pages_each_tenant_its_own(meta: Meta) -> None:
+def test_audit_log_is_paged_and_scoped_to_tenant(meta: Meta) -> None:
     meta.make(create(key=new("acme", KeyRole.ADMIN)))
     for _ in range(3):
         meta.make(Note(1, "a", "b"), OWNER)
@@ -269,7 +269,7 @@ def test_the_log_is_read_by_pages_each_tenant_its_own(meta: Meta) -> None:
     assert meta.page(0)["records"][0][4:7] == [RULER, "first", "10.0.0.1:5"]
 
 
-def test_records_are_chosen_by_tenant_action_target_key_and_time(meta: Meta) -> None:
+def test_audit_records_are_filtered_by_tenant_action_target_key_and_time(meta: Meta) -> None:
     acme = new("acme", KeyRole.ADMIN)
     meta.make(create(key=acme))
     meta.make(CreateKey("acme", new("worker")), acme.id)
@@ -297,7 +297,7 @@ def test_records_are_chosen_by_tenant_action_target_key_and_time(meta: Meta) -> 
     assert meta.page(0, below=first["cursor"], limit=2, action="lock")["seqs"] == [3]
 
 
-def test_what_was_done_to_a_tenant_is_found_by_its_id_when_it_is_deleted_and_another_has_it(meta: Meta) -> None:
+def test_deleted_tenants_records_are_found_by_reused_id(meta: Meta) -> None:
     acme = new("acme", KeyRole.ADMIN)
     meta.make(create(key=acme))
     meta.make(Note(2, "lock.break", "a"), acme.id)
@@ -308,8 +308,8 @@ def test_what_was_done_to_a_tenant_is_found_by_its_id_when_it_is_deleted_and_ano
     assert meta.page(0, tenant="acme", number=3)["seqs"] == [5, 4, 3, 2, 1]
 
 
-def test_a_page_looks_at_so_many_records_and_the_next_goes_on(meta: Meta) -> None:
-    """One in a hundred is wanted: no page is full, and all are found, each once."""
+def test_audit_page_scans_bounded_records_and_next_page_continues(meta: Meta) -> None:
+    """One record in a hundred matches, so no page is full. Every match must be returned exactly once."""
     for at in range(AUDIT_TAIL_MAX + 100):
         meta.make(Note(1, "a" if at % 100 else "b", "c"))
     found, below, pages = [], 0, 0
@@ -325,12 +325,12 @@ def test_a_page_looks_at_so_many_records_and_the_next_goes_on(meta: Meta) -> Non
 
 
 @pytest.mark.parametrize("asked", [b"\xc1", b"\x91" * 5_000, encode([1]), encode(["", None, "", "", "", 0, 0, 0])])
-def test_what_is_no_choice_of_records_is_refused(meta: Meta, asked: bytes) -> None:
+def test_invalid_audit_filter_is_rejected(meta: Meta, asked: bytes) -> None:
     read = meta.machine.read(frame(0, section(0, 0, [Op(Kind.AUDIT, options=Options(change=asked))])))
     assert list(decode_answer_list(read)[0].statuses) == [Status.INVALID]
 
 
-def test_the_tail_is_bounded_and_what_came_after_a_seq_is_found(meta: Meta) -> None:
+def test_audit_tail_is_bounded_and_readable_from_seq(meta: Meta) -> None:
     for _ in range(AUDIT_TAIL_MAX + 2):
         meta.make(Note(1, "a", "b"))
     audit = meta.machine.tenancy.audit
@@ -341,7 +341,7 @@ def test_the_tail_is_bounded_and_what_came_after_a_seq_is_found(meta: Meta) -> N
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", encode([b"short"]), bytes(CHANGE_BYTES_MAX + 1), b"\x91" * 5_000])
-def test_any_bytes_are_a_change_or_refused(meta: Meta, data: bytes) -> None:
+def test_malformed_change_is_rejected(meta: Meta, data: bytes) -> None:
     before = meta.state()
     op = Op(Kind.CHANGE, options=Options(change=data))
     result = meta.machine.apply(2, 1, build_entry(1, 10, [frame(0, section(0, 0, [op, Op(Kind.CHANGE)]))]))
@@ -351,7 +351,7 @@ def test_any_bytes_are_a_change_or_refused(meta: Meta, data: bytes) -> None:
     assert meta.send(Change(b"short", RULER, "", 1, create())).code == Code.INVALID
 
 
-def test_nobody_but_a_router_changes_or_reads_the_log(meta: Meta) -> None:
+def test_tenant_batch_cannot_make_changes_or_read_audit_log(meta: Meta) -> None:
     op = Op(Kind.CHANGE, options=Options(change=encode(Change(b"c" * 16, RULER, "", 1, create()))))
     result = meta.machine.apply(2, 1, build_entry(1, 10, [frame(1, section(0, 0, [op]))]))
     assert list(decode_answer_list(result.answers[0])[0].statuses) == [Status.INVALID]
@@ -372,7 +372,7 @@ def _random_action(rng: random.Random) -> Action:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_indexes_agree_and_a_replica_from_a_snapshot_goes_on_alike(seed: int) -> None:
+def test_random_changes_keep_indexes_consistent_and_restored_replica_identical(seed: int) -> None:
     rng = random.Random(seed)
     meta, other = Meta(), Meta()
     for at in range(200):
@@ -393,7 +393,7 @@ def test_whatever_happens_indexes_agree_and_a_replica_from_a_snapshot_goes_on_al
     assert tenant_of(1).number in meta.machine.tenancy.tenants
 
 
-def test_totals_follow_tenants_and_a_report_moves_their_shares() -> None:
+def test_quota_shares_follow_tenant_changes_and_usage_reports() -> None:
     record = msgspec.structs.replace(meta_of(), groups=tuple(GroupRecord(group, (1,)) for group in (0, 1, 2)))
     meta = Meta(record)
     acme = meta.make(create(quotas=msgspec.structs.replace(QUOTAS, held=10))).tenant

@@ -1,4 +1,5 @@
-"""As many tenants and keys as may be: nobody is kept from a first key, and all that routers are told fits a message."""
+"""With the maximum number of tenants and keys, every tenant can get a first key and the cluster record fits in a
+message."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ from tests.shard.machine.meta_driver import QUOTAS, Meta, create, new
 from tests.support.tenants import TENANTS, meta_of
 
 WIDE = "\U0001f512"
-"""Four bytes in one character."""
+"""A character that takes four bytes in UTF-8."""
 LATE_MS = 1 << 62
 
 
@@ -43,7 +44,8 @@ def large_key(number: int) -> ApiKey:
 
 
 def full(tenants: int, more_keys: int) -> Meta:
-    """As many tenants, all with a key but the last, and as many keys more; everything as large as may be."""
+    """Return a machine with ``tenants`` tenants, each with a key except the last, and ``more_keys`` extra keys. All
+    fields have their maximum size."""
     quotas = Quotas(*(QUOTA_MAX for _ in QUOTAS.__struct_fields__))
     numbers = iter(range(tenants + more_keys))
     made = []
@@ -58,7 +60,7 @@ def full(tenants: int, more_keys: int) -> Meta:
     return Meta(meta_of(*TENANTS, *made))
 
 
-def test_others_keys_keep_no_tenant_from_its_first_nor_from_another_for_one_that_leaked() -> None:
+def test_full_key_table_still_allows_first_key_and_rotation() -> None:
     meta = full(300, KEYS_MAX - TENANTS_MAX)
     last = meta.tenant(299).id
     assert meta.code(CreateKey(meta.tenant(298).id, new("second"))) == Code.CONFLICT
@@ -73,7 +75,7 @@ def test_others_keys_keep_no_tenant_from_its_first_nor_from_another_for_one_that
     assert meta.code(CreateKey(last, new("third"))) == Code.CONFLICT
 
 
-def test_the_largest_record_fits_a_message_with_room_for_the_largest_cluster() -> None:
+def test_largest_cluster_record_fits_in_message() -> None:
     meta = full(TENANTS_MAX, KEYS_MAX - TENANTS_MAX)
     meta.make(CreateKey(meta.tenant(TENANTS_MAX - 1).id, new("last")))
     assert meta.code(create()) == Code.CONFLICT

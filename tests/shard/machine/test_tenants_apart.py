@@ -1,4 +1,5 @@
-"""The meta machine keeps tenants apart: what it remembers of one, and the numbers that one sees, no other moves."""
+"""The meta machine isolates tenants: one tenant cannot evict another's records or affect the numbers that another
+sees."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ ACME = new("acme", KeyRole.ADMIN)
 
 @pytest.fixture
 def meta() -> Meta:
-    """With a second tenant."""
+    """Return a meta machine that has a second tenant."""
     meta = Meta()
     meta.make(create(key=ACME))
     return meta
@@ -35,7 +36,7 @@ def rise(meta: Meta) -> None:
     meta.machine.apply(meta.machine.applied_index + 1, 1, entry)
 
 
-def test_a_tenants_records_displace_its_own_alone(meta: Meta) -> None:
+def test_audit_records_evict_only_same_tenants_records(meta: Meta) -> None:
     meta.make(SetTenant("tenant1", weight=2))
     meta.make(Note(2, "lock.break", "theirs"), ACME.id)
     for at in range(AUDIT_TAIL_MAX):
@@ -48,7 +49,7 @@ def test_a_tenants_records_displace_its_own_alone(meta: Meta) -> None:
     assert meta.page(1, below=3)["seqs"] == [1], "what the operator did to it is there, too"
 
 
-def test_a_tenants_changes_displace_the_answers_to_its_own_alone(meta: Meta) -> None:
+def test_changes_evict_only_same_tenants_responses(meta: Meta) -> None:
     theirs = Change(b"t" * 16, ACME.id, "", 1, CreateKey("acme", new("worker")))
     mine = Change(b"m" * 16, OWNER, "", 1, CreateKey("tenant1", new("mine")))
     answers = meta.send(theirs), meta.send(mine)
@@ -61,7 +62,7 @@ def test_a_tenants_changes_displace_the_answers_to_its_own_alone(meta: Meta) -> 
 
 
 @pytest.mark.parametrize("all_max", [AUDIT_ALL_MAX, CHANGES_REMEMBERED_ALL_MAX])
-def test_beyond_the_bound_over_all_the_tenant_with_most_makes_room(all_max: int) -> None:
+def test_largest_tenant_is_evicted_when_total_limit_is_exceeded(all_max: int) -> None:
     each_max = AUDIT_TAIL_MAX
     kept: Retention[int] = Retention(each_max, all_max)
     assert [kept.add(tenant, tenant) for tenant in range(100, 110)] == [None] * 10
@@ -71,7 +72,7 @@ def test_beyond_the_bound_over_all_the_tenant_with_most_makes_room(all_max: int)
     assert [kept.add(200, 200) for _ in range(8)] == [*range(7), 0], "each of the largest in turn, the oldest first"
 
 
-def test_audit_records_of_all_tenants_have_a_bound() -> None:
+def test_total_number_of_audit_records_is_bounded() -> None:
     audit = Audit(2, counted=dict.fromkeys(range(1, 20), 0))
     tenants = AUDIT_ALL_MAX // AUDIT_TAIL_MAX
 
@@ -89,7 +90,7 @@ def test_audit_records_of_all_tenants_have_a_bound() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_what_is_kept_is_what_the_rule_says_also_after_a_restart(seed: int) -> None:
+def test_retention_matches_model_across_restart(seed: int) -> None:
     rng = random.Random(seed)
     each_max, all_max = rng.randrange(1, 8), rng.randrange(1, 20)
     kept: Retention[int] = Retention(each_max, all_max)
@@ -110,7 +111,7 @@ def test_what_is_kept_is_what_the_rule_says_also_after_a_restart(seed: int) -> N
                 assert kept.add(owner, item) is None
 
 
-def test_a_tenant_sees_only_numbers_that_its_own_doings_move(meta: Meta) -> None:
+def test_tenant_visible_numbers_are_unaffected_by_other_tenants(meta: Meta) -> None:
     def seen() -> tuple[int, int]:
         meta.make(CreateKey("acme", new(f"k{'bcdefgh'[meta.tenant(2).version]}")), ACME.id)
         return meta.page(2)["seqs"][0], meta.tenant(2).version
@@ -126,7 +127,7 @@ def test_a_tenant_sees_only_numbers_that_its_own_doings_move(meta: Meta) -> None
     assert (made.code, made.version) == (0, meta.machine.version), "a router waits for that version of the whole record"
 
 
-def test_records_of_a_deleted_tenant_are_the_operators_to_see(meta: Meta) -> None:
+def test_only_operator_sees_records_of_deleted_tenant(meta: Meta) -> None:
     meta.make(SuspendTenant("acme"))
     meta.make(DeleteTenant("acme"))
     meta.make(Note(2, "lock.break", "a", outcome="done"), ACME.id)
@@ -136,7 +137,7 @@ def test_records_of_a_deleted_tenant_are_the_operators_to_see(meta: Meta) -> Non
     assert copy.page(0) == meta.page(0)
 
 
-def test_numbers_that_tenants_saw_at_level_1_never_fall(meta: Meta) -> None:
+def test_tenant_visible_numbers_do_not_decrease_after_upgrade_from_level_1(meta: Meta) -> None:
     old = Meta(level=1)
     old.make(create(key=ACME))
     for _ in range(3):
@@ -151,7 +152,7 @@ def test_numbers_that_tenants_saw_at_level_1_never_fall(meta: Meta) -> None:
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
-def test_a_replica_from_a_snapshot_goes_on_alike_when_the_level_rises(level: int) -> None:
+def test_restored_replica_stays_identical_across_level_upgrade(level: int) -> None:
     meta, other = Meta(level=level), Meta(level=level)
     meta.make(create(key=ACME))
     for at in range(CHANGES_REMEMBERED_MAX + 10):
@@ -170,7 +171,7 @@ def test_a_replica_from_a_snapshot_goes_on_alike_when_the_level_rises(level: int
         assert (other.machine.level, other.machine.stamp) == (NEWEST, STAMP_MIN)
 
 
-def test_later_levels_change_none_of_a_tenants_numbers() -> None:
+def test_upgrades_above_level_2_keep_tenant_visible_numbers() -> None:
     meta = Meta(level=2)
     meta.make(create(key=ACME))
     for _ in range(3):
@@ -183,7 +184,7 @@ def test_later_levels_change_none_of_a_tenants_numbers() -> None:
     assert meta.page(2)["seqs"][0] == before["seqs"][0] + 1
 
 
-def test_a_snapshot_of_a_later_release_stops_a_replica(meta: Meta) -> None:
+def test_snapshot_from_newer_release_stops_replica(meta: Meta) -> None:
     first, *rows = meta.machine.export()
     with pytest.raises(NewerRelease, match="version 5"):
         meta.machine.restore([encode([5, "whatever it says"]), *rows])

@@ -1,4 +1,4 @@
-"""What runs out is taken when it is due, in one order, however it was placed; and nothing is promised too late."""
+"""Timers return items when they are due, in a deterministic order, and never report the next deadline too late."""
 
 from __future__ import annotations
 
@@ -40,9 +40,7 @@ STEPS = st.lists(
 
 @settings(max_examples=300, deadline=None)
 @given(steps=STEPS, start=st.integers(0, 10**6))
-def test_items_are_taken_at_the_first_reading_at_or_after_they_are_due(
-    steps: list[tuple[str, int]], start: int
-) -> None:
+def test_items_are_taken_as_soon_as_they_are_due(steps: list[tuple[str, int]], start: int) -> None:
     clock = start
     timers = Timers()
     timed: dict[int, Item] = {}
@@ -71,7 +69,7 @@ def test_items_are_taken_at_the_first_reading_at_or_after_they_are_due(
     assert (timers.next_due() is None) == (not timed)
 
 
-def test_a_lone_item_is_foretold_to_the_millisecond() -> None:
+def test_next_due_is_exact_for_single_item() -> None:
     timers = Timers()
     for due in (1, 127, 128, 5000, 86_400_000):
         item = Item(1, due)
@@ -88,8 +86,9 @@ def test_far_deadlines_need_few_buckets() -> None:
     assert len(timers._buckets) < 600
 
 
-def test_what_was_discarded_may_have_the_key_of_what_came_later() -> None:
-    """A leader looks at what comes next and sweeps what is stale, a follower does not: both must take the same."""
+def test_discarded_item_may_share_key_with_later_item() -> None:
+    """A leader checks the next deadline, which reorganizes the buckets, and a follower does not. Both must take the
+    same items."""
     for looks in (True, False):
         timers = Timers()
         first = Item(7, 1151)
@@ -113,7 +112,7 @@ class CountedItem(Item):
 
 
 @pytest.mark.parametrize("spread_ms", [1, 5000])
-def test_taking_a_few_of_many_due_items_looks_at_one_bucket(spread_ms: int) -> None:
+def test_taking_few_of_many_due_items_scans_one_bucket(spread_ms: int) -> None:
     timers, rng = Timers(), Random(0)
     items = [CountedItem(number, 100 + rng.randrange(spread_ms)) for number in rng.sample(range(12_000), 12_000)]
     for item in items:

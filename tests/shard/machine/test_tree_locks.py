@@ -1,4 +1,4 @@
-"""Folders and files (``docs/internals/locks.md``, Tree locks)."""
+"""Tree locks on folders and files (``docs/internals/locks.md``, Tree locks)."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def test_locks_above_and_below_conflict_unless_both_are_shared(one: Client, held
     assert one.acquire("{t}/a/bc", mode=asked).status == Status.OK
 
 
-def test_an_ordinary_lock_conflicts_only_on_the_same_name(cluster: Cluster, one: Client) -> None:
+def test_ordinary_lock_conflicts_with_tree_lock_only_on_same_name(cluster: Cluster, one: Client) -> None:
     one.acquire("{t}", mode=WRITE)
     assert [one.acquire(name).status for name in ("{t}", "{t}/a")] == [Status.BUSY, Status.OK]
     assert cluster.client(2).acquire("{t}/a", mode=WRITE).status == Status.OK
 
 
-def test_a_folder_waits_for_earlier_files_and_later_ones_wait_for_it(cluster: Cluster, one: Client) -> None:
+def test_folder_waits_for_earlier_files_and_blocks_later_files(cluster: Cluster, one: Client) -> None:
     files = [(name, one.acquire(name, mode=WRITE).token) for name in (f"{{t}}/{number}" for number in range(20))]
     for name in ("{t}", "{t}/z", "{t}/y"):
         one.acquire(name, mode=WRITE, wait=5000)
@@ -41,14 +41,14 @@ def test_a_folder_waits_for_earlier_files_and_later_ones_wait_for_it(cluster: Cl
     assert cluster.granted() == ["{t}/z", "{t}/y"]
 
 
-def test_a_folder_that_gives_up_lets_later_files_go(cluster: Cluster, one: Client) -> None:
+def test_folder_timeout_unblocks_later_files(cluster: Cluster, one: Client) -> None:
     for name, wait in [("{t}/a", 0), ("{t}", 100), ("{t}/b", 5000)]:
         one.acquire(name, mode=WRITE, wait=wait)
     cluster.pass_time(100)
     assert cluster.granted() == ["{t}/b"]
 
 
-def test_a_session_does_not_wait_for_the_name_that_it_holds(one: Client, two: Client) -> None:
+def test_session_does_not_wait_for_tree_lock_it_holds(one: Client, two: Client) -> None:
     session = b"s" * 16
     lease = one.open(session)
     one.acquire("{t}", mode=WRITE, lease=lease)
@@ -57,7 +57,7 @@ def test_a_session_does_not_wait_for_the_name_that_it_holds(one: Client, two: Cl
     assert two.acquire("{t}", mode=WRITE, wait=5000, session=session).status == Status.ALREADY_HELD
 
 
-def test_a_broken_folder_blocks_until_its_holder_cannot_rely_on_it(cluster: Cluster, one: Client, two: Client) -> None:
+def test_revoked_folder_blocks_files_until_holders_deadline(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("{t}", mode=WRITE, ttl=1000)
     two.acquire("{t}/a", mode=READ, wait=5000)
     two.op(Kind.FORCE, "{t}")
@@ -67,13 +67,13 @@ def test_a_broken_folder_blocks_until_its_holder_cannot_rely_on_it(cluster: Clus
     assert cluster.granted() == ["{t}/a"]
 
 
-def test_the_deepest_lock_takes_one_unit_of_quota(cluster: Cluster, one: Client) -> None:
+def test_deepest_tree_lock_uses_one_unit_of_quota(cluster: Cluster, one: Client) -> None:
     assert one.acquire("{t}" + "/a" * (DEPTH_MAX + 1), mode=WRITE).status == Status.INVALID
     assert one.acquire("{t}" + "/a" * DEPTH_MAX, mode=WRITE).status == Status.OK
     assert cluster.machine.counts()["held"] == 1
 
 
-def test_bad_names_and_options_are_refused(one: Client) -> None:
+def test_invalid_tree_names_and_options_are_rejected(one: Client) -> None:
     for name in ("a/b", "{}/a", "}{/a", "{t}/", "{t}//a", "{t}/./a", "{t}/a/.."):
         assert one.acquire(name, mode=WRITE).status == Status.INVALID
     for options in ({"steal": True}, {"reentrant": True}, {"lock_delay_ms": 1}, {"mode": READ + 1}):

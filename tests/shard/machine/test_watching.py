@@ -1,4 +1,4 @@
-"""An observer hears of every lock that looks different, and nothing of the state depends on it."""
+"""An observer is notified of every visible change to a lock, and does not affect the state."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Notes:
 
 
 def look(machine: LockMachine, name: str) -> tuple[Any, ...]:
-    """A name without what runs by itself."""
+    """Return the view of a lock without the fields that change with time alone."""
     view: LockView = machine.view(1, slot_of(1, name), name, ReadBudget())
     holders = [
         (row.token, row.mode, row.permits, row.session, row.metadata, row.why, row.leaving, row.count)
@@ -110,7 +110,7 @@ def step(clients: list[Client], what: str, who: int, name: str, number: int, tok
 
 @settings(max_examples=150, deadline=None)
 @given(STEPS)
-def test_every_change_is_told_and_the_observed_replica_stays_equal(steps: list[tuple[str, int, str, int]]) -> None:
+def test_observer_sees_every_change_and_replica_stays_identical(steps: list[tuple[str, int, str, int]]) -> None:
     cluster, notes = Cluster(), Notes()
     machine = cluster.machine
     machine.observe(notes)
@@ -132,7 +132,7 @@ def test_every_change_is_told_and_the_observed_replica_stays_equal(steps: list[t
     assert (unobserved.digest, unobserved.rows_digest()) == (machine.digest, machine.rows_digest())
 
 
-def test_an_observer_stays_through_a_restore_and_a_look_leaves_no_row() -> None:
+def test_observer_survives_restore_and_view_creates_no_row() -> None:
     cluster, notes = Cluster(), Notes()
     other = LockMachine(GENESIS)
     other.observe(notes)

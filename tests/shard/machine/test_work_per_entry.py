@@ -1,4 +1,5 @@
-"""Neither an entry nor a step of a snapshot does more work because a tenant holds more. Work is counted, not timed."""
+"""The work of one entry or snapshot step is bounded, however much a tenant holds. The tests count work instead of
+timing it."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ SHARED, TREE = Options(mode=Mode.SHARED), Options(mode=Mode.TREE)
 
 
 class CountingCluster(Cluster):
-    """Notes the most work that an entry has done for the first tenant, and the most events."""
+    """A cluster that records the most work for the first tenant, and the most events, of any single entry."""
 
     most = 0
 
@@ -54,7 +55,7 @@ def seqs(cluster: Cluster, kind: EventKind) -> list[int]:
     return [event.seq for event in cluster.take_events(kind)]
 
 
-def test_a_released_folder_grants_its_files_in_bounded_entries_and_in_order(cluster, one) -> None:
+def test_releasing_folder_grants_files_in_order_with_bounded_work(cluster, one) -> None:
     token = one.acquire("{site}", mode=Mode.TREE).token
     waiting = many(one, Kind.ACQUIRE, "{site}/a/b/#", wait=LONG_MS, options=TREE)
     one.release("{site}", token)
@@ -63,7 +64,7 @@ def test_a_released_folder_grants_its_files_in_bounded_entries_and_in_order(clus
     assert seqs(cluster, EventKind.GRANTED) == waiting
 
 
-def test_files_that_stay_blocked_are_examined_in_bounded_entries(cluster, one) -> None:
+def test_blocked_files_are_examined_with_bounded_work(cluster, one) -> None:
     token = one.acquire("{site}", mode=Mode.TREE).token
     one.acquire("{site}/a", mode=Mode.TREE, wait=5000)
     many(one, Kind.ACQUIRE, "{site}/a/#", wait=LONG_MS, options=TREE)
@@ -73,7 +74,7 @@ def test_files_that_stay_blocked_are_examined_in_bounded_entries(cluster, one) -
     assert cluster.granted() == ["{site}/a", "{site}/b"]
 
 
-def test_a_release_grants_shared_waiters_in_bounded_entries_and_in_order(cluster, one) -> None:
+def test_release_grants_shared_waiters_in_order_with_bounded_work(cluster, one) -> None:
     token = one.acquire("a").token
     waiting = many(one, Kind.ACQUIRE, "a", wait=LONG_MS, options=SHARED)
     one.release("a", token)
@@ -82,7 +83,7 @@ def test_a_release_grants_shared_waiters_in_bounded_entries_and_in_order(cluster
 
 
 @pytest.mark.parametrize("kind", [Kind.ACQUIRE, Kind.CLAIM])
-def test_a_used_up_quota_refuses_waiters_in_bounded_entries(cluster, one, kind) -> None:
+def test_full_quota_rejects_waiters_with_bounded_work(cluster, one, kind) -> None:
     token = one.acquire("a").token
     waiting = many(one, kind, "a", wait=LONG_MS, options=Options(cursor="a"))
     cluster.allow(held=0)
@@ -102,14 +103,14 @@ def test_a_used_up_quota_refuses_waiters_in_bounded_entries(cluster, one, kind) 
     ],
     ids=["gates", "offers", "leases", "lock delays", "claims"],
 )
-def test_what_expires_together_is_removed_in_bounded_entries(cluster, one, kind, fields) -> None:
+def test_mass_expiry_is_processed_with_bounded_work(cluster, one, kind, fields) -> None:
     many(one, kind, "q/#/", ttl=100, **fields)
     work_off(cluster, 100)
     work_off(cluster, 100)
     assert not any(cluster.machine._lock_table.tables)
 
 
-def test_a_large_session_ends_in_bounded_entries_and_frees_its_quota_at_once(cluster, one) -> None:
+def test_large_session_frees_quota_immediately_and_locks_with_bounded_work(cluster, one) -> None:
     lease = one.open(b"s" * 16)
     many(one, Kind.ACQUIRE, "a#", lease=lease)
     one.op(Kind.END, lease=lease)
@@ -118,7 +119,7 @@ def test_a_large_session_ends_in_bounded_entries_and_frees_its_quota_at_once(clu
     assert not any(cluster.machine._lock_table.tables)
 
 
-def test_delegated_holds_are_recalled_in_bounded_entries(cluster, one) -> None:
+def test_delegated_holds_are_recalled_with_bounded_work(cluster, one) -> None:
     held = many(one, Kind.ACQUIRE, "a#", token=SDK_HELD + 10, ttl=10_000)
     cluster.allow(held=1)
     cluster.restart()
@@ -126,7 +127,7 @@ def test_delegated_holds_are_recalled_in_bounded_entries(cluster, one) -> None:
     assert seqs(cluster, EventKind.RECALL) == held
 
 
-def test_the_offers_of_a_deleted_tenant_are_removed_in_bounded_entries(cluster, one) -> None:
+def test_deleted_tenants_offers_are_removed_with_bounded_work(cluster, one) -> None:
     many(one, Kind.MARK, "q/#", lease=MarkKind.OFFER, ttl=0)
     gone = Options(quota_share=QuotaShare(1, GONE, 0, 0, 0))
     cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=gone)])))
@@ -139,7 +140,7 @@ def test_the_offers_of_a_deleted_tenant_are_removed_in_bounded_entries(cluster, 
     assert not any(cluster.machine._lock_table.tables)
 
 
-def test_an_entry_breaks_one_crowded_lock_of_a_tenant_and_puts_off_the_next(cluster, one) -> None:
+def test_entry_breaks_one_crowded_lock_per_tenant_and_postpones_next(cluster, one) -> None:
     for name in "ab":
         many(one, Kind.ACQUIRE, name, options=SHARED)
     answers = one.batch([Op(Kind.FORCE, 0, "a"), Op(Kind.FORCE, 0, "b"), Op(Kind.ACQUIRE, 0, "c")])
@@ -164,7 +165,7 @@ def test_tenants_take_turns_at_deferred_grants(cluster, one, monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("shape", ["offers", "sessions", "unfreed"])
-def test_a_snapshot_copies_single_rows_and_cuts_chunks_by_size(cluster, one, monkeypatch, shape) -> None:
+def test_snapshot_copies_single_rows_and_splits_chunks_by_size(cluster, one, monkeypatch, shape) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_ROWS", 50)
     if shape == "offers":
         many(one, Kind.MARK, "{q}/#", lease=MarkKind.OFFER)
@@ -195,7 +196,7 @@ def test_a_snapshot_copies_single_rows_and_cuts_chunks_by_size(cluster, one, mon
     [(Kind.MARK, {"lease": MarkKind.OFFER}), (Kind.ACQUIRE, {"options": TREE})],
     ids=["offer", "tree lock"],
 )
-def test_the_deepest_name_takes_no_more_memory_than_a_flat_one_of_its_length(kind, fields) -> None:
+def test_deep_name_uses_no_more_memory_than_flat_name_of_same_length(kind, fields) -> None:
     sizes = []
     for step in ("-folder-of-file", "/folder-of-file"):
         cluster = Cluster()
@@ -204,7 +205,7 @@ def test_the_deepest_name_takes_no_more_memory_than_a_flat_one_of_its_length(kin
     assert sizes[0] == sizes[1] < 2500
 
 
-def test_a_waiting_claim_takes_memory_in_proportion_to_its_names(cluster, one) -> None:
+def test_waiting_claim_memory_is_proportional_to_its_names(cluster, one) -> None:
     names = [f"printer/{at:04}" for at in range(limits.CLAIM_NAMES_MAX)]
     one.batch([Op(Kind.ACQUIRE, 0, name) for name in names])
     one.acquire("raises the watermark")

@@ -1,7 +1,7 @@
-"""Random traces: few names, few clients, times near deadlines, and what arrives late or twice.
+"""Generate random traces with few names and clients, times near deadlines, and late or duplicated requests.
 
-Each trace has a leaning of its own (swarm testing: Groce et al., ISSTA'12): some never see a session, some live under a
-narrow quota_share, some hardly anything but steals. All at once would seldom get far in any one direction.
+Each trace has its own bias (swarm testing: Groce et al., ISSTA 2012). Some have no sessions, some have a small quota
+share, and some consist mostly of steals. A trace that mixed everything would rarely reach a deep state in any one area.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ class Leaning:
     plain: float
     steals: float
     sloppy: float
-    """How often something is not as it should be."""
+    """The probability that an operation has an invalid argument."""
     narrow: bool
     behalf: float
-    """How often something is asked for on a session's behalf, or under a request id."""
+    """The probability that an acquire acts for a session or has a request id."""
     delegates: bool
     """Whether locks are mostly delegated."""
     deleted: bool
-    """Whether tenants may be deleted, and come back by late words of them."""
+    """Whether tenants may be deleted and then reappear in late messages."""
 
 
 def trace(rng: Random, length: int) -> list[Step]:
@@ -69,7 +69,8 @@ def trace(rng: Random, length: int) -> list[Step]:
 
 
 def coordinating_trace(rng: Random, length: int) -> list[Step]:
-    """Marks, claims and tree locks among all the rest. Some traces rise to their level with holds in place."""
+    """Return a trace that includes marks, claims and tree locks. Some traces upgrade to level 4 while locks are
+    held."""
     base, has_trees = _leaning(rng), rng.random() < 0.5
     names = rng.sample(PATHS[:5] if has_trees else PATHS[1:7], rng.choice([2, 3, 3, 5]))
     leaning = replace(base, names=list(map(NAMES.index, names)), narrow=rng.random() < 0.4)
@@ -93,7 +94,7 @@ def coordinating_trace(rng: Random, length: int) -> list[Step]:
         steps += rng.choice([_rival_claims, _marked_twice])(rng, leaning) if rng.random() < 0.6 else []
         steps = _filled(rng, leaning, steps, min(len(steps) + 20, length), makers)
     if rng.random() < 0.3:
-        # Long entries: operations meet names that have become free and are not yet served.
+        # In long entries, operations encounter names that have become free but have not been granted yet.
         steps = [replace(step, closes=False) if isinstance(step, Do) else step for step in steps]
     return [*steps, Delete(1), *[Pass(600_000)] * 3] if leaning.deleted else steps
 
@@ -145,7 +146,7 @@ def _back(rng: Random) -> int:
 
 
 def _tokens(rng: Random, leaning: Leaning, sloppy: bool) -> int:
-    """Of an acquire, as ``lockstep`` reads it: whether it asks for a delegated hold."""
+    """Return the value that tells ``lockstep`` whether an acquire requests a delegated hold."""
     if leaning.delegates:
         return rng.choice([0, 2, 2, 3, 3])
     return 4 if sloppy else _back(rng)
@@ -264,7 +265,7 @@ def _stray(rng: Random) -> Stray:
     kind = rng.choice([Kind.ACQUIRE, Kind.ALLOT])
     if rng.random() < 0.7:
         return Stray(kind, rng.choice([1, 2, -1]), rng.choice([None, 0, 3]), quota_share)
-    # The service itself may say one thing alone, a good quota share, and that has a step of its own.
+    # The only valid operation of the service is a correct quota share, which has its own step.
     return Stray(Kind.ACQUIRE, 0, None, quota_share)
 
 
@@ -278,11 +279,11 @@ def _rare(rng: Random, leaning: Leaning) -> Step:
     return rng.choice(rare)
 
 
-# Fragments: what takes several steps in a row of one client, which chance alone seldom gives.
+# Fragments: sequences of related steps that random choice would rarely produce.
 
 
 def _early_cancel(rng: Random, leaning: Leaning) -> list[Step]:
-    """A cancel that overtakes its acquire."""
+    """Return steps in which a cancel overtakes its acquire."""
     who, name, lease = rng.randrange(4), rng.choice(leaning.names), rng.choice([0, 0, 1])
     acquire = Do(Kind.ACQUIRE, who, name, lease, wait=rng.choice(leaning.waits), late=True, unanswered=1)
     cancel = Do(Kind.CANCEL, who, name, lease, unanswered=rng.choice([1, 1, 2, 0]))
@@ -290,7 +291,7 @@ def _early_cancel(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _reentry(rng: Random, leaning: Leaning) -> list[Step]:
-    """A session takes one name twice and lets go of it once or twice."""
+    """Return steps in which a session acquires a name twice and releases it once or twice."""
     who, name = rng.randrange(4), rng.choice(leaning.names)
     opening = Do(Kind.OPEN, who, back=rng.randrange(3), ttl=rng.choice(leaning.ttls))
     acquire = Do(Kind.ACQUIRE, who, name, 1, options=Options(reentrant=True), unanswered=rng.choice([0, 3]))
@@ -300,7 +301,7 @@ def _reentry(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _robbed_session(rng: Random, leaning: Leaning) -> list[Step]:
-    """A session that goes on living while one of its names is taken away."""
+    """Return steps in which a session stays alive while one of its locks is stolen."""
     who, name, ttl = rng.randrange(3), rng.choice(leaning.names), rng.choice(leaning.ttls)
     theft = Do(Kind.ACQUIRE, who + 1, name, wait=60_000, ttl=60_000, options=Options(steal=True))
     taking = rng.choice(
@@ -311,7 +312,7 @@ def _robbed_session(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _ended_while_it_waits(rng: Random, leaning: Leaning) -> list[Step]:
-    """Several wait for a name through a session, which somebody else ends before the name is let go."""
+    """Return steps in which another client ends a session while it waits for a lock."""
     who, name = rng.randrange(3), rng.choice(leaning.names)
     held = Do(Kind.ACQUIRE, who + 1, name, ttl=60_000, options=Options(steal=True, now=True))
     waiting = Do(Kind.ACQUIRE, who, name, 1, wait=60_000)
@@ -320,7 +321,7 @@ def _ended_while_it_waits(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _back_from_deletion(rng: Random, leaning: Leaning) -> list[Step]:
-    """A client of a tenant that has just been deleted comes for the first time."""
+    """Return steps in which a new client registers for a tenant that has just been deleted."""
     if not leaning.deleted:
         return []
     tenant = rng.choice([1, 2])
@@ -328,7 +329,8 @@ def _back_from_deletion(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _delegated(rng: Random, leaning: Leaning) -> list[Step]:
-    """A free name is delegated, others need it, and its client answers, or another says what it knows."""
+    """Return steps in which other clients need a delegated lock, and its client or another one settles or releases
+    it."""
     who, name = rng.randrange(3), rng.choice(leaning.names)
     others = [
         Do(Kind.ACQUIRE, who + 1, name, wait=rng.choice([0, 0, 60_000])),
@@ -350,7 +352,7 @@ def _delegated(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _kept_by_another(rng: Random, leaning: Leaning) -> list[Step]:
-    """One client keeps alive, and lets go of, what another had."""
+    """Return steps in which one client renews and releases another client's hold."""
     who, name = rng.randrange(3), rng.choice(leaning.names)
     renewal = Do(Kind.RENEW, who + 1, name, ttl=1000)
     freeing = Do(Kind.ACQUIRE, who, name, options=Options(steal=True, now=True))
@@ -359,7 +361,7 @@ def _kept_by_another(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _sealed(rng: Random, leaning: Leaning) -> list[Step]:
-    """A session is sealed, and then used under its own incarnation and under another."""
+    """Return steps in which a sealed session is used with its own incarnation and with a different one."""
     who, name = rng.randrange(3), rng.choice(leaning.names)
     kinds = rng.choices([Kind.SEAL, Kind.KEEPALIVE, Kind.ACQUIRE, Kind.RENEW, Kind.END], k=4)
     uses = [Do(kind, who + 1, name, options=Options(session=rng.choice(SEALED))) for kind in kinds]
@@ -367,7 +369,8 @@ def _sealed(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _late_copies(rng: Random, leaning: Leaning) -> list[Step]:
-    """Copies of one request come while its hold or ticket ends and others take the name."""
+    """Return steps in which copies of a request arrive while its hold or ticket ends and other clients take the
+    lock."""
     who, name = rng.randrange(2), rng.choice(leaning.names)
     options = Options(steal=rng.random() < 0.7, now=rng.random() < 0.3, request=REQUESTS[0])
     copy = Do(Kind.ACQUIRE, who, name, back=1, wait=rng.choice([0, 200]), options=options)
@@ -384,7 +387,7 @@ def _late_copies(rng: Random, leaning: Leaning) -> list[Step]:
 
 
 def _rival_claims(rng: Random, leaning: Leaning) -> list[Step]:
-    """Holders, agents and negative caches have two names, and several claims wait for them."""
+    """Return steps in which several claims wait for two names that holders, agents and negative caches occupy."""
     few = replace(leaning, names=rng.sample(leaning.names, 2), waits=[200, 60_000, 60_000])
     ways = [None, None, Options(mode=Mode.CACHE.value), Options(lock_delay_ms=150)]
     taken = [Do(Kind.ACQUIRE, 0, name, back=rng.choice([0, 2]), options=rng.choice(ways)) for name in few.names]
