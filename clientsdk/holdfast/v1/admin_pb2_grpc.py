@@ -26,8 +26,9 @@ if _version_not_supported:
 
 
 class AdminServiceStub:
-    """What administrators do. Each change of tenants and keys, each lock broken and each session ended stands in the audit
-    log. Every request is charged to a pace of the tenant's administrators, a hundredth of its rate; the operator has none.
+    """Administration requests. The audit log records every change to a tenant or key, every broken lock and every ended
+    session. A tenant's administration requests are limited to one hundredth of its rate quota. The operator has no
+    limit.
     """
 
     def __init__(self, channel):
@@ -144,157 +145,162 @@ class AdminServiceStub:
 
 
 class AdminServiceServicer:
-    """What administrators do. Each change of tenants and keys, each lock broken and each session ended stands in the audit
-    log. Every request is charged to a pace of the tenant's administrators, a hundredth of its rate; the operator has none.
+    """Administration requests. The audit log records every change to a tenant or key, every broken lock and every ended
+    session. A tenant's administration requests are limited to one hundredth of its rate quota. The operator has no
+    limit.
     """
 
     def CreateTenant(self, request, context):
-        """Make a tenant, with its first key. FAILED_PRECONDITION with reason CONFLICT when there is one of this id. The
-        operator's to do.
+        """Creates a tenant and its first API key. Fails with FAILED_PRECONDITION and reason CONFLICT if the id is in use.
+        Requires an operator key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTenants(self, request, context):
-        """Tenants by id, page by page; to all but the operator the caller's own.
+        """Lists tenants, ordered by id. Callers other than the operator see only their own tenant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTenant(self, request, context):
-        """One tenant, with its quotas and keys.
+        """Returns one tenant with its quotas and API keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateTenant(self, request, context):
-        """Change what is named, and leave the rest. FAILED_PRECONDITION with reason CONFLICT when the tenant has changed since
-        `version`. The operator's to do.
+        """Updates the fields that are set and leaves the others unchanged. Fails with FAILED_PRECONDITION and reason CONFLICT
+        if the tenant has changed since `version`. Requires an operator key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SuspendTenant(self, request, context):
-        """Admit nothing new of a tenant and end its streams; what it holds runs out by itself. The operator's to do.
+        """Suspends a tenant. Its new requests are rejected, its streams are closed, and its locks are left to expire.
+        Requires an operator key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResumeTenant(self, request, context):
-        """Admit a suspended tenant again. The operator's to do.
+        """Reactivates a suspended tenant. Requires an operator key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteTenant(self, request, context):
-        """Delete a suspended tenant with its keys. FAILED_PRECONDITION with reason CONFLICT when it is active. The operator's
-        to do.
+        """Deletes a suspended tenant and its API keys. Fails with FAILED_PRECONDITION and reason CONFLICT if the tenant is
+        active. Requires an operator key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateKey(self, request, context):
-        """Make a key. The response is the only place that shows it.
+        """Creates an API key. Its secret appears only in this response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RotateKey(self, request, context):
-        """Put another key in the place of one, which ends at once. The response is the only place that shows the new one.
+        """Replaces an API key with a new one and revokes the old one immediately. The new secret appears only in this
+        response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeKey(self, request, context):
-        """End a key, and within a second all that is under way with it at every router.
+        """Revokes an API key. Every router cancels the key's requests in flight within a second.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTenantLocks(self, request, context):
-        """A tenant's locks that are held, awaited or closed, page by page. Each page is as of its own moment.
+        """Lists a tenant's locks that are held, have waiters, or are in a lock delay. Each page is read at a different time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTenantLock(self, request, context):
-        """Who holds a tenant's lock, and how many wait for it. A lock that nobody ever used looks free.
+        """Returns the holders of a tenant's lock and the number of its waiters. A lock that was never used is reported as
+        free.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BreakTenantLock(self, request, context):
-        """Take a tenant's lock from whoever holds it. Done each time that it is asked: who may have to ask again names the
-        token. NOT_FOUND when nobody holds it.
+        """Takes a tenant's lock away from its holders. To make a retry safe for the next holder, set `token` or `request_id`.
+        Fails with NOT_FOUND if the lock is not held.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTenantSessions(self, request, context):
-        """A tenant's sessions, page by page.
+        """Lists a tenant's sessions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EndTenantSession(self, request, context):
-        """End a tenant's session and let go of all that is held and awaited through it. NOT_FOUND when there is none.
+        """Ends a tenant's session, releases its locks and cancels its waiting requests. Fails with NOT_FOUND if the session
+        does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAuditRecords(self, request, context):
-        """What administrators did, newest first, page by page; to all but the operator what concerns the caller's tenant.
+        """Lists audit records, newest first. Callers other than the operator see only records about their own tenant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListUsage(self, request, context):
-        """What tenants have used, by id, page by page. UNAVAILABLE when a shard group does not answer. This and the following
-        are FAILED_PRECONDITION with reason CONFLICT in a cluster below level 4.
+        """Lists the usage of tenants, ordered by id. Fails with UNAVAILABLE if a shard group does not respond. In a cluster
+        below level 4, this method and the following ones fail with FAILED_PRECONDITION and reason CONFLICT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListKeyUsage(self, request, context):
-        """What the caller's key and those that it manages did, when and from where.
+        """Lists how much, when and from where the caller's API key and the keys that it manages were used.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetLockHistory(self, request, context):
-        """Who holds a lock, who waits for it, and who held it last.
+        """Returns the current holders, the waiters and the recent past holders of a lock.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListContendedLocks(self, request, context):
-        """The names that callers waited for most in the last minute, from a sample.
+        """Lists the locks with the most waiting time in the last minute, based on a sample.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UnmarkLock(self, request, context):
-        """Remove the marks of a name, with a record in the audit log. NOT_FOUND when it has none.
+        """Removes the marks of a lock and writes an audit record. Fails with NOT_FOUND if the lock has no marks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -417,8 +423,9 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AdminService:
-    """What administrators do. Each change of tenants and keys, each lock broken and each session ended stands in the audit
-    log. Every request is charged to a pace of the tenant's administrators, a hundredth of its rate; the operator has none.
+    """Administration requests. The audit log records every change to a tenant or key, every broken lock and every ended
+    session. A tenant's administration requests are limited to one hundredth of its rate quota. The operator has no
+    limit.
     """
 
     @staticmethod

@@ -87,69 +87,69 @@ class LockServiceServicer:
     """
 
     def Acquire(self, request, context):
-        """Take a lock, waiting in its queue if need be. ABORTED with reason LOCK_TIMEOUT when it was not acquired within `wait`;
-        then nothing is held and nothing waits any more. A call that is cancelled or whose deadline passes leaves nothing
-        behind either.
+        """Acquires a lock, waiting in its queue if necessary. Fails with ABORTED and reason LOCK_TIMEOUT if the lock is not
+        acquired within `wait`. After a timeout, a cancellation or an expired deadline, the caller neither holds the lock
+        nor remains in the queue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Let go of a grant, from any process of the tenant. One that was had over gRPC or HTTP is free at once. One that a lock
-        object of an SDK holds is free when that object has stopped believing, within its lease. FAILED_PRECONDITION with
-        reason NOT_HELD when it holds nothing any more.
+        """Releases a lock. Any process of the tenant may call it. A lock acquired over gRPC or HTTP is free immediately. A
+        lock held by an SDK lock object becomes free when that holder stops or its lease expires. Fails with
+        FAILED_PRECONDITION and reason NOT_HELD if the grant has already ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Extend the lease of a grant that is not held through a session. FAILED_PRECONDITION with reason NOT_HELD when it
-        holds nothing any more.
+        """Extends the lease of a lock that does not belong to a session. Fails with FAILED_PRECONDITION and reason NOT_HELD
+        if the grant has already ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Who holds a lock, and how many wait for it. A lock that nobody ever used looks free.
+        """Returns the holders of a lock and the number of its waiters. A lock that was never used is reported as free.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Check(self, request, context):
-        """Whether a grant is still held.
+        """Checks whether a grant is still valid.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Locks that are held, awaited or closed, page by page. Each page is as of its own moment.
+        """Lists the locks that are held, have waiters, or are in a lock delay. Each page is read at a different time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """How a lock, or every lock under a prefix, looks: now and after every change, for as long as the call lasts. What is
-        shown is the latest: several changes in quick succession may be shown as one. A renewal is no change.
+        """Streams the state of one lock, or of all locks under a prefix, now and after every change. Changes in quick
+        succession may be merged into one response. A renewal does not count as a change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ForceRelease(self, request, context):
-        """Take a lock from whoever holds it, for the next in the queue. The key has to be an admin's.
+        """Takes a lock away from its holders, so that the next waiter gets it. Requires the admin role.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Batch(self, request, context):
-        """Many operations in one call. Each succeeds or fails on its own.
+        """Runs several operations in one call. Each operation succeeds or fails independently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class SessionServiceStub:
-    """Sessions keep all locks that are held through them with one keepalive, and lose them together.
+    """Manages sessions. One keepalive renews all locks in a session, and all of them are lost if the session expires.
     """
 
     def __init__(self, channel):
@@ -63,42 +63,43 @@ class SessionServiceStub:
 
 
 class SessionServiceServicer:
-    """Sessions keep all locks that are held through them with one keepalive, and lose them together.
+    """Manages sessions. One keepalive renews all locks in a session, and all of them are lost if the session expires.
     """
 
     def Create(self, request, context):
-        """Open a session. It lives for `ttl` and is kept alive by KeepAlive or by Attach.
+        """Creates a session. It expires after `ttl` unless KeepAlive or Attach renews it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAlive(self, request, context):
-        """Extend a session's lease, and with it what is held through it, as far as it is still held: see `lost` of the
-        response. NOT_FOUND with reason SESSION_LOST when it has ended.
+        """Extends the lease of a session and of the locks that it still holds. The response lists lost locks in `lost`. Fails
+        with NOT_FOUND and reason SESSION_LOST if the session has ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request_iterator, context):
-        """Keep a session alive for as long as the stream is open: a new one, or one that exists. The service renews it by
-        itself and says so. After some 30 TTLs without a message it ends with UNAVAILABLE: attach again. When the stream
-        breaks, the session runs out unless it is attached or kept alive elsewhere.
+        """Keeps a new or existing session alive while the stream is open. The service renews the session and reports each
+        renewal. If the client sends no message for about 30 TTLs, the stream ends with UNAVAILABLE and the client must
+        attach again. If the stream breaks, the session expires unless another call renews it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def End(self, request, context):
-        """End a session and let go of all that is held and awaited through it. NOT_FOUND when there is none.
+        """Ends a session, releases its locks and cancels its waiting requests. Fails with NOT_FOUND if the session does not
+        exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSessions(self, request, context):
-        """The tenant's sessions, page by page.
+        """Lists the tenant's sessions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -141,7 +142,7 @@ def add_SessionServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SessionService:
-    """Sessions keep all locks that are held through them with one keepalive, and lose them together.
+    """Manages sessions. One keepalive renews all locks in a session, and all of them are lost if the session expires.
     """
 
     @staticmethod
