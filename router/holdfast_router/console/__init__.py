@@ -1,6 +1,6 @@
-"""The console: pages for people, served by every router under ``/console``.
+"""The web console, which every router serves under ``/console``.
 
-Its scripts (``static``) ask for data as administrators' programs do: ``/console/admin`` is ``/v1/admin``, with a cookie
-in the place of the API key. What that does not tell is in :mod:`.service`: the recent activity of tenants, the most
-awaited locks, and the cluster's status as JSON.
+The scripts in ``static`` get most of their data from ``/console/admin``. That endpoint is the same as ``/v1/admin``,
+but it authenticates with a cookie instead of an API key. :mod:`.service` provides the rest: recent tenant activity, the
+locks with the most waiters, recent traces, and the cluster status.
 """

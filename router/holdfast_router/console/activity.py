@@ -1,7 +1,7 @@
-"""What each tenant has asked of this router and used of its quotas during the last minutes, for live charts.
+"""The recent request rates and quota usage of each tenant on this router, for the console's live charts.
 
-Rates come from the counters that the metrics read. What a tenant holds is known to the nodes, which are asked about all
-active tenants now and then, and at every sample about those that somebody looks at.
+Rates come from the same counters as the metrics. Quota usage comes from the nodes. They are queried at every sample for
+tenants that are being viewed in the console, and less often for all other active tenants.
 """
 
 from __future__ import annotations
@@ -19,32 +19,33 @@ from ..status import Amounts
 
 EVERY_S: Final = 2.0
 KEPT: Final = 150
-"""Samples of one tenant: five minutes."""
+"""The number of samples kept per tenant, which covers five minutes."""
 TENANTS_KEPT: Final = 512
-"""With more active tenants than this, the others have a history only while somebody looks at them."""
+"""The maximum number of tenants with a history. Further tenants get one only while they are being viewed."""
 OTHERS_LOOKED_AT: Final = 500
-"""Tenants without a history that one sample looks at, to find those that have become active."""
+"""The number of tenants without a history that each sample checks for new activity."""
 WATCHED: Final = 15
-"""A tenant counts as looked at for so many samples."""
+"""The number of samples for which a tenant counts as being viewed after a console request."""
 WATCHED_MAX: Final = 1000
 ALL_EVERY: Final = 5
-"""At every so manieth sample, nodes are asked about all tenants that have a history."""
+"""The interval, in samples, at which the nodes are queried for all tenants that have a history."""
 
 Counts = tuple[int, ...]
-"""Operations by outcome, in the order of ``OUTCOMES``."""
+"""The number of operations with each outcome, in the order of ``OUTCOMES``."""
 _NONE: Final = (0,) * len(OUTCOMES)
 
 
 class Sample(Struct, frozen=True, array_like=True):
     at: int
-    """Number of the sample. Those are left out in which nothing was asked and the same was used as before."""
+    """The sequence number of the sample. Samples without requests or changes in usage are omitted."""
     counts: Counts
     used: Amounts | None
-    """None while it is not known, because a group does not answer."""
+    """The quota usage, or None if it is unknown because a group is not responding."""
 
 
 class Activity:
-    """``counts``: operations since the start, by tenant and outcome. ``usage`` asks the nodes what tenants use."""
+    """Samples tenant activity. ``counts`` holds the running totals of operations by tenant and outcome, and ``usage``
+    queries the nodes for quota usage."""
 
     def __init__(
         self,
@@ -55,16 +56,16 @@ class Activity:
         self._usage = usage
         self._loop = asyncio.get_running_loop()
         self.now = 0
-        """Number of the latest sample."""
+        """The sequence number of the latest sample."""
         self._before: dict[int, Counts] = {}
         self._others: Iterator[int] = iter(())
-        """Tenants that are still to be looked at, one part at each sample."""
+        """The tenants that remain to be checked for activity. Each sample checks some of them."""
         self._samples: dict[int, deque[Sample]] = {}
-        """By tenant, the one that was idle for longest first."""
+        """The samples of each tenant, starting with the tenant that has been idle the longest."""
         self._watched: dict[int, int] = {}
-        """Tenant -> number of the sample with which that ends, the first to end first."""
+        """The tenants that are being viewed, mapped to the sample at which that status expires, soonest first."""
         self._used: dict[int, Amounts] = {}
-        """Of tenants that have samples or are looked at."""
+        """The quota usage of the tenants that have samples or are being viewed."""
         self._asking: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -78,7 +79,7 @@ class Activity:
             self._asking.cancel()
 
     async def watch(self, tenants: Iterable[int]) -> None:
-        """Somebody looks at these tenants. Returns when it is known what they use, if nodes answer."""
+        """Mark these tenants as being viewed, and fetch the quota usage of those that were not marked already."""
         new = []
         for tenant in islice(tenants, WATCHED_MAX):
             if self._watched.pop(tenant, None) is None:
@@ -113,7 +114,7 @@ class Activity:
                 self._asking = asyncio.create_task(self._ask(list(asked)), name="tenants' usage")
 
     def _changes(self) -> dict[int, Counts]:
-        """What was asked since the last sample, by those tenants that have something new to show."""
+        """Return the operation counts since the last sample, for each tenant whose counts or usage have changed."""
         if len(self._before) > len(self._counts):
             self._forget_deleted()
         found = {}
@@ -123,19 +124,19 @@ class Activity:
                 found[tenant] = _NONE
             if asked := self._asked(tenant):
                 found[tenant] = asked
-        # Looking at all of 10,000 tenants would hold up requests.
+        # Checking 10,000 tenants at once would delay requests.
         if len(self._counts) <= OTHERS_LOOKED_AT:
             found |= {tenant: asked for tenant in self._counts if (asked := self._asked(tenant))}
         else:
             others = list(islice(self._others, OTHERS_LOOKED_AT))
             if not others:
                 self._others = iter(list(self._counts))
-            # When they asked is not known.
+            # It is unknown when these tenants sent their requests, so record no counts.
             found |= {tenant: _NONE for tenant in others if self._asked(tenant)}
         return found
 
     def _asked(self, tenant: int) -> Counts | None:
-        """What the tenant has asked since this was called last; None if nothing."""
+        """Return the tenant's operation counts since the previous call, or None if there were no operations."""
         counts = self._counts.get(tenant)
         if counts is None:
             return None
@@ -158,7 +159,7 @@ class Activity:
             if len(self._samples) >= TENANTS_KEPT:
                 idlest = next(iter(self._samples))
                 if self._samples[idlest][-1].at >= self.now - 1 and tenant not in self._watched:
-                    return  # Tenants that are all active would only take each other's place.
+                    return  # All tracked tenants are active, so evicting one would only cause churn.
                 del self._samples[idlest]
                 if idlest not in self._watched:
                     self._used.pop(idlest, None)

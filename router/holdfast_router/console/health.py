@@ -1,4 +1,4 @@
-"""Judges the cluster for its page, by the rules of ``holdfast status``."""
+"""Checks the health of the cluster for the console, using the same rules as ``holdfast status``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from holdfast.servers.health import CATCH_UP_S, Finding, find_behind, find_troub
 
 
 class Health:
-    """Compares each status with one that is at least ``CATCH_UP_S`` older, so that no page has to wait."""
+    """Finds problems in the cluster status. To detect lagging replicas without making the page wait, it compares each
+    status with a saved one that is at least ``CATCH_UP_S`` older."""
 
     def __init__(self) -> None:
         self._earlier: ClusterStatus | None = None

@@ -1,4 +1,4 @@
-"""What the router answers under ``/console``."""
+"""The HTTP handlers under ``/console``."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ from .sign_in import PATH, SignIn
 from .traces import TraceList, TraceQuery, select
 
 PAGES_LOOKED_AT: Final = 10
-"""Of the list of locks, to find the most awaited ones."""
+"""The number of lock list pages that are scanned to find the locks with the most waiters."""
 AWAITED_SHOWN: Final = 50
 EVERY_MS: Final = int(EVERY_S * 1000)
 SIGN_IN_BYTES_MAX: Final = 1024
-"""Of a request to sign in. Anybody may send one, so routers do not keep more of it."""
+"""The size limit of a sign-in request. It is small because these requests are unauthenticated."""
 AVERAGED: Final = 5
-"""Samples that the list of tenants shows together."""
+"""The number of samples that the tenant list averages."""
 
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 _SECURITY: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
-    # No script can make markup of text, ours included.
+    # Forbid all scripts, including ours, from turning strings into HTML.
     "require-trusted-types-for 'script'; trusted-types 'none'",
     "x-frame-options": "DENY",
     "referrer-policy": "no-referrer",
@@ -65,7 +65,7 @@ class _ApiKey(Asked, frozen=True, kw_only=True):
 
 class _OfTenant(Asked, frozen=True, kw_only=True):
     tenant: str = ""
-    """Empty for the caller's own."""
+    """The tenant id, or empty for the caller's own tenant."""
 
 
 class _Awaited(_OfTenant, frozen=True, kw_only=True):
@@ -90,7 +90,7 @@ class TenantActivity(Struct, frozen=True):
     used: Amounts | None
     every_ms: int
     now: int
-    """Number of the latest sample."""
+    """The sequence number of the latest sample."""
     kept: int
     routers: int
     samples: list[Sample]
@@ -100,7 +100,7 @@ class TenantUse(Struct, frozen=True):
     tenant: TenantInfo
     used: Amounts | None
     samples: list[Sample]
-    """The latest ones."""
+    """The most recent samples."""
 
 
 class TenantsActivity(Struct, frozen=True):
@@ -132,11 +132,11 @@ class Console:
         self.activity = Activity(limiter.counts, self._usage)
 
     def caller(self, request: Request) -> Caller:
-        """Raises ``Unauthenticated``, ``Forbidden``."""
+        """Return the signed-in caller. Raises ``Unauthenticated`` or ``Forbidden``."""
         return self._operations.caller_of(self._sign_in.principal(request), request.address)
 
     def handlers(self) -> Iterator[RouteSpec]:
-        """With method and path."""
+        """Yield the method, path and handler of each console route."""
         yield "GET", "/", _home
         yield "GET", f"{PATH}/", _home
         for file in (resources.files(__package__) / "static").iterdir():
@@ -181,7 +181,7 @@ class Console:
         caller, asked = self.caller(request), read_query(request, _OfTenant)
         tenant = self._directory.visible(caller.tenant, asked.tenant)
         activity = self.activity
-        # The counts cover all names of the tenant, so a key with a prefix gets none of them.
+        # The counts cover all of the tenant's locks, so an API key that is limited to a prefix may not see them.
         sees_all = not caller.principal.prefix
         if sees_all:
             await activity.watch([tenant.number])
@@ -197,7 +197,8 @@ class Console:
         return json_of(found)
 
     async def _awaited(self, request: Request) -> ASGIApp:
-        """The most awaited locks among the first that a list has, for clusters that keep no sample of contention."""
+        """Return the locks with the most waiters from the first pages of the lock list. This is the fallback for
+        clusters that do not sample contention."""
         caller, asked = self.caller(request), read_query(request, _Awaited)
         found: list[admin.LockDetail] = []
         cursor, looked_at = "", 0
@@ -234,7 +235,8 @@ class Console:
         return TenantUse(tenant, used, samples[-AVERAGED:])
 
     async def _cluster(self, request: Request) -> ASGIApp:
-        """With the groups as they were formed, for nodes that are gone do not tell of theirs."""
+        """Return the cluster status. It includes the configured group members, because a node that is down cannot
+        report its groups."""
         self._operator(request)
         record = self._directory.record
         formed = {str(group.group): group.members for group in record.groups} if record is not None else {}
@@ -244,7 +246,7 @@ class Console:
     def _operator(self, request: Request) -> Caller:
         caller = self.caller(request)
         if caller.tenant != OPERATOR:
-            raise Forbidden("this is about all tenants: sign in with a key of the operator")
+            raise Forbidden("this page covers all tenants: sign in with an operator API key")
         return caller
 
     async def _usage(self, tenants: list[int]) -> dict[int, Amounts]:
@@ -258,7 +260,7 @@ def _set(cookie: str) -> list[tuple[bytes, bytes]]:
 
 
 async def _home(request: Request) -> ASGIApp:
-    """People are sent to the console; programs are told what there is."""
+    """Redirect browsers to the console. Other clients get a 404 that points to the API documentation."""
     if "text/html" not in request.field(b"accept"):
         raise HTTPException(404, "there is no such path: see /docs")
     return RedirectResponse(PATH, headers=HEADERS)
@@ -266,7 +268,7 @@ async def _home(request: Request) -> ASGIApp:
 
 async def _static(body: bytes, media: str, request: Request) -> ASGIApp:
     tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
-    # Asked for each time, so that all files of a page are of the same release.
+    # Browsers must revalidate on every load, so that all files of a page come from the same release.
     headers = {**HEADERS, **_SECURITY, "cache-control": "no-cache", "etag": tag}
     if tag in request.field(b"if-none-match"):
         return Response(status_code=304, headers=headers)

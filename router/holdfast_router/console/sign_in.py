@@ -1,6 +1,7 @@
-"""Sign-in to the console: a cookie that names an API key and when it ends, signed with a key that only routers have.
+"""Console sign-in. A cookie holds the id of an API key and an expiry time, signed with a key that only routers know.
 
-Every router of the cluster accepts it, and none remembers it. It does not contain the API key itself.
+Every router in the cluster accepts the cookie without storing any state. The cookie does not contain the API key
+itself.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from holdfast.protocol.tenants import Principal
 from ..http.request import Request
 
 SIGNED_IN_S: Final = 12 * 3600
-"""How long a sign-in lasts: a working day."""
+"""The lifetime of a sign-in, which covers a working day."""
 PATH: Final = "/console"
 
 _PURPOSE: Final = b"console"
@@ -28,17 +29,20 @@ _PURPOSE: Final = b"console"
 
 class _CookieContent(Struct, array_like=True, frozen=True):
     key: str
-    """Id of the API key."""
+    """The id of the API key."""
     until_s: int
-    """Unix time."""
+    """The expiry time, in Unix seconds."""
 
 
 _decode: Final = decoder(_CookieContent)
 
 
 class SignIn:
-    """``authenticate`` checks an API key from an address, ``principal`` looks one up by its id. ``clock``: Unix
-    time, as other routers read it, too."""
+    """Issues and verifies sign-in cookies.
+
+    ``authenticate`` checks an API key that was sent from an address, and ``principal`` looks up a key by its id.
+    ``clock`` must return Unix time, because other routers check the expiry too.
+    """
 
     def __init__(
         self,
@@ -47,29 +51,32 @@ class SignIn:
         principal: Callable[[str], Principal],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        # Not the key of a tenant: SDKs are told that one.
+        # Use a separate key, because SDKs know the signing key of their tenant.
         self._key = blake2b(key=secret.encode()[:64], digest_size=32, person=b"holdfast console").digest()
         self._authenticate = authenticate
         self._principal = principal
         self._clock = clock
-        # Browsers share cookies between the ports of a host, where several clusters may run.
+        # Browsers share cookies across the ports of a host, so each cluster needs its own cookie name.
         self._name = f"holdfast_{signed(self._key, b'cookie', b'')[:8]}"
 
     def begin(self, api_key: str, request: Request) -> tuple[Principal, str]:
-        """Whose key it is, and the cookie to set. Raises as ``authenticate`` does."""
+        """Authenticate an API key, and return its principal and the cookie to set. Errors from ``authenticate``
+        propagate."""
         check_same_origin(request)
         principal = self._authenticate(api_key.strip(), request.address)
         content = _CookieContent(principal.key, int(self._clock()) + SIGNED_IN_S)
         return principal, self._cookie(request, signed(self._key, _PURPOSE, encode(content)), SIGNED_IN_S)
 
     def end(self, request: Request) -> str:
-        """The cookie to set, which removes the present one."""
+        """Return the ``Set-Cookie`` value that deletes the sign-in cookie."""
         check_same_origin(request)
         return self._cookie(request, "", 0)
 
     def principal(self, request: Request) -> Principal:
-        """Who has signed in. Looks the key up each time, so that a revoked one ends at once. Raises
-        :class:`Unauthenticated`, :class:`Forbidden`."""
+        """Return the signed-in principal. Raises :class:`Unauthenticated` or :class:`Forbidden`.
+
+        The API key is looked up on every request, so revoking it ends the sign-in immediately.
+        """
         if request.scope["method"] not in ("GET", "HEAD"):
             check_same_origin(request)
         cookies = dict(part.strip().partition("=")[::2] for part in request.field(b"cookie").split(";"))
@@ -78,7 +85,7 @@ class SignIn:
         except (ValueError, *UNREADABLE):
             raise Unauthenticated("sign in with an API key") from None
         if content.until_s <= self._clock():
-            raise Unauthenticated("this sign-in has ended: sign in again")
+            raise Unauthenticated("this sign-in has expired: sign in again")
         return self._principal(content.key)
 
     def _cookie(self, request: Request, value: str, lasts_s: int) -> str:
@@ -87,10 +94,12 @@ class SignIn:
 
 
 def check_same_origin(request: Request) -> None:
-    """Raises :class:`Forbidden` unless one of the console's own pages asks. SameSite does not tell the ports of a host
-    apart, nor its subdomains."""
+    """Raise :class:`Forbidden` unless the request comes from one of the console's own pages.
+
+    SameSite cookies are not enough, because they do not distinguish between the ports or subdomains of a host.
+    """
     site = request.field(b"sec-fetch-site")
-    # Browsers say that only over TLS and to this machine, but name the origin always.
+    # Browsers send Sec-Fetch-Site only over TLS or to localhost, so fall back to Origin.
     own = site == "same-origin" if site else request.field(b"origin").partition("://")[2] == request.field(b"host")
     if not own:
-        raise Forbidden("only the console's own pages may ask for this: programs use /v1, with an API key")
+        raise Forbidden("only the console's own pages may send this request: programs must use /v1 with an API key")

@@ -1,4 +1,5 @@
-"""Recent traces as the pages get them: only what the key may see, with times relative to the request's start."""
+"""Prepares recent traces for the console. It hides data that the API key may not see, and makes times relative to the
+start of the request."""
 
 from __future__ import annotations
 
@@ -19,16 +20,17 @@ TRACES_SHOWN_MAX: Final = 50
 ID_CHARS_MAX: Final = 256
 _LOCK_NAME: Final = "holdfast.lock.name"
 _LOG_INDEX: Final = "holdfast.raft.index"
-"""Only for the operator: how fast a shared log grows would tell one tenant about the others."""
+"""A span attribute that only the operator may see, because the growth of a shared log reveals other tenants'
+activity."""
 
 
 class TraceQuery(Asked, frozen=True, kw_only=True):
     tenant: str = ""
-    """Empty for the caller's own; for the operator, all."""
+    """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     id: Annotated[str, Meta(max_length=ID_CHARS_MAX)] = ""
     """A trace id or a request id."""
     span: Annotated[str, Meta(max_length=16)] = ""
-    """Chooses one of the requests that share an id."""
+    """The root span id, which selects one of several requests with the same ``id``."""
     lock: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
     only: Literal["", "waited", "failed"] = ""
 
@@ -36,13 +38,13 @@ class TraceQuery(Asked, frozen=True, kw_only=True):
 class SpanView(Struct, frozen=True):
     id: str
     parent: int | None
-    """Position of an earlier span."""
+    """The index of the parent in the list of spans. A parent always comes before its children."""
     name: str
     service: str
     instance: str
     start_ms: float
     took_ms: float
-    """So far, while it is open."""
+    """The duration of the span, or the time so far if the span is still open."""
     open: bool
     attributes: Attributes
     error: str
@@ -75,7 +77,7 @@ class TraceList(Struct, frozen=True):
 def select(
     traces: Iterable[Trace], query: TraceQuery, prefix: str, *, operator: bool = False
 ) -> tuple[list[TraceView], bool]:
-    """The first that match and that a key with this prefix may see, and whether there are more."""
+    """Return the first matching traces that an API key with this prefix may see, and whether there are more."""
     found = list(islice((trace for trace in traces if _matches(trace, query, prefix)), TRACES_SHOWN_MAX + 1))
     return [_view(trace, prefix, operator) for trace in found[:TRACES_SHOWN_MAX]], len(found) > TRACES_SHOWN_MAX
 
@@ -85,7 +87,7 @@ def _matches(trace: Trace, query: TraceQuery, prefix: str) -> bool:
         return False
     if query.span and query.span != f"{trace.root.span_id:016x}":
         return False
-    # A request without a name, such as the end of a session, may concern any.
+    # A request without a lock name, such as ending a session, can affect any lock.
     names = [str(span.attributes[_LOCK_NAME]) for span in trace.spans if _LOCK_NAME in span.attributes] or [""]
     return all(name.startswith(prefix) for name in names) and (not query.lock or query.lock in names)
 
@@ -96,7 +98,7 @@ def _has_failed(trace: Trace) -> bool:
 
 def _view(trace: Trace, prefix: str, operator: bool) -> TraceView:
     now_ns, start_ns = time_ns(), min(span.start_ns for span in trace.spans)
-    # Callers choose the ids of their own spans. Only an earlier span can be a parent, so that no circle arises.
+    # Callers choose their own span ids, so accept only an earlier span as a parent. This prevents cycles.
     positions: dict[int, int] = {}
     spans: list[SpanView] = []
     for position, span in enumerate(trace.spans):
@@ -110,7 +112,7 @@ def _view(trace: Trace, prefix: str, operator: bool) -> TraceView:
             took_ms=max((span.end_ns or now_ns) - span.start_ns, 0) / 1e6,
             open=not span.end_ns,
             attributes={key: value for key, value in span.attributes.items() if operator or key != _LOG_INDEX},
-            # A batch is refused as a whole, and the message may name any of its locks.
+            # A batch is rejected as a whole, so the error message may name a lock outside the prefix.
             error=str(span.attributes.get("error.type", "")) if prefix else span.error,
         )
         spans.append(view)

@@ -1,8 +1,9 @@
-"""The gRPC interface of a router: ``holdfast.v1`` over ``operations``, which decides everything."""
+"""The router's gRPC interface. It translates ``holdfast.v1`` calls to ``operations`` and has no lock logic of its
+own."""
 
 from __future__ import annotations
 
-from . import tls13_only  # noqa: F401 - before grpc
+from . import tls13_only  # noqa: F401 - must be imported before grpc
 from .server import GrpcServer
 
 __all__ = ["GrpcServer"]

@@ -1,4 +1,4 @@
-"""AdminService: each rpc is one administrators' request, translated."""
+"""AdminService. Each RPC is translated into one administration request."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class AdminService:
         }
 
     async def _ask(self, caller: Caller, request: asked.AdminRequest) -> Any:
-        """Which result belongs to which request is said where the request is described."""
+        """Run an administration request. Each request type documents which result it returns."""
         return await self._operations.administer(caller, request)
 
     async def _change(self, caller: Caller, request_id: str, request: asked.AdminRequest) -> Any:
@@ -142,7 +142,7 @@ class AdminService:
         await self._change(caller, message.request_id, end)
         return pb.EndTenantSessionResponse()
 
-    # What was done.
+    # Usage and the audit log.
 
     async def list_usage(self, caller: Caller, message: pb.ListUsageRequest) -> pb.ListUsageResponse:
         page = await self._ask(caller, translation.list_usage(message))

@@ -1,4 +1,4 @@
-"""Messages of AdminService to administrators' requests, and results back. Nothing is decided here."""
+"""Converts AdminService messages to administration requests, and their results back to messages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _COUNTS: Final = tuple(name for name in Quotas.__struct_fields__ if name != "ttl
 
 
 def _quotas(message: pb.Quotas) -> dict[str, int]:
-    """Those that are named."""
+    """Return the quotas that are set in the message."""
     found: dict[str, int] = {name: getattr(message, name) for name in _COUNTS if message.HasField(name)}
     ttl_ms = milliseconds(message.ttl, given=message.HasField("ttl"))
     return found if ttl_ms is None else {**found, "ttl_ms": ttl_ms}
@@ -72,7 +72,7 @@ def list_tenants(message: pb.ListTenantsRequest) -> asked.ListTenants:
 def create_key(message: pb.CreateKeyRequest) -> asked.CreateKey:
     role = _ROLES.get(message.role)
     if role is None:
-        raise InvalidArgument(f"role is one of KeyRole, not {message.role}")
+        raise InvalidArgument(f"role must be a KeyRole value, got {message.role}")
     return asked.CreateKey(message.tenant, message.name, role, message.prefix)
 
 
@@ -105,7 +105,7 @@ def list_sessions(message: pb.ListTenantSessionsRequest) -> asked.ListSessions:
 def list_audit(message: pb.ListAuditRecordsRequest) -> asked.ListAudit:
     token = message.page_token
     if token and not (token.isascii() and token.isdecimal() and len(token) < 20):
-        raise InvalidArgument("this page token does not come from a list: pass it exactly as you got it")
+        raise InvalidArgument("page_token is invalid: pass it exactly as you got it")
     return checked(
         asked.ListAudit,
         cursor=int(token or 0),
@@ -299,7 +299,7 @@ def record_of(record: dict[str, Any]) -> pb.AuditRecord:
 
 
 def _unix_ms(moment: Timestamp) -> int:
-    """0 when it was left out, which is the moment 0, too."""
+    """Convert a timestamp to Unix milliseconds. An unset timestamp becomes 0."""
     return moment.seconds * 1000 + moment.nanos // 1_000_000
 
 

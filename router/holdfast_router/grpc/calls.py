@@ -1,4 +1,4 @@
-"""What every call has in common: who calls, how its message is read, how its error is told, and what ends it."""
+"""The handling that all gRPC calls share: authentication, reading the request, error reporting and cancellation."""
 
 from __future__ import annotations
 
@@ -31,27 +31,29 @@ from ..traces.tracer import Tracer, log_answer, log_fields
 from .statuses import CODE, DETAILS, REQUEST_ID, code_of, details_of, message_of, status_of
 
 LOOKS: Final = ("Get", "List", "Check", "Watch")
-"""How the names of rpcs begin that change nothing."""
+"""The name prefixes of read-only RPCs."""
 PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End")
-"""Rpcs that holders need to keep or to let go of what they have."""
+"""The RPCs that holders need in order to keep or release their locks."""
 TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
-"""Rpcs that may take a lock from its holder."""
+"""The RPCs that can take a lock away from its holder."""
 BEARER: Final = "bearer "
 REQUEST_ID_CHARS_MAX: Final = 255
 MESSAGE_S: Final = 30.0
-"""Within which a caller with a key has sent the message of a call that has one; until then it holds a place."""
+"""The time within which an authenticated caller must send its request message. The call occupies a slot while it
+waits."""
 FIRST_MESSAGE_S: Final = 1.0
-"""How long a call that is refused is kept for its first message."""
+"""The time that a rejected call waits for its first message before the error is sent."""
 UNREAD_S: Final = 10.0
-"""How long a caller whose key has ended may take to read what was written to it before."""
+"""The time that a caller with a revoked API key gets to read the responses that were already written."""
 STRANGERS_MAX: Final = 1_000
 STRANGERS_PER_ADDRESS_MAX: Final = 100
-"""Calls that are kept so together, in all and of one address; others are refused at once."""
+"""The limits on rejected calls that wait for their first message, in total and per address. Further calls fail
+immediately."""
 _SERVER_ERRORS: Final = ("UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS")
-"""Statuses that make a server's span one that failed."""
+"""The status codes that mark a server span as failed."""
 
 Context = Any
-"""``grpc.aio.ServicerContext``: generic, which nothing here needs."""
+"""An alias for ``grpc.aio.ServicerContext``, whose type parameters are not needed here."""
 Unary = Callable[[Caller, Any], Awaitable[Message]]
 Streamed = Callable[[Caller, Any], AsyncIterator[Message]]
 
@@ -59,11 +61,12 @@ log = logging.getLogger("holdfast.router")
 
 
 class _Unreadable:
-    """In the place of a message that could not be read: the library would call it our internal error."""
+    """A placeholder for a message that failed to decode. If the decoder raised, grpcio would report an internal
+    error."""
 
 
 class _CutOff(Exception):
-    """A call was ended while it was in flight."""
+    """The router cancelled a call while it was in flight."""
 
     def __init__(self, why: HoldfastError) -> None:
         super().__init__(why)
@@ -71,7 +74,7 @@ class _CutOff(Exception):
 
 
 class Calls:
-    """Runs the calls of all services. Those of a key that is valid no more end at once."""
+    """Runs the calls of all services, and cancels a call as soon as its API key becomes invalid."""
 
     def __init__(
         self,
@@ -81,12 +84,13 @@ class Calls:
         call_limit: CallLimit,
         tracer: Tracer | None = None,
     ) -> None:
-        """``address_limit`` and ``call_limit`` count calls in flight, by address and by tenant."""
+        """Create the runner. ``address_limit`` limits the calls in flight per address, and ``call_limit`` per
+        tenant."""
         self._operations = operations
         self._tracer = tracer or Tracer()
         self._address_limit = address_limit
         self._call_limit = call_limit
-        self._strangers = AddressLimit(STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX)
+        self._rejected_calls = AddressLimit(STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX)
         self._under_way: dict[str, dict[asyncio.Task[Any], None]] = {}
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
         self._writing: set[asyncio.Task[Any]] = set()
@@ -96,8 +100,8 @@ class Calls:
         for key, error in gone.items():
             for task in self._under_way.get(key, ()):
                 self._ended[task] = error
-                # In the middle of a write the library would end the call without a word to the caller: only one that
-                # does not read is ended so.
+                # If a call is cancelled during a write, grpcio ends it without sending the error. So delay the
+                # cancellation, which then only affects callers that have stopped reading.
                 if task in self._writing:
                     asyncio.get_running_loop().call_later(UNREAD_S, task.cancel)
                 else:
@@ -106,13 +110,17 @@ class Calls:
     # Handlers.
 
     def handlers(self, service: ServiceDescriptor, methods: dict[str, Callable[..., Any]]) -> grpc.GenericRpcHandler:
-        """``methods``: by the rpc's name. Those that answer a stream are async generators."""
+        """Return the gRPC handler for a service. ``methods`` maps RPC names to coroutine functions, or to async
+        generators for streaming responses."""
         table = {name: self._handler(service.methods_by_name[name], method) for name, method in methods.items()}
         return grpc.method_handlers_generic_handler(service.full_name, table)
 
     def _handler(self, method: MethodDescriptor, run: Callable[..., Any]) -> grpc.RpcMethodHandler[Any, Any]:
-        """For the library every caller sends a stream, also of one message: it calls at once then, and who opens a call
-        and says nothing on it is counted from the beginning."""
+        """Return the handler for one RPC.
+
+        Every RPC is registered as client-streaming, even if it takes a single message. grpcio then invokes the handler
+        immediately, so a call that never sends a message is still counted from the start.
+        """
         read = reader(GetMessageClass(method.input_type))
         write = GetMessageClass(method.output_type).SerializeToString
         if method.server_streaming:
@@ -133,7 +141,7 @@ class Calls:
                     is_admitted = True
                     message = await first_of(context, MESSAGE_S)
                     answer = await run(caller.heard(), message)
-                    # Whose deadline has passed takes no answer any more, also before the library has heard of it.
+                    # A caller whose deadline has passed gets no response, even if grpcio has not noticed yet.
                     caller.told(context.time_remaining() != 0)
                     return answer
             except BaseException as error:
@@ -210,9 +218,9 @@ class Calls:
     # Traces.
 
     def _begin_trace(self, method: MethodDescriptor, context: Context, caller: Caller) -> Trace | None:
-        said = dict(context.invocation_metadata() or ())
+        metadata = dict(context.invocation_metadata() or ())
         trace = self._tracer.begin_request(
-            caller.tenant, "grpc", said.get("traceparent", ""), said.get("tracestate", "")
+            caller.tenant, "grpc", metadata.get("traceparent", ""), metadata.get("tracestate", "")
         )
         if trace is not None:
             trace.request_id = _request_id(context)
@@ -229,32 +237,34 @@ class Calls:
         if trace is not None or log.isEnabledFor(logging.DEBUG):
             log_answer(trace, _name_of(method), status, _described(context, caller))
 
-    # Who calls.
+    # Authentication.
 
     def _caller(self, context: Context) -> Caller:
         """Authenticate the call. Raises :class:`Unauthenticated` or :class:`Forbidden`."""
         return self._operations.caller(_key_of(context), address_of(context.peer()))
 
     async def _message_of_refused(self, context: Context) -> Any:
-        """Wait briefly for the first message of a call that is refused, and return it or None.
+        """Wait briefly for the first message of a rejected call, and return it or None.
 
-        A client that is still writing it may be told by its library that the write failed, instead of the reason."""
+        If the call were aborted while the client is still writing, the client's library could report a write failure
+        instead of the real error.
+        """
         address = address_of(context.peer())
-        if not self._strangers.enter(address):
+        if not self._rejected_calls.enter(address):
             return None
         try:
             return await asyncio.wait_for(context.read(), FIRST_MESSAGE_S)
         except TimeoutError:
             return None
         finally:
-            self._strangers.leave(address)
+            self._rejected_calls.leave(address)
 
-    # How it ends.
+    # Errors.
 
     async def _abort(
         self, context: Context, caller: Caller | None, trace: Trace | None, error: BaseException, *, definite: bool
     ) -> None:
-        """Does not return, but for a call that is over already."""
+        """Abort the call with the status for ``error``. This raises, unless the call has already ended."""
         if isinstance(error, asyncio.CancelledError | grpc.aio.AbortError):
             return
         if isinstance(error, _CutOff):
@@ -279,7 +289,7 @@ def _status_name(error: BaseException) -> str:
 
 
 def _described(context: Context, caller: Caller | None) -> dict[str, object]:
-    """For the log."""
+    """Return the log fields that describe this call."""
     found: dict[str, object] = {"correlation_id": _request_id(context)}
     if caller is not None:
         found |= {"tenant_id": caller.tenant, "latency_ms": round(caller.elapsed_ms(), 1)}
@@ -287,15 +297,15 @@ def _described(context: Context, caller: Caller | None) -> dict[str, object]:
 
 
 def _key_of(context: Context) -> str:
-    """Raises :class:`Unauthenticated`."""
+    """Return the API key from the call's metadata, or raise :class:`Unauthenticated`."""
     given = [value for name, value in context.invocation_metadata() or () if name == "authorization"]
     if len(given) != 1 or not isinstance(given[0], str) or not given[0].lower().startswith(BEARER):
-        raise Unauthenticated("a call carries its API key as metadata, once: authorization: Bearer hf_...")
+        raise Unauthenticated("a call must send its API key exactly once, as authorization: Bearer hf_...")
     return given[0][len(BEARER) :].strip()
 
 
 def _set_request_id(context: Context) -> None:
-    """The caller's id, or a new one, goes back with the answer."""
+    """Add the caller's request id, or a newly generated one, to the trailing metadata."""
     given = tuple((name, value) for name, value in context.invocation_metadata() or () if name == REQUEST_ID)
     context.set_trailing_metadata(given or ((REQUEST_ID, f"{getrandbits(64):016x}"),))
 
@@ -305,14 +315,16 @@ def _request_id(context: Context) -> str:
 
 
 def is_taken_back(method: MethodDescriptor, message: Any) -> bool:
-    """Whether nothing is left of a call that is cut off; of others it is not known what was done by then. Who was
-    stolen from has lost the lock also if the thief never gets it."""
+    """Return whether cancelling this call certainly leaves no effect.
+
+    A cancelled steal can have an effect: the previous holder may lose the lock even if the caller never gets it.
+    """
     return method.name.startswith(LOOKS) or (isinstance(message, AcquireRequest) and not message.steal)
 
 
 def _may_have_robbed(method: MethodDescriptor, message: Any) -> bool:
-    """Tell whether an earlier copy of this call may have taken a lock from its holder. ``message`` is None if it was
-    not read."""
+    """Return whether an earlier copy of this call may have taken a lock from its holder. ``message`` is None if the
+    request was not read."""
     if isinstance(message, BatchRequest):
         parts = (part for one in message.operations for part in (one.acquire, one.force_release))
         return any(_may_have_robbed(method, part) for part in parts)
@@ -334,22 +346,22 @@ def reader(kind: type[Message]) -> Callable[[bytes], Message | _Unreadable]:
 
 
 def readable(message: Any) -> Any:
-    """Raises :class:`BadMessage` for what could not be read."""
+    """Return the message, or raise :class:`BadMessage` if it failed to decode."""
     if isinstance(message, _Unreadable):
         raise BadMessage("cannot read the message as the method's request type")
     return message
 
 
 async def first_of(context: Context, within_s: float) -> Any:
-    """The message of a call that has one. Raises :class:`BadMessage`, also when it does not come in this time."""
-    # Not by the iterator: that is a generator, which the loop would have to close after every call.
+    """Read the single request message of a call. Raises :class:`BadMessage` if it is missing, malformed or late."""
+    # Avoid the request iterator. It is an async generator, which the event loop would have to close after every call.
     try:
         async with asyncio.timeout(within_s):
             message = await context.read()
     except TimeoutError:
         raise BadMessage(f"the message must arrive within {within_s:g} s") from None
     if message is grpc.aio.EOF:
-        raise BadMessage("this method takes one message: none came")
+        raise BadMessage("this method requires one request message, got none")
     return readable(message)
 
 
@@ -359,17 +371,17 @@ async def each_readable(messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
 
 
 def address_of(peer: str) -> str:
-    """``ipv4:10.0.0.1:5000`` or ``ipv6:%5B::1%5D:5000`` without the kind, the port and the brackets."""
+    """Extract the IP address from a gRPC peer string such as ``ipv4:10.0.0.1:5000`` or ``ipv6:%5B::1%5D:5000``."""
     kind, _, rest = peer.partition(":")
     return unquote(rest).rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else rest
 
 
 def request_of(caller: Caller, request_id: str) -> bytes:
-    """The 16 bytes under which an acquire finds its own grant again: nobody else's can be the same."""
+    """Derive the 16-byte request id by which a retry finds its earlier result. Different API keys get different ids."""
     if not request_id:
         return b""
     if len(request_id) > REQUEST_ID_CHARS_MAX:
-        raise InvalidArgument(f"request_id has at most {REQUEST_ID_CHARS_MAX} characters")
+        raise InvalidArgument(f"request_id must be at most {REQUEST_ID_CHARS_MAX} characters, got {len(request_id)}")
     digest = blake2b(digest_size=16, person=b"holdfast grpc id")
     digest.update(f"{caller.tenant} {caller.principal.key} ".encode() + request_id.encode())
     return digest.digest()

@@ -1,4 +1,4 @@
-"""LockService: each rpc is one operation of ``operations``, translated."""
+"""LockService. Each RPC is translated into one call to ``operations``."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def _request_id(one: pb.BatchOperation) -> str:
 
 
 def _result(asked: op.Operation, result: object) -> pb.BatchResult:
-    """One field for each kind of result that a batched operation can have."""
+    """Convert the result of a batched operation to the matching ``BatchResult`` field."""
     if isinstance(result, HoldfastError):
         return pb.BatchResult(error=_error(result))
     if isinstance(result, op.Grant):

@@ -1,4 +1,4 @@
-"""The gRPC interface: holdfast.v1, the standard health service and reflection, in the router's own loop."""
+"""The gRPC server. It serves holdfast.v1, health checks and reflection in the router's event loop."""
 
 from __future__ import annotations
 
@@ -24,21 +24,22 @@ from .standard import STANDARD_MAX, StandardServices
 
 GRPC_REQUEST_BYTES_MAX: Final = 1 << 20
 GRPC_METADATA_BYTES_MAX: Final = 16 << 10
-"""Of the header fields of a request."""
+"""The size limit of a request's metadata."""
 STREAMS_PER_CONNECTION_MAX: Final = 1000
 CALLS_MAX: Final = 10_000
-"""Of callers with a key in flight at once, waiting and watching ones included."""
+"""The maximum number of authenticated calls in flight, including those that wait or watch."""
 CALLS_PER_ADDRESS_MAX: Final = 4_000
-"""Of them; connections themselves can be counted in all alone."""
+"""The maximum number of authenticated calls per client address. grpcio can only limit connections in total."""
 HANDSHAKE_S: Final = 5
-"""Within which a connection has to have said that it speaks HTTP/2, with TLS if there is any."""
+"""The time within which a connection must complete the HTTP/2 handshake, including TLS if it is enabled."""
 AGE_S: Final = 3600
-"""A connection so old takes no new calls: its caller opens another. Those in flight go on."""
+"""The age at which a connection stops accepting new calls, so that the client reconnects. Calls in flight continue."""
 IDLE_S: Final = 600
-"""A connection without a call in flight is closed after so long."""
+"""The time after which a connection without calls in flight is closed."""
 PING_AFTER_S: Final = 20
 PING_TIMEOUT_S: Final = 10
-"""A caller that vanished without a word is noticed within their sum, and what it waited for is taken back."""
+"""The time to wait for the reply to a ping. A vanished client is detected within ``PING_AFTER_S + PING_TIMEOUT_S``, and
+its waiting requests are cancelled."""
 CLOSING_S: Final = 1.0
 
 _OPTIONS: Final = (
@@ -52,20 +53,21 @@ _OPTIONS: Final = (
     ("grpc.max_connection_age_ms", AGE_S * 1000),
     ("grpc.keepalive_time_ms", PING_AFTER_S * 1000),
     ("grpc.keepalive_timeout_ms", PING_TIMEOUT_S * 1000),
-    # What a ping that is not answered is given; by itself a minute, whatever the one above says.
+    # Without this option, an unanswered ping times out after a minute, regardless of keepalive_timeout_ms.
     ("grpc.http2.ping_timeout_ms", PING_TIMEOUT_S * 1000),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 5000),
-    # Clients may look whether an idle connection lives, too.
+    # Let clients ping idle connections too.
     ("grpc.keepalive_permit_without_calls", 1),
-    # Identity alone: what is compressed cannot be measured before it has been inflated.
+    # Disable compression, because the size of a compressed message is unknown until it has been decompressed.
     ("grpc.compression_enabled_algorithms_bitset", 1),
-    # Another router on the same port is a mistake to be told of.
+    # Fail to start if another router already listens on the same port.
     ("grpc.so_reuseport", 0),
 )
 
 
 class GrpcServer:
-    """Create inside a running loop. ``ready``: whether the router can serve; told by the health service."""
+    """The router's gRPC listener. It must be created in a running event loop. The health service reports the result of
+    ``ready``."""
 
     def __init__(
         self, operations: Operations, directory: Directory, ready: Callable[[], bool], tracer: Tracer | None = None
@@ -74,7 +76,8 @@ class GrpcServer:
             operations, directory, AddressLimit(CALLS_MAX, CALLS_PER_ADDRESS_MAX), CallLimit(CALLS_MAX), tracer
         )
         services = (LockService(operations), SessionService(operations), AdminService(operations))
-        # The library refuses without a reason, and counts a call until it is refused: it must not come to that.
+        # Set grpcio's own limit so high that ours always apply first. grpcio rejects calls without giving a reason, and
+        # it also counts the calls that we are about to reject.
         most = 2 * (CALLS_MAX + STRANGERS_MAX + STANDARD_MAX)
         self._server = grpc.aio.server(options=_OPTIONS, maximum_concurrent_rpcs=most)
         names = [service.DESCRIPTOR.full_name for service in services]
@@ -87,7 +90,7 @@ class GrpcServer:
         self.address = ""
 
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> None:
-        """Raises ``OSError`` when it cannot listen there."""
+        """Start listening. Raises ``OSError`` if the address cannot be bound."""
         where = join_address(host, port)
         try:
             if tls is None:
@@ -100,12 +103,15 @@ class GrpcServer:
         self.address = join_address(host, bound)
 
     async def close(self) -> None:
-        """Calls in flight have a moment to end."""
+        """Stop the server, giving calls in flight ``CLOSING_S`` to finish."""
         await self._server.stop(CLOSING_S)
 
 
 def _credentials(files: TlsFiles) -> grpc.ServerCredentials:
-    """Read anew for each connection, so that changed files are in force at once; while they do not fit, what was."""
+    """Return credentials that reread the TLS files for each connection, so that new certificates apply immediately.
+
+    While the files are unreadable or do not match each other, the previous certificate stays in use.
+    """
 
     def now() -> grpc.ServerCertificateConfiguration:
         authority = files.authority.read_bytes() if files.authority is not None else None
@@ -120,7 +126,7 @@ def _credentials(files: TlsFiles) -> grpc.ServerCredentials:
         try:
             last = now()
         except OSError:
-            pass  # they are being replaced
+            pass  # The files are being replaced.
         return last
 
     return grpc.dynamic_ssl_server_credentials(last, fetched, files.authority is not None)

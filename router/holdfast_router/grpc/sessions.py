@@ -1,4 +1,5 @@
-"""SessionService: each rpc is one operation of ``operations``, and Attach a stream of keepalives."""
+"""SessionService. Each RPC is translated into one call to ``operations``, except Attach, which runs a series of
+keepalives."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from .statuses import duration_of
 
 RENEWALS_PER_TTL: Final = 3
 AGAIN_S: Final = 0.5
-"""Pause after a keepalive of ours that came to nothing for now."""
+"""The delay before retrying a keepalive that failed with a temporary error."""
 
 
 class SessionService:
@@ -67,7 +68,7 @@ class SessionService:
         first = await anext(messages, None)
         if first is None:
             raise InvalidArgument("the first message of Attach must name the session")
-        # A stream may be opened long before anything is said on it.
+        # The stream may have been opened long before its first message arrived.
         caller = caller.heard()
         if first.session:
             asked = translation.keep_session(first.session)
@@ -86,18 +87,18 @@ class _Attached:
     def __init__(self, operations: Operations, caller: Caller, session: SessionGrant, number: int) -> None:
         self._operations = operations
         self._caller = caller
-        """With the arrival of the latest message: what is told counts from that one."""
+        """The caller, with the arrival time of its latest message. Durations in responses count from that time."""
         self._session = session.session
         self._ttl_ms = session.ttl_ms
         self._pause_s = session.ttl_ms / 1000 / RENEWALS_PER_TTL
         self._number = number
         self._until_ms = boottime_ms() + session.ttl_ms
-        """By when it may be over, by the router's clock."""
+        """The earliest time at which the session may expire, on the router's clock."""
         self._expires_in_ms = session.expires_in_ms
         self._counted_from_ms = caller.arrived_ms
         self._seen = session.seen
         self._kept = session if isinstance(session, SessionKept) else None
-        """What the next response has to tell."""
+        """The keepalive result that the next response must report."""
 
     def _response(self) -> pb.AttachResponse:
         since_ms = self._caller.arrived_ms - self._counted_from_ms
@@ -129,21 +130,25 @@ class _Attached:
             coming.cancel()
 
     def _check_age(self) -> None:
-        """What is told counts from the latest message. Once that is old, the drift of both clocks since then eats up
-        the lease: a caller who numbers nothing has to begin anew."""
+        """Raise ``Unavailable`` if the client has sent no message for too long.
+
+        Durations in responses count from the latest message. As that message ages, the allowance for clock drift
+        consumes the lease, so the client must attach again.
+        """
         if self._caller.drift_ms(boottime_ms()) > self._ttl_ms / RENEWALS_PER_TTL:
             raise Unavailable(
-                "no message came for too long: attach to the session again, and send a number every few TTLs"
+                "the stream was idle for too long: attach again, and send a numbered message every few TTLs"
             )
 
     def _heard(self, message: pb.AttachRequest) -> None:
         if message.session not in ("", self._session):
-            raise InvalidArgument("a stream keeps one session alive: open another stream for another")
+            raise InvalidArgument("a stream can keep only one session alive: open a separate stream for each session")
         self._number = message.number
         self._caller = self._caller.heard()
 
     async def _keep(self) -> bool:
-        """Whether it was extended. What may pass is waited out, for as long as the session may still live."""
+        """Send a keepalive and return whether it succeeded. Temporary errors are raised only once the session may have
+        expired."""
         try:
             asked = translation.keep_session(self._session, self._seen)
             began_ms = boottime_ms()

@@ -1,7 +1,7 @@
-"""The standard services: health and reflection. Neither asks for an API key, nor tells anything of a tenant.
+"""The standard health and reflection services. They need no API key and reveal nothing about tenants.
 
-Their calls are strangers', and counted apart: they take no place from callers with a key, nor from each other's
-addresses.
+Their calls are unauthenticated, so they have separate limits. They cannot crowd out authenticated calls, and one
+address cannot crowd out the others.
 """
 
 from __future__ import annotations
@@ -24,18 +24,19 @@ from .statuses import DETAILS, details_of, message_of, status_of
 
 HEALTH: Final = "grpc.health.v1.Health"
 REFLECTION: Final = ("grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection")
-"""One format under two names: tools ask for either."""
+"""The two service names of reflection. They use the same messages, and tools may call either one."""
 STANDARD_MAX: Final = 1_000
 STANDARD_PER_ADDRESS_MAX: Final = 100
-"""Calls of these services in flight at once, in all and of one address."""
+"""The limits on concurrent calls to these services, in total and per address."""
 LOOK_S: Final = 0.5
-"""How soon who watches the health is told of a change."""
+"""The interval at which a health watch checks for a change."""
 SILENT_S: Final = 30.0
-"""A reflection stream on which nothing is asked for so long is ended."""
+"""The time after which an idle reflection stream is closed."""
 
 
 class StandardServices:
-    """``names``: of the services to tell of; ``ready``: whether the router can serve."""
+    """The health and reflection services. ``names`` lists the services to report, and ``ready`` returns whether the
+    router can serve requests."""
 
     def __init__(self, names: list[str], ready: Callable[[], bool]) -> None:
         self._known = {"", HEALTH, *names}
@@ -44,7 +45,7 @@ class StandardServices:
         self._reflection = reflection.aio.ReflectionServicer([HEALTH, *REFLECTION, *names])
 
     def handlers(self) -> list[grpc.GenericRpcHandler]:
-        """As of all other services every caller sends a stream, also of one message."""
+        """Return the handlers. Like all other RPCs, they are registered as client-streaming."""
         read, write = reader(health_pb2.HealthCheckRequest), health_pb2.HealthCheckResponse.SerializeToString
         health = {
             "Check": grpc.stream_unary_rpc_method_handler(self._answered(self._check), read, write),
@@ -90,14 +91,14 @@ class StandardServices:
         async for response in self._reflection.ServerReflectionInfo(_each_within(SILENT_S, given), context):
             yield response
 
-    # All of them.
+    # Shared helpers.
 
     @contextmanager
     def _counted(self, context: Context) -> Iterator[None]:
-        """While a call lasts. Raises :class:`Overloaded`."""
+        """Count a call for its duration. Raises :class:`Overloaded` if a limit is reached."""
         address = address_of(context.peer())
         if not self._address_limit.enter(address):
-            raise Overloaded("too many calls of health and reflection are in flight", BUSY_RETRY_MS)
+            raise Overloaded("too many health and reflection calls are in flight", BUSY_RETRY_MS)
         try:
             yield
         finally:
@@ -132,13 +133,13 @@ async def _refuse(context: Context, error: HoldfastError) -> None:
 
 
 async def _each_within(silent_s: float, given: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    """Raises :class:`BadMessage`, also when none comes for so long."""
+    """Yield each message. Raises :class:`BadMessage` if a message is malformed or none arrives for ``silent_s``."""
     while True:
         try:
             async with asyncio.timeout(silent_s):
                 message = await anext(given, None)
         except TimeoutError:
-            raise BadMessage(f"nothing was asked for {silent_s:g} s: open another stream") from None
+            raise BadMessage(f"the stream was idle for {silent_s:g} s: open a new stream") from None
         if message is None:
             return
         yield readable(message)

@@ -1,4 +1,4 @@
-"""Errors as gRPC tells them: a status, and in its details why, when to come again and which quota (google.rpc)."""
+"""Converts errors to gRPC statuses, with google.rpc details for the reason, the retry delay and the quota."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from ..operations import problem_of
 
 DOMAIN: Final = "holdfast"
 DETAILS: Final = "grpc-status-details-bin"
-"""Metadata in which google.rpc.Status travels beside the status itself."""
+"""The metadata key that carries the encoded google.rpc.Status."""
 CODE: Final = "holdfast-code"
-"""Metadata with the stable code, as HTTP's answers have it: for languages in which the details are hard to read."""
+"""The metadata key that carries the same error code as HTTP responses. It helps in languages where the status details
+are hard to decode."""
 REQUEST_ID: Final = "x-request-id"
 MESSAGE_CHARS_MAX: Final = 1024
-"""Of a status: it travels as a header."""
+"""The length limit of a status message, which is sent in a header."""
 
 
 def status_of(error: HoldfastError) -> grpc.StatusCode:
@@ -35,7 +36,7 @@ def code_of(error: HoldfastError) -> str:
 
 
 def reason_of(error: HoldfastError) -> str:
-    """The stable code as ErrorInfo spells it."""
+    """Return the error code in the UPPER_SNAKE_CASE form that ErrorInfo uses."""
     return problem_of(error).slug.upper().replace("-", "_")
 
 
@@ -49,7 +50,7 @@ def duration_of(milliseconds: int) -> Duration:
 
 
 def details_of(error: HoldfastError, *, definite: bool = True) -> bytes:
-    """The encoded google.rpc.Status. ``definite``: False when something may have been done all the same."""
+    """Return the encoded google.rpc.Status. Pass ``definite=False`` if the call may have had an effect."""
     metadata = {"definite": "true" if definite and error.definite else "false"}
     details: list[Message] = [ErrorInfo(reason=reason_of(error), domain=DOMAIN, metadata=metadata)]
     if retry_after_ms(error):

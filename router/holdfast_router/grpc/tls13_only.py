@@ -1,7 +1,8 @@
-"""Importing this makes gRPC accept TLS 1.3 alone: grpcio has no option for it.
+"""Restricts gRPC to TLS 1.3 when imported. grpcio has no option for this.
 
-To be imported before grpc, which reads the variable once. Suites of TLS 1.3 are not chosen by it; of TLS 1.2 it leaves
-one that needs a key shared beforehand, and as there is none, no handshake of 1.2 comes to an end.
+Import this module before grpc, which reads the environment variable only once. The variable does not affect TLS 1.3.
+For TLS 1.2 it allows only a cipher suite that needs a pre-shared key. No such key exists, so every TLS 1.2 handshake
+fails.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Messages of holdfast.v1 to the requests of ``operations``, and results back. Nothing is decided here."""
+"""Converts holdfast.v1 messages to the request types of ``operations``, and their results back to messages."""
 
 from __future__ import annotations
 
@@ -36,25 +36,25 @@ REASONS: Final = {reason.name.lower(): tpb.EndReason.Name(int(reason)) for reaso
 
 
 def checked(kind: type[T], **fields: object) -> T:
-    """Raises :class:`InvalidArgument` for what is out of its range. A field that is None is left out."""
+    """Build a request from the fields that are not None. Raises :class:`InvalidArgument` if a value is out of range."""
     try:
         return msgspec.convert({name: value for name, value in fields.items() if value is not None}, kind)
     except msgspec.ValidationError as error:
-        raise InvalidArgument(_in_these_words(op.complaint(error))) from None
+        raise InvalidArgument(_with_grpc_names(op.complaint(error))) from None
 
 
-def _in_these_words(complaint: str) -> str:
-    """Durations have other names here, and no unit, which the range that is told has."""
+def _with_grpc_names(complaint: str) -> str:
+    """Rewrite a validation message to use gRPC field names. Durations lose their ``_ms`` suffix, so state the unit."""
     return re.sub(r"`\$\.(\w+?)(_ms)?`", lambda found: f"`{found[1]}`{', in ms' if found[2] else ''}", complaint)
 
 
 def milliseconds(duration: Duration, *, given: bool) -> int | None:
-    """Whole milliseconds, rounded down; None when it was left out."""
+    """Convert a duration to milliseconds, rounding down. Return None if the field was not set."""
     return duration.seconds * 1000 + duration.nanos // 1_000_000 if given else None
 
 
 def _or_none(number: int) -> int | None:
-    """proto3 cannot tell 0 from left out."""
+    """Return None for 0, because proto3 cannot distinguish 0 from an unset field."""
     return number or None
 
 
@@ -64,7 +64,7 @@ Fields = dict[str, object]
 def _acquire(message: pb.AcquireRequest) -> Fields:
     mode = _MODES.get(message.mode)
     if mode is None:
-        raise InvalidArgument(f"mode is one of LockMode, not {message.mode}")
+        raise InvalidArgument(f"mode must be a LockMode value, got {message.mode}")
     return {
         "name": message.name,
         "ttl_ms": milliseconds(message.ttl, given=message.HasField("ttl")),
@@ -129,7 +129,7 @@ def list_locks(message: pb.ListRequest) -> op.ListLocks:
 def watch(message: pb.WatchRequest) -> op.Watch:
     which = message.WhichOneof("target")
     if which is None:
-        raise InvalidArgument("a watch is of a name or of a prefix")
+        raise InvalidArgument("a watch must have exactly one of name and prefix")
     return checked(op.Watch, **{which: getattr(message, which)})
 
 
@@ -145,14 +145,16 @@ _BATCHED: Final[dict[str, tuple[type[op.Operation], Callable[..., Fields]]]] = {
 
 def batch(message: pb.BatchRequest) -> op.Batch:
     if not 1 <= len(message.operations) <= op.BATCH_OPERATIONS_MAX:
-        raise InvalidArgument(f"a batch has 1 to {op.BATCH_OPERATIONS_MAX} operations, not {len(message.operations)}")
+        raise InvalidArgument(
+            f"a batch must have 1 to {op.BATCH_OPERATIONS_MAX} operations, got {len(message.operations)}"
+        )
     return op.Batch(operations=[_batched(operation) for operation in message.operations])
 
 
 def _batched(message: pb.BatchOperation) -> op.Operation:
     which = message.WhichOneof("operation")
     if which is None:
-        raise InvalidArgument("each operation of a batch must name its kind")
+        raise InvalidArgument("each operation in a batch must have one of its fields set")
     kind, fields_of = _BATCHED[which]
     return checked(kind, **fields_of(getattr(message, which)))
 
@@ -231,7 +233,7 @@ def _bytes_of(text: str, encoded: str) -> bytes:
 
 
 def news_of(kept: op.SessionKept) -> dict[str, Any]:
-    """What a session holds and has lost, as fields of a response."""
+    """Return the response fields that list a session's held and lost locks."""
     held = None
     if not isinstance(kept.locks, msgspec.UnsetType):
         held = tpb.HeldLocks(locks=[tpb.HeldLock(name=lock.name, token=lock.token) for lock in kept.locks])

@@ -1,1 +1,2 @@
-"""The HTTP/JSON interface, ``/v1``: it translates, and does nothing of its own (``docs/reference/http.md``)."""
+"""The HTTP/JSON interface under ``/v1``. It translates requests into calls to ``operations`` and has no lock logic of
+its own. See ``docs/reference/http.md``."""

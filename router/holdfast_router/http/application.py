@@ -1,4 +1,4 @@
-"""The ASGI application: finds the endpoint of a request, carries it out, and answers with a result or a problem."""
+"""The ASGI application. It authenticates each request, runs its operation, and responds with a result or an error."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ from .routing import Routes, RouteSpec
 T = TypeVar("T")
 
 REQUESTS_MAX: Final = 16_384
-"""Requests in flight, those that wait for a lock included."""
+"""The maximum number of requests in flight, including those that wait for a lock."""
 
 _SHOWN: Final = [
     "ETag", "Idempotent-Replayed", "RateLimit", "RateLimit-Policy", "Retry-After", "WWW-Authenticate", "X-Request-Id",
 ]  # fmt: skip
-"""Header fields that pages of other origins may read."""
+"""The response headers that browser scripts from other origins may read."""
 
 _PAGE_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
 
@@ -57,7 +57,7 @@ log = logging.getLogger("holdfast.router")
 
 @cache
 def _descriptions() -> tuple[bytes, str]:
-    """The OpenAPI document and the page about it. They take 30 ms to make, and are the same for every listener."""
+    """Return the OpenAPI document and its HTML page. They are cached because building them takes 30 ms."""
     document = openapi.document()
     return openapi.encoded(document), docs_page.page(document)
 
@@ -77,6 +77,8 @@ class ConsoleRoutes(Protocol):
 
 
 class Application:
+    """The HTTP API of a router. :attr:`asgi` is the ASGI application that connections call."""
+
     def __init__(
         self,
         operations: Operations,
@@ -94,16 +96,17 @@ class Application:
         self._metrics = metrics
         self._tracer = tracer
         self.stopping = False
-        """Whether new requests are refused."""
+        """True once the router is shutting down and rejects new requests."""
         self._is_closed = False
         self._arriving = ArrivingBodies()
         self._first_answers = FirstAnswers()
         self._holdings: dict[Holding, None] = {}
         self._call_limit = CallLimit(REQUESTS_MAX)
         self._under_way: dict[asyncio.Task[Any], str] = {}
-        """Requests in flight, with the ids of their API keys."""
+        """The task of each request in flight, mapped to the id of its API key."""
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
-        """Requests that end because their API key is no longer valid, with the reason."""
+        """The requests that were cancelled because their API key became invalid or their client disconnected, mapped to
+        the error to report."""
         self._openapi, self._page = _descriptions()
         self._routes = Routes(
             [
@@ -142,7 +145,8 @@ class Application:
 
     def _rejection(self, scope: Scope) -> Answer | None:
         """Return an error response if the request must be rejected before it is routed."""
-        # A head that came at once is looked at here: while one comes, the connection does.
+        # The connection limits the size of headers that arrive in several reads. Headers that arrived in a single read
+        # are checked here.
         path: bytes = scope["raw_path"]
         size = len(path) + len(scope["query_string"])
         hosts = 0
@@ -152,7 +156,7 @@ class Application:
         if size > HEADER_BYTES_MAX:
             return responses.problem(HEAD_TOO_LARGE)
         if hosts != 1 and scope["http_version"] != "1.0":
-            error: HoldfastError = BadMessage("a request names its host once: Host: router.example:8421")
+            error: HoldfastError = BadMessage("a request must have exactly one Host header, such as Host: router:8421")
         elif self.stopping:
             error = Unavailable("this router is stopping: try another one, or try again in a moment")
         else:
@@ -160,7 +164,7 @@ class Application:
         return responses.refused_unread(error, scope)
 
     def key_gone(self, gone: Gone) -> None:
-        """These API keys are no longer valid. Requests in flight with them end, and their callers are told why."""
+        """Cancel the requests in flight that use these invalidated API keys, and report the reason to their clients."""
         self._first_answers.key_gone(gone)
         for task, key in list(self._under_way.items()):
             if key in gone:
@@ -174,10 +178,10 @@ class Application:
 
     @property
     def has_holdings(self) -> bool:
-        """Whether a stream of ``/v1/hold`` has not ended yet."""
+        """True while at least one ``/v1/hold`` stream is open."""
         return bool(self._holdings)
 
-    # Probes and pages.
+    # Health checks, metrics and documentation.
 
     def _caller(self, request: Request) -> Caller:
         return self._operations.caller(key_of(request), request.address)
@@ -188,15 +192,15 @@ class Application:
     async def _readyz(self, request: Request) -> ASGIApp:
         if request.query.get("whole", "0") != "0":
             if not self._whole():
-                raise Unavailable("this router does not reach its whole cluster")
+                raise Unavailable("this router cannot reach all groups of its cluster")
         elif not self._ready():
-            raise Unavailable("this router does not reach its cluster")
+            raise Unavailable("this router cannot reach its cluster")
         return responses.json_of({"ok": True})
 
     async def _exposition(self, request: Request) -> ASGIApp:
-        """Metrics are about all tenants, so only the operator may read them."""
+        """Serve the Prometheus metrics. They cover all tenants, so only the operator may read them."""
         if self._caller(request).tenant != OPERATOR:
-            raise Forbidden("metrics cover all tenants: use a key of the operator")
+            raise Forbidden("metrics cover all tenants: use an operator API key")
         media_type, body = await self._metrics.page(request.field(b"accept"))
         return Response(body, media_type=media_type, headers=responses.HEADERS)
 
@@ -209,7 +213,7 @@ class Application:
             headers={**responses.HEADERS, "content-security-policy": _PAGE_POLICY},
         )
 
-    # Answers without an end.
+    # Event streams.
 
     async def _watch(self, request: Request) -> ASGIApp:
         caller = self._caller(request)
@@ -227,7 +231,7 @@ class Application:
         if self._is_closed:
             holding.end(hung_up=False)
             with after_a_change():
-                raise Unavailable("this router is stopping and has ended the request: try another one")
+                raise Unavailable("this router is stopping and cancelled the request: try another router")
         self._holdings[holding] = None
         request.exchange.expect_heard(holding.ttl_ms)
 
@@ -240,12 +244,13 @@ class Application:
     async def _streamed(
         self, request: Request, caller: Caller, events: AsyncGenerator[bytes, None], *, priority: bool = False
     ) -> AsyncGenerator[bytes, None]:
-        """A stream that fails ends with an event ``problem``."""
+        """Yield the events of a stream while counting it as in flight. If the stream fails, end it with a ``problem``
+        event."""
         task = asyncio.current_task()
         assert task is not None, "a response is written in a task"
         self._under_way[task] = caller.principal.key
         try:
-            self._operations.caller(key_of(request))  # It may have ended in the meantime.
+            self._operations.caller(key_of(request))  # The API key may have been revoked in the meantime.
             with self._call_limit.of(caller.tenant, priority=priority):
                 async with aclosing(events) as pieces:
                     async for piece in pieces:
@@ -270,7 +275,7 @@ class Application:
         caller = caller_of(request)
         request.scope["state"][TENANT] = caller.tenant
         self._under_way[task] = caller.principal.key
-        # What the console asks would push out the traces that it is to show.
+        # Do not trace administration requests. The console's own requests would evict the traces that it displays.
         wanted = (self._tracer.ratio or request.has(b"traceparent")) and endpoint is not ADMINISTER
         trace, status = self._begin_trace(endpoint, request, caller) if wanted else None, 500
         try:
@@ -299,7 +304,7 @@ class Application:
             request.exchange.trace = trace
             trace.request_id = request.exchange.request_id.decode()
             trace.root.name = f"{request.scope['method']} {endpoint.path}"
-            # No url.path: the text of a session is in some, and whoever has that can end it.
+            # Omit url.path: some paths contain a session handle, which is enough to end that session.
             trace.root.attributes |= {
                 "http.request.method": request.scope["method"],
                 "http.route": endpoint.path,
@@ -324,11 +329,11 @@ class Application:
             if (endpoint.changes or is_resumable) and request.has(b"idempotency-key"):
                 number = request_id(caller.principal, request.field(b"idempotency-key"))
                 caller = msgspec.structs.replace(caller, request=number)
-                if endpoint.changes:  # A stream is not kept as a first answer: its shard group recognizes a copy.
+                if endpoint.changes:  # Streams are not cached. Their shard group recognizes a retry.
                     is_copy = self._first_answers.knows(caller)
-                    return await self._while_there(request, task, self._once(endpoint, request, caller, asked))
+                    return await self._while_connected(request, task, self._once(endpoint, request, caller, asked))
             work = endpoint.carry_out(self._operations, caller, asked)
-            told = await (self._while_there(request, task, work) if endpoint.waits else work)
+            told = await (self._while_connected(request, task, work) if endpoint.waits else work)
             if isinstance(told, Holding):
                 return self._held(request, caller, told, priority=endpoint.priority)
             answer = responses.answer(endpoint, request, told)
@@ -336,11 +341,11 @@ class Application:
         except asyncio.CancelledError:
             uncancel()
             ended = self._ended.get(task) or Unavailable(
-                "this router is stopping and has ended the request: try another one"
+                "this router is stopping and cancelled the request: try another router"
             )
             return responses.refused(ended, definite=endpoint.is_taken_back(asked))
         except HoldfastError as error:
-            was_cut_off = error is self._ended.get(task)  # Also when another copy of the request carried it out.
+            was_cut_off = error is self._ended.get(task)  # Also true if another copy of the request ran the operation.
             definite = not was_cut_off or endpoint.is_taken_back(asked)
             definite &= not (caller.request and takes_from_holder(asked))
             replayed = is_copy and not isinstance(error, IdempotencyConflict)
@@ -349,7 +354,8 @@ class Application:
             return responses.of_http(error)
 
     async def _once(self, endpoint: Endpoint, request: Request, caller: Caller, asked: Struct) -> Answer:
-        """A request with an Idempotency-Key goes on for its other copies when its caller has gone."""
+        """Run a request that has an Idempotency-Key. If its client disconnects, the operation continues so that a retry
+        can get the result."""
         first = await self._first_answers.once(
             caller, endpoint.id, asked, lambda: endpoint.carry_out(self._operations, caller, asked)
         )
@@ -364,10 +370,10 @@ class Application:
             raise
         return answer.when_written(first.told)
 
-    async def _while_there(self, request: Request, task: asyncio.Task[Any], work: Awaitable[T]) -> T:
-        """End a request when its caller has gone."""
+    async def _while_connected(self, request: Request, task: asyncio.Task[Any], work: Awaitable[T]) -> T:
+        """Await ``work``, and cancel the request if its client disconnects."""
         exchange = request.exchange
-        exchange.when_gone(partial(self._end, task, Unavailable("nobody waits for this any more")))
+        exchange.when_gone(partial(self._end, task, Unavailable("the client has disconnected")))
         try:
             return await work
         finally:
@@ -379,7 +385,7 @@ class Application:
 
 
 class _Events(StreamingResponse):
-    """``end`` is called in any case, also when the caller has gone before the first event."""
+    """A server-sent event response that always calls ``end``, even if the client disconnects before the first event."""
 
     def __init__(self, pieces: AsyncGenerator[bytes, None], end: Callable[[], object]) -> None:
         super().__init__(pieces, 200, responses.HEADERS, event_stream.MEDIA_TYPE)

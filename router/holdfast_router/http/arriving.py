@@ -1,4 +1,4 @@
-"""A bound on the memory of request bodies that are still arriving."""
+"""A per-tenant limit on the memory used by request bodies that are still being received."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ from .request import Request
 
 TENANT_BYTES_MAX: Final = 32 << 20
 SMALL_BODY_BYTES: Final = 4 << 10
-"""A body up to this size is never refused, so that holders can always renew and release."""
+"""A body up to this size is never rejected, so that holders can always renew and release their locks."""
 
 
 class ArrivingBodies:
     def __init__(self) -> None:
         self._bytes: Counter[int] = Counter()
-        """Bytes received so far, by tenant."""
+        """The number of bytes received so far, by tenant."""
 
     @contextmanager
     def counted(self, tenant: int, request: Request) -> Iterator[None]:
-        """Count what the request receives within the block. Receiving raises ``Overloaded`` above the limit."""
+        """Count the bytes that the request receives inside the block. A read that exceeds the limit raises
+        ``Overloaded``."""
         receive, size = request.receive, 0
 
         async def receive_counted() -> Message:
@@ -36,7 +37,7 @@ class ArrivingBodies:
             size += more
             self._bytes[tenant] += more
             if size > SMALL_BODY_BYTES and self._bytes[tenant] > TENANT_BYTES_MAX:
-                text = f"a tenant's unfinished request bodies may have at most {TENANT_BYTES_MAX} bytes at a router"
+                text = f"this tenant's incomplete request bodies exceed {TENANT_BYTES_MAX} bytes on this router"
                 raise Overloaded(text, BUSY_RETRY_MS)
             return message
 

@@ -1,4 +1,7 @@
-"""One connection of HTTP/1.1: httptools reads it, an ASGI application answers one request after the other."""
+"""HTTP/1.1 connections. httptools parses the requests, and an ASGI application handles them one at a time.
+
+ADR 12 explains why the router does not use a third-party ASGI server.
+"""
 
 from __future__ import annotations
 
@@ -30,61 +33,63 @@ from .problem_details import MEDIA_TYPE, ProblemDetails, details_of, plain_probl
 
 HEADER_BYTES_MAX: Final = 16 << 10
 FIRST_REQUEST_S: Final = 10.0
-"""Within which a connection has to have sent the head of its first request."""
+"""The time within which a new connection must send the headers of its first request."""
 IDLE_S: Final = 75.0
 PIPELINED_MAX: Final = 64
-"""Requests behind one that is not answered yet; they are small, and each costs memory as soon as its head is read."""
+"""The maximum number of pipelined requests behind the current one. Requests can be tiny, but each uses memory as soon
+as its headers are parsed."""
 
 _REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}")
-"""Both make the ids of requests that bring none."""
+"""The pattern of a valid ``X-Request-Id``. The router generates an id for requests without a valid one."""
 
 log = logging.getLogger("holdfast.router")
 
 
 class HttpConnection(asyncio.Protocol):
-    """Counted, and closed when a request that was begun does not end, or an answer is not taken."""
+    """One client connection. It counts against the connection limits, and it is closed if the client is too slow to
+    finish a request or to read a response."""
 
     def __init__(self, application: ASGIApp, address_limit: AddressLimit, others: set[HttpConnection]) -> None:
-        """``others``: all that are open; this one joins them."""
+        """Create the protocol. Once connected, it adds itself to ``others``, the set of all open connections."""
         self._application = application
         self._address_limit = address_limit
         self._others = others
         self.loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport
         self._origin: str | None = None
-        """None while it is not counted."""
+        """The client address under which the connection is counted, or None while it is not counted."""
         self._scheme = "http"
         self._client: tuple[str, int] | None = None
         self._parser = _parser(self)
         self._is_reading = True
         self.drained: asyncio.Future[None] | None = None
-        """Ends when the other end has taken what it was answered; None while nothing stands in the way."""
+        """A future that completes when the write buffer has drained, or None while writing is not paused."""
         self.stopping = False
-        """Whether each answer is the last one."""
+        """True if the connection must close after the next response."""
         self._exchanges: deque[Exchange] = deque()
-        """The first is being answered."""
+        """The requests that await a response, oldest first. Only the first one is being handled."""
         self._task: asyncio.Task[None] | None = None
         self._incoming: Exchange | None = None
-        """Whose body is coming, or has come last."""
+        """The request whose body is being read, or was read last."""
         self._url = self._id = b""
         self._fields: list[tuple[bytes, bytes]] = []
         self._expects_continue = False
-        self._goes_on = False
-        """Whether the parser reads a head that we wrote ourselves: see :meth:`_go_on`."""
+        self._in_synthetic_head = False
+        """True while the parser reads the synthetic headers from :meth:`_ignore_upgrade`."""
         self._messages = 0
-        """Requests begun."""
+        """The number of requests that have started on this connection."""
         self._in_message = self._in_head = False
-        """Whether the latest of them, or its head, has not ended."""
+        """Two flags that are true while the latest request, and its headers, are incomplete."""
         self._head_bytes = 0
-        """Of a head that has not ended, in whole reads."""
+        """The size of the incomplete headers so far, counted in whole reads."""
         self._unfinished: asyncio.TimerHandle | None = None
-        """Runs while a request has been begun and not ended."""
+        """The timer that closes the connection if a partly received request is not completed in time."""
         self._timed = 0
-        """The request for which it runs."""
+        """The number of the request that the ``_unfinished`` timer applies to."""
         self._stalled: asyncio.TimerHandle | None = None
-        """Runs while there is more to write than the other end takes."""
+        """The timer that runs while the write buffer is full, to detect a client that has stopped reading."""
         self._is_dropped = False
-        """Whether this end has closed the connection during an answer."""
+        """True if the router, not the client, closed the connection while a request was in progress."""
         self._idle: asyncio.TimerHandle | None = None
         self._idle_since = 0.0
 
@@ -103,9 +108,9 @@ class HttpConnection(asyncio.Protocol):
         notice_silence(transport)
         if transport.get_extra_info("sslcontext") is not None:
             self._scheme = "https"
-        self.loop.call_later(FIRST_REQUEST_S, self._expect_request)
+        self.loop.call_later(FIRST_REQUEST_S, self._close_if_no_request)
 
-    def _expect_request(self) -> None:
+    def _close_if_no_request(self) -> None:
         came = self._messages > 1 or (self._messages == 1 and not self._in_head)
         if not came and not self.transport.is_closing():
             self.transport.close()
@@ -121,21 +126,21 @@ class HttpConnection(asyncio.Protocol):
                 timer.cancel()
         self.resume_writing()
         exchanges, self._exchanges = self._exchanges, deque()
-        # A timeout or an unreachable host says nothing about the other end, which may still be at work.
+        # A timeout or an unreachable host is not a hang-up: the client may still be running.
         hung_up = not self._is_dropped and (exc is None or isinstance(exc, ConnectionError))
         for exchange in exchanges:
             exchange.cut(hung_up=hung_up)
-        # The parser refers to this object, too: else a cycle, and the collector looks at what is old very seldom.
+        # Break the reference cycle with the parser, because the garbage collector rarely scans old objects.
         del self._parser
         self._incoming = None
 
-    # What comes.
+    # Reading requests.
 
     def data_received(self, data: bytes) -> None:
         if self._origin is None:
             return
-        # What belongs to this head: all of a read that began with it or within it. Of one that another request ended in
-        # the rest is not counted, and a head that comes at once is looked at when it has (``application``).
+        # A read counts towards the header limit only if it starts at or inside these headers. A read that also contains
+        # the end of the previous request is not counted. The application checks the size of complete headers.
         first = self._messages + (not self._in_message)
         self._feed(data)
         if self._in_head and self._messages == first:
@@ -149,24 +154,26 @@ class HttpConnection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
-            self._go_on(data[upgrade.args[0] :])
+            self._ignore_upgrade(data[upgrade.args[0] :])
         except HttpParserError:
             self._end(UNREADABLE)
 
-    def _go_on(self, rest: bytes) -> None:
-        """The request asks for another protocol, as Java's does for HTTP/2. We stay with this one (RFC 9110, 7.8); but
-        the parser leaves the body to whoever speaks the other, and begins anew behind the head. So another parser reads
-        the body, behind a head that says no more than how long it is."""
+    def _ignore_upgrade(self, rest: bytes) -> None:
+        """Continue with HTTP/1.1 after a request that offers another protocol, as Java's client does for HTTP/2.
+
+        RFC 9110, section 7.8, lets a server ignore the offer. However, httptools stops after the headers and does not
+        parse the body. A new parser therefore reads the body, after synthetic headers that only give its length.
+        """
         framing = [field for field in self._fields if field[0] in (b"content-length", b"transfer-encoding")]
         self._parser = _parser(self)
-        self._goes_on = True
+        self._in_synthetic_head = True
         self._feed(b"POST / HTTP/1.1\r\n%b\r\n" % b"".join(b"%b: %b\r\n" % field for field in framing))
-        self._goes_on = False
+        self._in_synthetic_head = False
         if rest and not self.transport.is_closing():
             self._feed(rest)
 
     def on_message_begin(self) -> None:
-        if self._goes_on:
+        if self._in_synthetic_head:
             return
         self._messages += 1
         self._in_message = self._in_head = True
@@ -176,11 +183,11 @@ class HttpConnection(asyncio.Protocol):
         self._expects_continue = False
 
     def on_url(self, url: bytes) -> None:
-        if not self._goes_on:
+        if not self._in_synthetic_head:
             self._url += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if self._goes_on:
+        if self._in_synthetic_head:
             return
         name = name.lower()
         self._fields.append((name, value))
@@ -190,15 +197,15 @@ class HttpConnection(asyncio.Protocol):
             self._id = value
 
     def on_headers_complete(self) -> None:
-        if self._goes_on:
+        if self._in_synthetic_head:
             return
         self._in_head = False
         if len(self._exchanges) > PIPELINED_MAX:
-            raise Overloaded("too many requests wait behind one that is not answered", BUSY_RETRY_MS)
+            raise Overloaded("too many pipelined requests on this connection", BUSY_RETRY_MS)
         parser = self._parser
         version = parser.get_http_version()
         path, _, query = self._url.partition(b"?")
-        if not path.startswith((b"/", b"*")):  # what proxies are asked; RFC 9112, 3.2.2, wants it understood
+        if not path.startswith((b"/", b"*")):  # The absolute form, which RFC 9112, section 3.2.2, requires.
             url = parse_url(self._url)
             path, query = url.path or b"/", url.query or b""
         scope: dict[str, Any] = {
@@ -219,7 +226,7 @@ class HttpConnection(asyncio.Protocol):
         exchange = self._incoming = Exchange(
             self,
             scope,
-            self._id or b"%016x" % getrandbits(64),  # a counter would show a tenant how much the others ask
+            self._id or b"%016x" % getrandbits(64),  # A counter would reveal other tenants' request rates.
             keeps_alive=version != "1.0" and parser.should_keep_alive(),
             expects_continue=self._expects_continue,
         )
@@ -231,14 +238,14 @@ class HttpConnection(asyncio.Protocol):
             self.pause_reading()
 
     def on_body(self, body: bytes) -> None:
-        assert self._incoming is not None, "a body follows on a head"
+        assert self._incoming is not None, "the parser reports the headers before the body"
         self._incoming.feed(body)
 
     def on_message_complete(self) -> None:
-        if not self._goes_on and self._parser.should_upgrade():
-            return  # so the parser says; the body is still to come
+        if not self._in_synthetic_head and self._parser.should_upgrade():
+            return  # The parser reports the end too early: the body is still to come.
         self._in_message = False
-        assert self._incoming is not None, "an end follows on a head"
+        assert self._incoming is not None, "the parser reports the headers before the end of a request"
         self._incoming.end()
 
     def pause_reading(self) -> None:
@@ -251,7 +258,7 @@ class HttpConnection(asyncio.Protocol):
             self._is_reading = True
             self.transport.resume_reading()
 
-    # What is answered.
+    # Writing responses.
 
     def _answer(self, exchange: Exchange) -> None:
         self._task = self.loop.create_task(self._answered_by_application(exchange))
@@ -267,7 +274,7 @@ class HttpConnection(asyncio.Protocol):
                 self.transport.close()
 
     def answered(self, *, keeps_alive: bool) -> None:
-        """The first of the requests is."""
+        """Finish the current request, then start the next one or close the connection."""
         if self.transport.is_closing():
             return
         self._exchanges.popleft()
@@ -280,40 +287,42 @@ class HttpConnection(asyncio.Protocol):
         else:
             self._idle_since = self.loop.time()
             if self._idle is None:
-                self._idle = self.loop.call_later(IDLE_S, self._expect_another)
+                self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
         if self._in_message or self._unfinished is not None:
             self._time_unfinished()
 
-    def _expect_another(self) -> None:
-        """One timer for many requests: they come and go far more often."""
+    def _close_if_idle(self) -> None:
+        """Close the connection if it has been idle for ``IDLE_S``. One timer serves many requests, which is cheaper
+        than restarting it for each."""
         self._idle = None
         if self._exchanges or self._in_message or self.transport.is_closing():
             return
         left_s = self._idle_since + IDLE_S - self.loop.time()
         if left_s > 0:
-            self._idle = self.loop.call_later(left_s, self._expect_another)
+            self._idle = self.loop.call_later(left_s, self._close_if_idle)
         else:
             self.transport.close()
 
     def write(self, data: bytes) -> None:
         self.transport.write(data)
 
-    def _end(self, last_word: bytes) -> None:
-        """What came cannot be answered, nor what comes after it."""
-        # Nobody may take it for the answer to an earlier request, which perhaps was carried out.
+    def _end(self, response: bytes) -> None:
+        """Close the connection after an invalid request, sending the error response first if that is safe."""
+        # Send nothing if the client could mistake the error for the response to an earlier request, which may have
+        # taken effect.
         if not self._exchanges or (self._in_body and len(self._exchanges) == 1 and not self._exchanges[0].begun):
-            self.transport.write(last_word)
+            self.transport.write(response)
         self._is_dropped = True
         self.transport.close()
 
-    # What is begun has to end.
+    # Timeout for incomplete requests.
 
     @property
     def _in_body(self) -> bool:
         return self._in_message and not self._in_head
 
     def _time_unfinished(self) -> None:
-        # What stands behind a request that is not answered yet has not begun.
+        # The timeout of a pipelined request starts only after the earlier requests have received their responses.
         begun = self._in_body or (self._in_head and not self._exchanges)
         if self.transport.is_closing() or (begun and self._unfinished is not None and self._timed == self._messages):
             return
@@ -322,10 +331,10 @@ class HttpConnection(asyncio.Protocol):
             self._unfinished = None
         if begun:
             self._timed = self._messages
-            self._unfinished = self.loop.call_later(UNFINISHED_S, self._give_up)
+            self._unfinished = self.loop.call_later(UNFINISHED_S, self._close_if_unfinished)
 
-    def _give_up(self) -> None:
-        # Of a body that nobody has read nothing more is taken for now: it is not late.
+    def _close_if_unfinished(self) -> None:
+        # If the router itself has paused reading, the client is not at fault, so restart the timer.
         self._unfinished = None
         if not self._is_reading:
             self._time_unfinished()
@@ -333,11 +342,11 @@ class HttpConnection(asyncio.Protocol):
             self._is_dropped = True
             self.transport.close()
 
-    # What is asked for has to be taken.
+    # Timeout for clients that stop reading.
 
     def pause_writing(self) -> None:
         self.drained = self.loop.create_future()
-        self._watch_over(self.transport.get_write_buffer_size())
+        self._start_stall_timer(self.transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
         drained, self.drained = self.drained, None
@@ -347,80 +356,81 @@ class HttpConnection(asyncio.Protocol):
             self._stalled.cancel()
             self._stalled = None
 
-    def _watch_over(self, unsent_bytes: int) -> None:
-        self._stalled = self.loop.call_later(STALLED_S, self._expect_taken, unsent_bytes)
+    def _start_stall_timer(self, unsent_bytes: int) -> None:
+        self._stalled = self.loop.call_later(STALLED_S, self._abort_if_stalled, unsent_bytes)
 
-    def _expect_taken(self, before_bytes: int) -> None:
+    def _abort_if_stalled(self, before_bytes: int) -> None:
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes >= before_bytes:
             self._is_dropped = True
             self.transport.abort()
         else:
-            self._watch_over(unsent_bytes)
+            self._start_stall_timer(unsent_bytes)
 
-    # The end of the router.
+    # Shutdown.
 
     @property
     def is_busy(self) -> bool:
-        """Whether an answer is owed that has an end."""
+        """True if a response is pending that is not an open-ended stream."""
         return bool(self._exchanges) and not self._exchanges[0].is_chunked
 
     def cancel(self) -> None:
-        """What is being answered has taken too long: the application says so."""
+        """Cancel the current request. The application then sends an error response."""
         if self._task is not None:
             self._task.cancel()
 
 
 def _parser(connection: HttpConnection) -> HttpRequestParser:
     parser = HttpRequestParser(connection)
-    # Who asks for the end of the connection with one request may have sent others behind it: that one is answered.
+    # Respond to a request with "Connection: close" even if the client has sent more data after it.
     parser.set_dangerous_leniencies(lenient_data_after_close=True)
     return parser
 
 
-def _last_word(phrase: str, details: ProblemDetails) -> bytes:
+def _closing_response(phrase: str, details: ProblemDetails) -> bytes:
     body = msgspec.json.encode(details)
     fields = {"content-type": MEDIA_TYPE, "content-length": str(len(body)), "connection": "close", **details.headers}
     head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
     return f"HTTP/1.1 {details.status} {phrase}\r\n{head}\r\n".encode() + body
 
 
-FULL: Final = _last_word(
+FULL: Final = _closing_response(
     "Service Unavailable", details_of(Overloaded("this router has too many connections", BUSY_RETRY_MS))
 )
-"""What one connection too many is told."""
-UNREADABLE: Final = _last_word("Bad Request", details_of(BadMessage("this is not an HTTP/1.1 request")))
+"""The response to a connection that exceeds the connection limit."""
+UNREADABLE: Final = _closing_response("Bad Request", details_of(BadMessage("this is not an HTTP/1.1 request")))
 HEAD_TOO_LARGE: Final = plain_problem(
-    431, "head-too-large", "The head of the request is too large", f"a head has at most {HEADER_BYTES_MAX} bytes"
+    431, "head-too-large", "The request headers are too large", f"headers must be at most {HEADER_BYTES_MAX} bytes"
 )
-LONG_HEAD: Final = _last_word("Request Header Fields Too Large", HEAD_TOO_LARGE)
+LONG_HEAD: Final = _closing_response("Request Header Fields Too Large", HEAD_TOO_LARGE)
 
 
 EXCHANGE: Final = "exchange"
-"""In the scope's ``state``: the :class:`Exchange`."""
+"""The key of the :class:`Exchange` in ``scope["state"]``."""
 TENANT: Final = "tenant"
-"""There, too: the caller's tenant, once it is known."""
+"""The key of the caller's tenant in ``scope["state"]``. It is set after authentication."""
 BODY_KEPT_BYTES: Final = 64 << 10
-"""Of a body that nobody has read yet. While there is more, nothing is read from the connection."""
+"""The amount of unread body data to buffer. Above it, the connection pauses reading."""
 _STATUS: Final = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus}
 _BODILESS: Final = (204, 304)
 _HUNG_UP: Final[int] = getattr(select, "POLLRDHUP", select.POLLHUP)
-"""Linux tells of an end that was closed before it is read."""
+"""The poll event for a closed peer. On Linux it is reported before the remaining data has been read."""
 
 
 class Exchange:
-    """One request of HTTP/1.1 and its answer, as ASGI has them.
+    """One HTTP/1.1 request and its response, with the ASGI ``receive`` and ``send`` functions for them.
 
-    ``request_id`` goes back with the answer, so that both ends can name it."""
+    The response carries ``request_id``, so that client and router can refer to the request by the same id.
+    """
 
     __slots__ = (
         "_body",
+        "_body_delivered",
         "_connection",
         "_expects_continue",
         "_head",
-        "_is_told_whole",
         "_keeps_alive",
-        "_news",
+        "_wakeup",
         "_when_gone",
         "answered",
         "begun",
@@ -443,23 +453,25 @@ class Exchange:
         self._keeps_alive = keeps_alive
         self._expects_continue = expects_continue
         self._body = bytearray()
-        self._news: asyncio.Future[None] | None = None
-        """Of the body or of the end, while the application waits for it."""
-        self._is_told_whole = False
+        self._wakeup: asyncio.Future[None] | None = None
+        """The future on which ``receive`` waits for more body data or for the end of the request."""
+        self._body_delivered = False
         self._head = b""
-        """Of the answer, until it leaves in one piece with a body whose length it says."""
+        """The response headers. They are held back so that they can be sent in one write with a body of known
+        length."""
         self.is_chunked = False
-        """Whether the answer comes piece by piece; most of those have no end."""
+        """True if the response uses chunked encoding. Most such responses are open-ended event streams."""
         self._when_gone: Callable[[], object] | None = None
         self.whole = False
-        """Whether the request has come to its end, body and all."""
+        """True once the whole request, including its body, has been received."""
         self.begun = self.answered = False
-        """Whether the answer was begun, and ended."""
+        """Two flags that become true when the response starts and when it is complete."""
         self.gone = self.has_hung_up = False
-        """Whether the connection is no more, and whether the other end said so: it may live on, and not be heard."""
+        """Two flags: ``gone`` is true once the connection is closed, and ``has_hung_up`` is true if the client closed
+        it. A client that has merely become unreachable may still be running."""
 
     def described(self, took_s: float) -> dict[str, object]:
-        """For the log."""
+        """Return the log fields that describe this request."""
         found = {
             "correlation_id": self.request_id.decode(),
             "latency_ms": round(took_s * 1000, 1),
@@ -467,50 +479,51 @@ class Exchange:
         }
         return {**found, "tenant_id": self.scope["state"][TENANT]} if TENANT in self.scope["state"] else found
 
-    # What comes.
+    # Reading the request.
 
     def feed(self, body: bytes) -> None:
         if not self.answered:
             self._body += body
             if len(self._body) > BODY_KEPT_BYTES:
                 self._connection.pause_reading()
-            self._tell()
+            self._wake()
 
     def end(self) -> None:
         self.whole = True
-        self._tell()
+        self._wake()
 
     def cut(self, *, hung_up: bool) -> None:
-        """The connection is no more."""
+        """Record that the connection has closed, and notify the application."""
         self.gone, self.has_hung_up = True, hung_up
-        self._tell()
+        self._wake()
         if self._when_gone is not None:
             self._when_gone()
 
-    def _tell(self) -> None:
-        news, self._news = self._news, None
-        if news is not None and not news.done():
-            news.set_result(None)
+    def _wake(self) -> None:
+        wakeup, self._wakeup = self._wakeup, None
+        if wakeup is not None and not wakeup.done():
+            wakeup.set_result(None)
 
     async def receive(self) -> Message:
         if self._expects_continue and not self.begun:
             self._expects_continue = False
             self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        while not (self.gone or self.answered or self._body or (self.whole and not self._is_told_whole)):
+        while not (self.gone or self.answered or self._body or (self.whole and not self._body_delivered)):
             self._connection.resume_reading()
-            self._news = self._connection.loop.create_future()
-            await self._news
+            self._wakeup = self._connection.loop.create_future()
+            await self._wakeup
         if self.gone or self.answered:
             return {"type": "http.disconnect"}
         body, self._body = bytes(self._body), bytearray()
-        self._is_told_whole = self.whole
+        self._body_delivered = self.whole
         return {"type": "http.request", "body": body, "more_body": not self.whole}
 
-    # Whether anybody is there.
+    # Detecting a disconnect.
 
     @property
     def is_cut(self) -> bool:
-        """Whether nobody is there to be answered, also when the loop has yet to hear that they hung up."""
+        """True if the client can no longer receive a response, even if the event loop has not noticed the hang-up
+        yet."""
         if self.gone or self._connection.transport.is_closing():
             return True
         ends = select.poll()
@@ -518,23 +531,25 @@ class Exchange:
         return bool(ends.poll(0))
 
     def when_gone(self, call: Callable[[], object] | None) -> None:
-        """``call`` when the other end has hung up, at once if it has; None: no more."""
+        """Register a callback for when the connection closes, or clear it with None. If the connection is already
+        closed, the callback runs immediately."""
         self._when_gone = call
         if call is not None:
-            # Who hangs up is heard of by reading, also when more stands behind this request than is read for now.
+            # A hang-up is only detected by reading, so resume reading even if pipelined requests have paused it.
             self._connection.resume_reading()
             if self.gone:
                 call()
 
     def expect_heard(self, within_ms: int) -> None:
-        """The connection ends when what is sent arrives nowhere for so long."""
+        """Close the connection if sent data stays unacknowledged for ``within_ms``."""
         notice_silence(self._connection.transport, within_ms)
 
-    # What is answered.
+    # Writing the response.
 
     async def send(self, message: Message) -> None:
         if self._connection.drained is not None:
-            # Not awaited itself: whoever is cancelled here would cancel it, and may have a last word to say.
+            # Awaiting the future directly would cancel it together with this task, which may still need to send a final
+            # event.
             await asyncio.wait((self._connection.drained,))
         if self.gone:
             return
@@ -542,7 +557,7 @@ class Exchange:
             self.begun = True
             self._head = self._head_of(message["status"], message.get("headers", ()))
             if self.is_chunked:
-                self._connection.write(self._head)  # its first piece may take long
+                self._connection.write(self._head)  # The first chunk may be a long time away.
                 self._head = b""
             return
         body: bytes = message.get("body", b"")
@@ -555,7 +570,7 @@ class Exchange:
         self._head = b""
         if ends:
             self.answered = True
-            self._tell()
+            self._wake()
             self._connection.answered(keeps_alive=self._keeps_alive)
 
     def _head_of(self, status: int, fields: Iterable[tuple[bytes, bytes]]) -> bytes:
@@ -567,7 +582,7 @@ class Exchange:
                 has_length = True
         if not has_length and status not in _BODILESS and self.scope["method"] != "HEAD":
             if self.scope["http_version"] == "1.0":
-                self._keeps_alive = False  # whose clients take all until the end for the body
+                self._keeps_alive = False  # HTTP/1.0 clients read the body until the connection closes.
             else:
                 self.is_chunked = True
                 lines.append(b"transfer-encoding: chunked\r\n")
@@ -576,7 +591,7 @@ class Exchange:
         if not self._keeps_alive:
             lines.append(b"connection: close\r\n")
         head = b"".join(lines)
-        assert head.count(b"\n") == len(lines), "a header field is one line"
+        assert head.count(b"\n") == len(lines), "a header must not contain a line break"
         return head + b"\r\n"
 
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document as a page for people, which begins with a lock to try; it needs nothing but itself."""
+"""Renders the OpenAPI document as a self-contained HTML page that starts with a short tutorial."""
 
 from __future__ import annotations
 
@@ -25,40 +25,40 @@ body{color:#e6edf3;background:#0d1117}}
 """
 
 _ADDRESS: Final = "http://router.example:8421"
-"""In the place of the router's own."""
+"""A placeholder that is replaced with the router's real address."""
 _HOST: Final = re.compile(r"[\w.-]+(:\d+)?|\[[\da-fA-F:.]+\](:\d+)?", re.ASCII)
-"""What may stand in a command that is pasted into a shell."""
+"""The pattern of a Host header that is safe to include in a shell command."""
 
 
 _WALK: Final = r"""
-<li>Say where this router is. Your API key, <code>hf_…</code>, belongs in <code>HOLDFAST_API_KEY</code>;
-<code>holdfast up</code> prints one. If an authority of your own signed the router's certificate, name its file in
+<li>Set the address of this router. Put your API key, <code>hf_…</code>, in <code>HOLDFAST_API_KEY</code>;
+<code>holdfast up</code> prints one. If a private CA signed the router's certificate, put the path of the CA file in
 <code>CURL_CA_BUNDLE</code>.
 <pre>export HOLDFAST_HTTP_URL='http://router.example:8421'</pre>
-<li>Take a lock for 30 seconds. The answer has its fencing <code>token</code>, and the <code>lock_id</code> that names
-your grant from now on.
+<li>Acquire a lock for 30 seconds. The response contains the fencing <code>token</code> and a <code>lock_id</code>
+that identifies your grant in later requests.
 <pre>grant=$(curl -sS "$HOLDFAST_HTTP_URL/v1/acquire" \
   -H "Authorization: Bearer $HOLDFAST_API_KEY" \
   -H "Content-Type: application/json" \
   -d '{"name": "walk", "ttl_ms": 30000}')
 echo "$grant"
 lock_id=$(echo "$grant" | sed 's/.*"lock_id":"\([^"]*\)".*/\1/')</pre>
-<li>Hold it for longer: renew it each time that <code>renew_after_ms</code> is over.
+<li>To keep the lock, renew it whenever <code>renew_after_ms</code> has passed.
 <pre>curl -sS "$HOLDFAST_HTTP_URL/v1/renew" \
   -H "Authorization: Bearer $HOLDFAST_API_KEY" \
   -H "Content-Type: application/json" \
   -d "{\"lock_id\": \"$lock_id\"}"</pre>
-<li>Release it, and the next in line has it.
+<li>Release the lock. The next waiter then acquires it.
 <pre>curl -sS "$HOLDFAST_HTTP_URL/v1/release" \
   -H "Authorization: Bearer $HOLDFAST_API_KEY" \
   -H "Content-Type: application/json" \
   -d "{\"lock_id\": \"$lock_id\"}"</pre>
-<li>Or let a connection hold it: the router renews the lock until you hang up.
+<li>Alternatively, hold the lock through a connection. The router renews the lock until you disconnect.
 <pre>curl -sSN "$HOLDFAST_HTTP_URL/v1/hold" \
   -H "Authorization: Bearer $HOLDFAST_API_KEY" \
   -H "Content-Type: application/json" \
   -d '{"name": "walk"}' &amp;</pre>
-<li>Hang up, which releases it.
+<li>Disconnect to release the lock.
 <pre>kill $!</pre>
 """
 
@@ -75,14 +75,15 @@ def page(document: dict[str, Any]) -> str:
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{_text(info["title"])} API</title>'
         f'<meta name="viewport" content="width=device-width"><style>{_STYLE}</style>'
         f"<h1>{_text(info['title'])} API, version {_text(info['version'])}</h1><p>{_prose(info['description'])}</p>"
-        "<p>Every request under <code>/v1</code> carries <code>Authorization: Bearer hf_…</code>. The same as data: "
+        "<p>Every request under <code>/v1</code> needs the header <code>Authorization: Bearer hf_…</code>. "
+        "The OpenAPI document is at "
         f'<a href="/openapi.json">/openapi.json</a>.</p><h2>Try it</h2><ol>{_WALK}</ol>'
         f"{sections}<h2>Types</h2>{schemas}</html>"
     )
 
 
 def addressed(found: str, request: Request) -> str:
-    """The page with commands for the router that was asked, as its caller names it."""
+    """Return the page with its example commands pointed at the host that the client used."""
     host = request.field(b"host")
     if not _HOST.fullmatch(host):
         return found
@@ -114,9 +115,9 @@ def _operation(method: str, path: str, operation: dict[str, Any]) -> str:
 
 
 def _schema(name: str, schema: dict[str, Any]) -> str:
-    """Not folded away, so that links to it show it in every browser."""
+    """Render a schema. The section is not collapsible, so that links to it work in every browser."""
     required = schema.get("required", [])
-    is_asked = schema.get("additionalProperties") is False  # an answer has all its fields
+    is_asked = schema.get("additionalProperties") is False  # Only request schemas have optional fields.
     rows = "".join(
         _field(
             field,
@@ -140,7 +141,8 @@ def _need(schema: dict[str, Any], *, is_required: bool) -> str:
 
 
 def _unless_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """What a field of a request is when it is given: all that may be left out may be null, which need not be read."""
+    """Return the schema without its null alternative. Every optional request field accepts null, so the page omits
+    it."""
     if "anyOf" not in schema:
         return schema
     return schema | {"anyOf": [part for part in schema["anyOf"] if part != {"type": "null"}]}

@@ -1,4 +1,4 @@
-"""The table of what is served: requests are decoded by it, and the OpenAPI document is made from it."""
+"""The table of endpoints. It drives both request decoding and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .problem_details import ProblemDetails, details_of
 
 
 class BatchResult(Told, frozen=True, kw_only=True, omit_defaults=True):
-    """``result`` as the operation has it by itself, or ``problem``."""
+    """The outcome of one operation in a batch: either its usual ``result`` or a ``problem``."""
 
     status: int
     result: dict[str, Any] | UnsetType = UNSET
@@ -60,19 +60,19 @@ ALWAYS: Final[tuple[Error, ...]] = (
 
 
 class OfToken(ask.Asked, frozen=True, kw_only=True):
-    """The grant that is meant, by its fencing token."""
+    """Identifies a grant by its fencing token."""
 
     token: ask.Token
 
 
 class RenewBody(OfToken, frozen=True, kw_only=True):
-    """The grant to renew, and for how long."""
+    """Identifies the grant to renew and gives its new TTL."""
 
     ttl_ms: ask.Ttl = ask.TTL_MS
 
 
 class AdminAnswer(ask.Told, frozen=True, kw_only=True):
-    """What a request is answered with is said where the request is described."""
+    """The result of an administration request. Each request type documents which result it returns."""
 
     result: dict[str, Any]
 
@@ -83,14 +83,14 @@ async def _administer(operations: Operations, caller: Caller, asked: AdminReques
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """``asked`` is made of what path, query and body say together."""
+    """One operation of the HTTP API. Its request object is built from the path, the query and the body."""
 
     id: str
     method: str
     path: str
     summary: str
     asked: Any
-    """A type, or a union of tagged ones that is the body as a whole."""
+    """The request type. It can also be a union of tagged types, which is then decoded from the body alone."""
     result: type[Struct]
     carry_out: Callable[[Operations, Caller, Any], Awaitable[Any]]
     body: Any = None
@@ -99,26 +99,29 @@ class Endpoint:
     errors: tuple[Error, ...] = ()
     example: dict[str, object] = field(default_factory=dict)
     told: dict[str, object] = field(default_factory=dict)
-    """Example of an answer."""
+    """An example response for the OpenAPI document."""
     streams: bool = False
-    """Whether the result is the first of several events."""
+    """True if the response is an event stream that starts with the result."""
     changes: bool = field(init=False)
-    """Whether it can be sent again under an Idempotency-Key."""
+    """True if the request changes state, and can therefore be retried with an Idempotency-Key."""
     priority: bool = field(init=False)
-    """Whether holders need it to keep or to let go of what they have."""
+    """True for priority operations, which holders need in order to keep or release their locks."""
     waits: bool = field(init=False)
-    """Whether its answer may be long in coming."""
+    """True if the response can take a long time, for example because the request waits for a lock."""
 
     def __post_init__(self) -> None:
-        # Once and not for each request: frozen dataclasses have no other way to set what they work out.
+        # Compute these once instead of for each request. A frozen dataclass can only set them with object.__setattr__.
         changes = self.method != "GET" and self.asked not in (ask.Get, ask.Check) and not self.streams
         object.__setattr__(self, "changes", changes)
         object.__setattr__(self, "priority", has_priority(self.asked))
         object.__setattr__(self, "waits", self.asked in (ask.Acquire, ask.HoldLock, ask.Resume, ask.Batch))
 
     def is_taken_back(self, asked: Struct | None) -> bool:
-        """Whether nothing is left of this request when it is cut off, None before it was read; of others it is not
-        known what was done by then. Who was stolen from has lost the lock also if the thief never gets it."""
+        """Return whether cancelling this request certainly leaves no effect. ``asked`` is None if the request has not
+        been read yet.
+
+        A cancelled steal can have an effect: the previous holder may lose the lock even if the caller never gets it.
+        """
         if isinstance(asked, ask.Acquire):
             return not asked.steal
         return asked is None or not self.changes or isinstance(asked, LOOKS)
@@ -162,21 +165,21 @@ _ACQUIRE_ERRORS: Final[tuple[Error, ...]] = (
 
 ENDPOINTS: Final[tuple[Endpoint, ...]] = (
     Endpoint(
-        "acquireLock", "POST", "/v1/locks/{name}/acquire", "Take a lock", ask.Acquire, ask.Grant, Operations.acquire,
+        "acquireLock", "POST", "/v1/locks/{name}/acquire", "Acquire a lock", ask.Acquire, ask.Grant, Operations.acquire,
         body=ask.AcquireOptions, errors=_ACQUIRE_ERRORS, example={"ttl_ms": 30000, "wait_ms": 1000}, told=_GRANT,
     ),
     Endpoint(
-        "acquire", "POST", "/v1/acquire", "Take a lock; its name in the body", ask.Acquire, ask.Grant,
+        "acquire", "POST", "/v1/acquire", "Acquire the lock named in the body", ask.Acquire, ask.Grant,
         Operations.acquire, body=ask.Acquire, errors=_ACQUIRE_ERRORS,
         example={"name": "orders/7", "ttl_ms": 30000, "wait_ms": 1000}, told=_GRANT,
     ),
     Endpoint(
-        "hold", "POST", "/v1/hold", "Hold a lock that the router renews: server-sent events", ask.HoldLock,
+        "hold", "POST", "/v1/hold", "Hold a lock that the router renews (event stream)", ask.HoldLock,
         ask.ResumableGrant, Operations.hold, body=ask.HoldLock, errors=_ACQUIRE_ERRORS, streams=True,
         example={"name": "orders/7", "wait_ms": 1000},
     ),
     Endpoint(
-        "resumeHold", "POST", "/v1/hold/resume", "Continue a resumable hold: server-sent events", ask.Resume,
+        "resumeHold", "POST", "/v1/hold/resume", "Continue a resumable hold (event stream)", ask.Resume,
         ask.Renewed, Operations.resume, body=ask.Resume, streams=True,
         example={"lock_id": "hf1_…", "secret": "hfh1_…", "ttl_ms": 30000},
     ),
@@ -185,7 +188,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         Operations.release, body=OfToken, errors=(errors.NotHeld,), example={"token": 42}, told={"ok": True},
     ),
     Endpoint(
-        "release", "POST", "/v1/release", "Release a lock; named in the body", ask.Release, ask.Done,
+        "release", "POST", "/v1/release", "Release the lock named in the body", ask.Release, ask.Done,
         Operations.release, body=ask.Release, errors=(errors.NotHeld,), example=_HELD, told={"ok": True},
     ),
     Endpoint(
@@ -194,42 +197,43 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         example={"token": 42, "ttl_ms": 30000}, told={"expires_in_ms": 29401, "renew_after_ms": 9800},
     ),
     Endpoint(
-        "renew", "POST", "/v1/renew", "Extend the lease of a lock; named in the body", ask.Renew, ask.Renewed,
+        "renew", "POST", "/v1/renew", "Extend the lease of the lock named in the body", ask.Renew, ask.Renewed,
         Operations.renew, body=ask.Renew, errors=(errors.NotHeld, errors.LockLost, errors.QuotaExceeded),
         example={**_HELD, "ttl_ms": 30000}, told={"expires_in_ms": 29401, "renew_after_ms": 9800},
     ),
     Endpoint(
-        "getLock", "GET", "/v1/locks/{name}", "Who holds a name, and how many wait", ask.Get, ask.LockState,
+        "getLock", "GET", "/v1/locks/{name}", "Get the state of a lock", ask.Get, ask.LockState,
         Operations.get, told=LOCK_STATE,
     ),
     Endpoint(
-        "get", "POST", "/v1/get", "Who holds a name; given in the body", ask.Get, ask.LockState, Operations.get,
+        "get", "POST", "/v1/get", "Get the state of the lock named in the body", ask.Get, ask.LockState,
+        Operations.get,
         body=ask.Get, example={"name": "orders/7"}, told=LOCK_STATE,
     ),
     Endpoint(
-        "checkLock", "GET", "/v1/locks/{name}/check", "Whether a token still holds a lock", ask.Check, ask.Checked,
+        "checkLock", "GET", "/v1/locks/{name}/check", "Check whether a grant is valid", ask.Check, ask.Checked,
         Operations.check, query=OfToken, told={"held": True},
     ),
     Endpoint(
-        "check", "POST", "/v1/check", "Whether a grant still holds; named in the body", ask.Check, ask.Checked,
+        "check", "POST", "/v1/check", "Check whether the grant in the body is valid", ask.Check, ask.Checked,
         Operations.check, body=ask.Check, example=_HELD, told={"held": True},
     ),
     Endpoint(
-        "listLocks", "GET", "/v1/locks", "Names that are held, awaited or closed", ask.ListLocks, ask.LockList,
+        "listLocks", "GET", "/v1/locks", "List the locks that are in use", ask.ListLocks, ask.LockList,
         Operations.list_locks, query=ask.ListLocks, told={"locks": [LOCK_STATE], "cursor": "hfc1_…"},
     ),
     Endpoint(
-        "breakLock", "POST", "/v1/locks/{name}/break", "Take a lock from its holders (role admin)", ask.Break,
+        "breakLock", "POST", "/v1/locks/{name}/break", "Break a lock (requires the admin role)", ask.Break,
         ask.Done, Operations.break_lock, body=ask.BreakBody, errors=(errors.NotHeld,),
         example={"reason": "maintenance"}, told={"ok": True},
     ),
     Endpoint(
-        "createSession", "POST", "/v1/sessions", "Make a session", ask.CreateSession, ask.SessionGrant,
+        "createSession", "POST", "/v1/sessions", "Create a session", ask.CreateSession, ask.SessionGrant,
         Operations.create_session, body=ask.CreateSession, status=201, errors=(errors.QuotaExceeded,),
         example={"ttl_ms": 30000}, told=_SESSION,
     ),
     Endpoint(
-        "listSessions", "GET", "/v1/sessions", "Every session's part in every shard group", ask.ListSessions,
+        "listSessions", "GET", "/v1/sessions", "List the sessions in each shard group", ask.ListSessions,
         ask.SessionList, Operations.list_sessions, query=ask.ListSessions,
         told={"sessions": [_SESSION_STATE], "cursor": ""},
     ),
@@ -242,16 +246,16 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         },
     ),
     Endpoint(
-        "endSession", "DELETE", "/v1/sessions/{session}", "End a session, and release its locks", ask.EndSession,
+        "endSession", "DELETE", "/v1/sessions/{session}", "End a session and release its locks", ask.EndSession,
         ask.Done, Operations.end_session, errors=(errors.SessionLost,), told={"ok": True},
     ),
     Endpoint(
-        "batch", "POST", "/v1/batch", "Many operations in one request", ask.Batch, BatchAnswer, answer_batch,
+        "batch", "POST", "/v1/batch", "Run a batch of operations", ask.Batch, BatchAnswer, answer_batch,
         body=ask.Batch, example={"operations": [{"op": "acquire", "name": "orders/7"}, {"op": "check", **_HELD}]},
         told={"results": [{"status": 200, "result": _GRANT}, {"status": 200, "result": {"held": True}}]},
     ),
     Endpoint(
-        "administer", "POST", "/v1/admin", "Tenants, keys, usage, history, the audit log", AdminRequest, AdminAnswer,
+        "administer", "POST", "/v1/admin", "Run an administration request", AdminRequest, AdminAnswer,
         _administer, body=AdminRequest, errors=(NotFound, Conflict, errors.NotHeld),
         example={"type": "key.create", "name": "worker", "role": "locks"},
         told={

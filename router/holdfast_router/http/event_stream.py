@@ -1,4 +1,4 @@
-"""Streams of server-sent events (WHATWG HTML, 9.2): ``GET /v1/watch`` and ``POST /v1/hold``."""
+"""Server-sent event streams (WHATWG HTML, section 9.2) for ``GET /v1/watch`` and ``POST /v1/hold``."""
 
 from __future__ import annotations
 
@@ -14,22 +14,23 @@ from ..operations.requests import Grant, LockState
 PATH: Final = "/v1/watch"
 MEDIA_TYPE: Final = "text/event-stream"
 RECONNECT_MS: Final = 1000
-"""When a browser reconnects after it lost its connection. It then gets everything again."""
+"""The delay before a browser reconnects a broken stream. The new stream starts with the full current state."""
 PULSE_S: Final = 15.0
-"""A comment sent regularly, so that proxies keep the connection and a lost one is noticed."""
+"""The interval between heartbeat comments, which keep proxies from closing the stream and reveal a dead connection."""
 
 HELD: Final = 'event: granted\ndata: {"name":"orders/7","token":42}\n\nevent: lost\ndata: {"reason":"stolen"}\n\n'
-"""An example."""
+"""An example of a hold stream, for the OpenAPI document."""
 HELD_EVENTS: Final = (
-    "Events `granted` with a Grant (not after a resume), `kept` at each renewal, `lost` with a reason, and `problem`. "
+    "The stream sends `granted` with a Grant (except after a resume), `kept` after each renewal, `lost` with a reason, "
+    "and `problem` on an error. "
     "If the grant has a `secret`, `expires_in_ms` counts from when this request was sent, and the lock outlasts the "
     "connection: release it with the secret, and resume it when the stream ends or the reason is `left`. Otherwise "
-    "`expires_in_ms` counts from the event, and hanging up releases the lock."
+    "`expires_in_ms` counts from the arrival of the event, and closing the connection releases the lock."
 )
 
 
 async def shown(states: AsyncIterator[LockState]) -> AsyncGenerator[bytes, None]:
-    """Events ``lock``."""
+    """Yield a ``lock`` event for each state, and heartbeat comments in between."""
     yield f"retry: {RECONNECT_MS}\n\n".encode()
     coming: asyncio.Future[LockState] = asyncio.ensure_future(anext(states))
     try:
@@ -45,7 +46,7 @@ async def shown(states: AsyncIterator[LockState]) -> AsyncGenerator[bytes, None]
 
 
 async def held(holding: Holding) -> AsyncGenerator[bytes, None]:
-    """Yield the events ``granted``, ``kept`` at each renewal, and ``lost``."""
+    """Yield a ``granted`` event, a ``kept`` event after each renewal, and finally a ``lost`` event."""
     news = holding.tell()
     while not isinstance(news, Lost):
         yield event("granted" if isinstance(news, Grant) else "kept", news)
@@ -61,20 +62,21 @@ async def held(holding: Holding) -> AsyncGenerator[bytes, None]:
 
 
 def event(name: str, value: object) -> bytes:
-    """JSON has no line breaks, so that each is one line of data."""
+    """Encode one event. Compact JSON contains no line breaks, so the data always fits on one line."""
     return f"event: {name}\ndata: ".encode() + msgspec.json.encode(value) + b"\n\n"
 
 
 def described(lock_state: dict[str, str], example: dict[str, object], refused: dict[str, Any]) -> dict[str, Any]:
-    """The path's entry in the OpenAPI document."""
+    """Return the OpenAPI path item for ``/v1/watch``."""
     text = {"type": "string", "maxLength": 512}
     return {
         "get": {
             "operationId": "watch",
-            "summary": "Watch a lock, or all under a prefix: server-sent events",
-            "description": "Events `lock` carry a LockState each: first how it looks now, then after every change; "
-            "several changes in quick succession may be shown as one. Under a prefix, what is free again is shown once "
-            "so. Each connection begins anew: forget what an earlier one showed. An event `problem` is the last one.",
+            "summary": "Watch one lock or all locks under a prefix (event stream)",
+            "description": "Each `lock` event carries a LockState. The stream starts with the current state and then "
+            "reports every change. Changes in quick succession may be merged into one event. Under a prefix, a lock "
+            "that becomes free is reported once as free. "
+            "After you reconnect, discard the state from the earlier connection. A `problem` event ends the stream.",
             "tags": ["locks"],
             "parameters": [
                 {
@@ -82,19 +84,19 @@ def described(lock_state: dict[str, str], example: dict[str, object], refused: d
                     "in": "query",
                     "required": False,
                     "schema": text,
-                    "description": "One lock; or prefix, not both.",
+                    "description": "The lock to watch. Pass either `name` or `prefix`.",
                 },
                 {
                     "name": "prefix",
                     "in": "query",
                     "required": False,
                     "schema": text,
-                    "description": "Every lock with this prefix.",
+                    "description": "Watch every lock whose name starts with this prefix.",
                 },
             ],
             "responses": {
                 "200": {
-                    "description": "Events, without an end",
+                    "description": "An open-ended stream of events",
                     "content": {MEDIA_TYPE: {"schema": lock_state, "example": example}},
                 },
                 **refused,

@@ -1,7 +1,8 @@
-"""Idempotency-Key: a repeated request gets the first answer, or waits for it together with the first copy.
+"""Support for the Idempotency-Key header. A retry gets the response of the first attempt, or waits for it if the first
+attempt is still running. The attempts of one request are called its copies.
 
-Answers are kept per router and API key. Through another router, an acquire finds its own grant by the request id, which
-is derived from the key.
+Each router caches responses per API key. If a retried acquire reaches another router, the shard group finds the
+existing grant by the request id, which is derived from the Idempotency-Key.
 """
 
 from __future__ import annotations
@@ -33,23 +34,26 @@ from .problem_details import details_of
 
 KEPT_MS: Final = 600_000.0
 KEPT_MAX: Final = 100_000
-"""Answers kept, of all tenants. A tenant without any may have one more."""
+"""The maximum number of cached responses across all tenants. A tenant that has none may still add one."""
 KEPT_PER_TENANT_MAX: Final = 10_000
-"""Answers kept per tenant. A new one replaces the tenant's own oldest."""
+"""The maximum number of cached responses per tenant. A new response evicts that tenant's oldest one."""
 KEPT_BYTES_MAX: Final = 256 << 20
-"""Memory for the answers of all tenants. Beyond, tenants with more than an even share lose their oldest."""
+"""The memory limit for the cached responses of all tenants. Above it, tenants that use more than an equal share lose
+their oldest responses."""
 KEPT_BYTES_PER_TENANT_MAX: Final = 20 << 20
 ANSWER_BYTES_MAX: Final = KEPT_BYTES_PER_TENANT_MAX // 4
-"""A larger answer is not kept, because it would displace too many others."""
+"""The size limit of one cached response. A larger response is not cached, because it would evict too many others."""
 _ENTRY_BYTES: Final = 1024
 _DECODED_FACTOR: Final = 4
-"""An answer counts as its entry and so many times its encoded size, which is about what its objects take."""
+"""The ratio of a response's size in memory to its encoded size. Each response also counts ``_ENTRY_BYTES``."""
 UNDER_WAY_PER_TENANT_MAX: Final = 4_096
-"""They have a limit of their own, because they go on when their callers have gone."""
+"""The per-tenant limit on idempotent requests in flight. They need their own limit because they keep running after
+their clients disconnect."""
 KEY_PATTERN: Final = r'[!-~]+|"[ -~]*"'
 KEY_CHARS_MAX: Final = 255
 ABANDONED_S: Final = 5.0
-"""How long a request goes on after its last caller has gone: longer than one that does not wait takes."""
+"""The time for which a request keeps running after its last client has disconnected. It is longer than a request takes
+when it does not wait for a lock."""
 
 
 _Outcome = Struct | HoldfastError
@@ -60,70 +64,75 @@ class _Entry:
 
     def __init__(self, caller: Caller, fingerprint: bytes, task: asyncio.Task[_Outcome]) -> None:
         self.caller = caller
-        """The caller of the first copy. Grants belong to it."""
+        """The caller that sent the first copy. Any grants belong to this caller."""
         self.fingerprint = fingerprint
         self.task = task
         self.ended: HoldfastError | None = None
-        """Why it was cancelled before it had an answer."""
+        """The error to report if the request was cancelled before it had a result."""
         self.listeners = 0
-        """Copies whose callers wait for the answer."""
+        """The number of copies whose clients are waiting for the response."""
         self.is_told = False
-        """Whether a caller has got the answer."""
+        """True once at least one client has received the response."""
         self.leaving: asyncio.TimerHandle | None = None
-        """Runs while no caller waits and none has got the answer."""
+        """The timer that abandons the request. It runs while no client is waiting and none has received the
+        response."""
 
 
 @dataclass(frozen=True, slots=True)
 class First:
-    """The first answer, for one copy of the request."""
+    """The result of the first copy of a request, as handed to one of its copies."""
 
     answer: Struct
     age_ms: float
-    """Age of the first copy when this one came; 0 for the first."""
+    """The time between the arrival of the first copy and of this one. It is 0 for the first copy."""
     told: Callable[[bool], None]
-    """Call it once, with whether this copy's caller got the answer."""
+    """A callback that must be called exactly once, with True if this copy's client received the response."""
 
 
 class _OfTenant:
-    """Invariant: an entry is in flight, or stands in ``answered``, oldest answer first."""
+    """The bookkeeping for one tenant. Each entry is either in flight or listed in ``answered``, oldest first."""
 
     __slots__ = ("answered", "kept_bytes", "under_way")
 
     def __init__(self) -> None:
         self.under_way = 0
         self.answered: OrderedDict[bytes, int] = OrderedDict()
-        """The size of each answer, by request id."""
+        """The size of each cached response, by request id."""
         self.kept_bytes = 0
 
 
 class FirstAnswers:
+    """The cache of responses to requests that have an Idempotency-Key."""
+
     def __init__(self) -> None:
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
-        """In the order in which they came."""
+        """The entries by request id, in order of arrival."""
         self._tenants: dict[int, _OfTenant] = {}
         self._kept_bytes = 0
 
     def knows(self, caller: Caller) -> bool:
-        """Whether ``caller.request`` has come before, and is in flight or answered."""
+        """Return whether a request with this caller's request id is in flight or has a cached response."""
         self._forget_old(caller.arrived_ms)
         return caller.request in self._entries
 
     async def once(
         self, caller: Caller, operation: str, asked: Struct, carry_out: Callable[[], Awaitable[Struct]]
     ) -> First:
-        """The answer to ``caller.request``. What was refused and changed nothing is not kept. Raises
-        :class:`IdempotencyConflict` for a key that another request had, :class:`Overloaded` when the tenant has too
-        many in flight, and what ended the API key meanwhile.
+        """Run the request unless an earlier copy has already started it, and return the result of that first run.
 
-        When the callers of all copies are gone and none was told, it is given up after ``ABANDONED_S``: what waits
-        leaves its queue, and what was granted is taken back."""
+        Errors that changed nothing are not cached. If all clients disconnect before any of them receives the response,
+        the request is abandoned after ``ABANDONED_S``: a waiter leaves its queue and a grant is released.
+
+        Raises :class:`IdempotencyConflict` if the key was used for a different request, :class:`Overloaded` if the
+        tenant has too many requests in flight, and an authentication error if the API key becomes invalid meanwhile.
+        """
         self._forget_old(caller.arrived_ms)
         fingerprint = blake2b(operation.encode() + b"\0" + msgspec.msgpack.encode(asked), digest_size=16).digest()
         entry = self._entries.get(caller.request)
         if entry is None:
             entry = self._begin(caller, fingerprint, carry_out)
         elif entry.fingerprint != fingerprint:
-            raise IdempotencyConflict("this Idempotency-Key was used for another request: use a new one")
+            raise IdempotencyConflict("this Idempotency-Key was used for a different request: use a new key")
         entry.listeners += 1
         if entry.leaving is not None:
             entry.leaving.cancel()
@@ -139,7 +148,7 @@ class FirstAnswers:
 
     async def _answer_of(self, entry: _Entry) -> _Outcome:
         try:
-            # The first caller may have gone, but later copies still get the answer.
+            # Shield the task, so that later copies still get the result if the first client disconnects.
             return await asyncio.shield(entry.task)
         except asyncio.CancelledError:
             if entry.ended is None:
@@ -151,7 +160,7 @@ class FirstAnswers:
         return entry.task.result()
 
     def _told(self, entry: _Entry, is_there: bool) -> None:
-        """A copy has ended."""
+        """Record that one copy has finished, and whether its client received the response."""
         entry.listeners -= 1
         if is_there:
             entry.is_told = True
@@ -160,10 +169,10 @@ class FirstAnswers:
             entry.leaving = asyncio.get_running_loop().call_later(ABANDONED_S, self._give_up, entry)
 
     def _give_up(self, entry: _Entry) -> None:
-        """No further copy came in time."""
+        """Abandon a request that no client has retried in time: cancel it, or undo its grants."""
         entry.leaving = None
         if not entry.task.done():
-            entry.ended = Unavailable("every caller of this request had gone, so it was cancelled: try again")
+            entry.ended = Unavailable("the request was cancelled because all its clients disconnected: try again")
             entry.ended.definite = False
             entry.task.cancel()
             return
@@ -187,7 +196,7 @@ class FirstAnswers:
         return entry
 
     def key_gone(self, gone: Gone) -> None:
-        """Cancel requests in flight with these API keys, and tell their callers why."""
+        """Cancel the requests in flight that use these invalidated API keys, and report the reason to their clients."""
         for entry in self._entries.values():
             if entry.caller.principal.key in gone and not entry.task.done():
                 entry.ended = gone[entry.caller.principal.key]
@@ -209,13 +218,14 @@ class FirstAnswers:
             self._forget(next(iter(self._over_its_share(mine).answered)))
 
     def _over_its_share(self, mine: _OfTenant) -> _OfTenant:
-        """Return a tenant that uses more than an even share of the memory: ``mine`` if it does, or the largest."""
+        """Return a tenant that uses more than an equal share of the memory: ``mine`` if it does, otherwise the
+        largest."""
         if mine.kept_bytes * len(self._tenants) > KEPT_BYTES_MAX:
             return mine
         return max(self._tenants.values(), key=lambda tenant: tenant.kept_bytes)
 
     def _forget(self, request: bytes) -> None:
-        """One that is answered."""
+        """Remove the entry of a completed request."""
         tenant = self._entries.pop(request).caller.tenant
         mine = self._tenants[tenant]
         size = mine.answered.pop(request)
@@ -233,7 +243,7 @@ class FirstAnswers:
             self._forget(request)
 
     def close(self) -> None:
-        """The router stops."""
+        """Cancel all requests in flight and undo undelivered grants, because the router is stopping."""
         for entry in self._entries.values():
             entry.task.cancel()
             if entry.leaving is not None:
@@ -242,7 +252,8 @@ class FirstAnswers:
 
 
 def _is_kept(error: HoldfastError | None) -> bool:
-    """An error that changed nothing is not kept, and neither is an unknown outcome: a retry may succeed."""
+    """Return whether to cache this outcome. Errors that changed nothing and unknown outcomes are not cached, because a
+    retry may succeed."""
     return error is None or (not error.definite and problem_of(error).http not in (429, 503, 504))
 
 
@@ -270,18 +281,24 @@ _KEY: Final = re.compile(KEY_PATTERN)
 
 
 def request_id(principal: Principal, key: str) -> bytes:
-    """The same on every router. Raises :class:`InvalidArgument`."""
+    """Derive the request id from an Idempotency-Key. Every router derives the same id.
+
+    Raises :class:`InvalidArgument` if the key is malformed.
+    """
     if len(key) > KEY_CHARS_MAX or not _KEY.fullmatch(key):
         raise InvalidArgument(
-            f"an Idempotency-Key is 1 to {KEY_CHARS_MAX} ASCII characters, without blanks unless it stands in quotes"
+            f"Idempotency-Key must be 1 to {KEY_CHARS_MAX} ASCII characters, and must be quoted if it contains spaces"
         )
     text = f"{principal.tenant}\0{principal.key}\0{key}"
     return blake2b(text.encode(), digest_size=REQUEST_ID_BYTES).digest()
 
 
 async def told_again(operations: Operations, caller: Caller, answer: Struct, age_ms: float) -> Struct:
-    """The first answer, for a copy that came ``age_ms`` later. Granted locks are checked, because they may have been
-    released or stolen. Raises :class:`NotHeld`, and errors of the check."""
+    """Return the cached response for a retry that arrived ``age_ms`` after the first copy.
+
+    Grants are checked again, because they may have been released or stolen. Raises :class:`NotHeld` if the grant is no
+    longer valid, and any error from the check itself.
+    """
     answer = aged(answer, age_ms)
     if isinstance(answer, Grant):
         checked = await operations.check(caller, Check(name=answer.name, token=answer.token))
@@ -308,7 +325,7 @@ async def _checked(operations: Operations, caller: Caller, results: list[BatchRe
 
 
 def _over() -> NotHeld:
-    return NotHeld("the lock that this request was granted at first is no longer held: use a new Idempotency-Key")
+    return NotHeld("the lock granted to the original request is no longer held: use a new Idempotency-Key")
 
 
 def _lock_id(one: BatchResult) -> str:
@@ -316,7 +333,7 @@ def _lock_id(one: BatchResult) -> str:
 
 
 def aged(answer: Struct, age_ms: float) -> Struct:
-    """The answer with ``expires_in_ms`` counted from the arrival of the later copy."""
+    """Return the response with ``expires_in_ms`` reduced, so that it counts from the arrival of the retry."""
     if isinstance(answer, BatchAnswer):
         results = [msgspec.structs.replace(one, result=_sooner(one.result, age_ms)) for one in answer.results]
         return BatchAnswer(results=results)

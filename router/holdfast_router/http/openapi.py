@@ -1,4 +1,4 @@
-"""The OpenAPI 3.1 document, made from the table that serves and the types that decode."""
+"""Generates the OpenAPI 3.1 document from the endpoint table and the request and response types."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from .problem_details import MEDIA_TYPE, ProblemDetails
 
 _REFERENCE = "#/components/schemas/{name}"
 _HEADERS = {
-    "X-Request-Id": "The name of the request: yours, or one that the router made.",
-    "RateLimit": "Operations that the tenant has left, and when it has all of them again.",
-    "RateLimit-Policy": "How many operations the tenant has, in how many seconds.",
-    "Retry-After": "Seconds until it is worth trying again.",
-    "Idempotent-Replayed": "`true`: this is the first answer again.",
-    "ETag": "Of all but ages and remaining times.",
+    "X-Request-Id": "The request id that you sent, or one that the router generated.",
+    "RateLimit": "The number of operations that the tenant has left, and the seconds until its allowance is refilled.",
+    "RateLimit-Policy": "The tenant's allowance of operations, and the length of its time window in seconds.",
+    "Retry-After": "The number of seconds to wait before retrying.",
+    "Idempotent-Replayed": "`true` if this is the stored response to an earlier request with the same key.",
+    "ETag": "A weak validator of the lock state. It ignores elapsed and remaining times.",
 }
 _TAGS = {
     "locks": "Acquire, renew, release and inspect locks.",
-    "sessions": "Many locks under one lease.",
-    "batch": "Many operations in one request.",
-    "administer": "Tenants, keys, the audit log.",
-    "health": "Whether a router can serve.",
+    "sessions": "Hold many locks under one lease.",
+    "batch": "Run many operations in one request.",
+    "administer": "Manage tenants and API keys, and read usage and the audit log.",
+    "health": "Check whether a router can serve requests.",
 }
 _DESCRIPTION = """\
-Locks held by a quorum, on disk, under a lease, with fencing tokens. A name in a path is percent-encoded as a whole
-(`orders%2F7`); names `.` and `..`, which many clients cannot send in a path, travel in a body. `expires_in_ms` counts
-from when you sent the request. Errors are `application/problem+json`; decide by `code`.\
+Replicated, durable locks with leases and fencing tokens. Percent-encode a lock name in a path, including any slashes
+(`orders%2F7`). Many clients cannot send the names `.` and `..` in a path, so send them in a body. `expires_in_ms`
+counts from when you sent the request. Errors are `application/problem+json`; use `code` to tell them apart.\
 """
 
 
@@ -55,7 +55,7 @@ def document(server: str = "/") -> dict[str, Any]:
     paths[event_stream.PATH] = event_stream.described(types.references[LockState], LOCK_STATE, refused)
     for path, told in (
         ("/healthz", "the process is alive"),
-        ("/readyz", "it can serve callers, or all of them with ?whole=1"),
+        ("/readyz", "the router can serve requests (with ?whole=1, for every group)"),
     ):
         paths[path] = {"get": _probe(path, told, types)}
     for path, methods in paths.items():
@@ -88,7 +88,7 @@ def document(server: str = "/") -> dict[str, Any]:
 
 
 def _used(schemas: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
-    """Without those that only path, query and body together are."""
+    """Return only the schemas that ``paths`` refers to. This drops request types that combine path, query and body."""
     used: set[str] = set()
     left = [msgspec.json.encode(paths)]
     while left:
@@ -100,7 +100,7 @@ def _used(schemas: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
 
 
 def _allow_null(schemas: dict[str, Any], paths: dict[str, Any]) -> None:
-    """In requests, for each field that may be left out."""
+    """Make every optional request field accept null."""
     bodies = {path: [each.get("requestBody") for each in methods.values()] for path, methods in paths.items()}
     for schema in _used(schemas, bodies).values():
         fields = schema.get("properties", {})
@@ -110,7 +110,7 @@ def _allow_null(schemas: dict[str, Any], paths: dict[str, Any]) -> None:
 
 
 def _name_headers(operation: dict[str, Any], *, is_charged: bool) -> None:
-    """Of each answer, by reference."""
+    """Add references to the applicable headers to each response of an operation."""
     takes_copies = _IDEMPOTENCY in operation.get("parameters", ())
     for status, answer in operation["responses"].items():
         named = ["X-Request-Id"]
@@ -126,7 +126,7 @@ def _name_headers(operation: dict[str, Any], *, is_charged: bool) -> None:
 
 
 def _markdown(text: str, prefix: str) -> str:
-    """Docstrings are of reStructuredText, descriptions of CommonMark. Types that are named get the prefix."""
+    """Convert a docstring from reStructuredText to CommonMark, and add ``prefix`` to the type names in it."""
     return re.sub(r"(`+)(.+?)\1", r"`\2`", re.sub(r":class:`(\w+)`", rf"`{prefix}\1`", text))
 
 
@@ -136,7 +136,7 @@ class _Types:
         self.components: dict[str, Any] = {}
 
     def add(self, kinds: list[Any], prefix: str = "") -> None:
-        """``prefix``: of the names of all that these are made of, to tell them from others' of the same name."""
+        """Add the schemas of these types and of their nested types. ``prefix`` avoids clashes between schema names."""
         template = _REFERENCE.format(name=prefix + "{name}")
         references, components = msgspec.json.schema_components(kinds, ref_template=template)
         self.references |= dict(zip(kinds, references, strict=True))
@@ -144,11 +144,11 @@ class _Types:
             if "description" in component:
                 component["description"] = _markdown(component["description"], prefix)
             if "title" in component:
-                component["title"] = prefix + name  # by which clients name what they generate
+                component["title"] = prefix + name  # Code generators use the title as the class name.
             self.components[prefix + name] = component
 
     def shape(self, kind: Any) -> dict[str, Any]:
-        """The schema itself."""
+        """Return the schema of a type, instead of a reference to it."""
         found: dict[str, Any] = self.components[self.references[kind]["$ref"].rpartition("/")[2]]
         return found
 
@@ -157,7 +157,7 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
     found: dict[str, Any] = {
         "operationId": endpoint.id,
         "summary": endpoint.summary,
-        "description": _said_of(endpoint, types),
+        "description": _description_of(endpoint, types),
         "tags": [_tag_of(endpoint.id)],
         "parameters": [*_path_parameters(endpoint, types), *_query_parameters(endpoint, types)],
         "responses": _responses(endpoint, types),
@@ -165,10 +165,10 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
     if endpoint.changes:
         found["parameters"].append(_IDEMPOTENCY)
     if endpoint.id == "hold":
-        found["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a copy gets the same grant."})
+        found["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a retry gets the same grant."})
     if endpoint.id == "getLock":
         found["parameters"].append(_IF_NONE_MATCH)
-        found["responses"]["304"] = {"description": "Nothing has changed but ages and remaining times"}
+        found["responses"]["304"] = {"description": "Nothing has changed except elapsed and remaining times"}
     if endpoint.body is not None:
         media: dict[str, Any] = {"schema": types.references[endpoint.body]}
         if endpoint.example:
@@ -177,11 +177,11 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
     return found
 
 
-def _said_of(endpoint: Endpoint, types: _Types) -> str:
+def _description_of(endpoint: Endpoint, types: _Types) -> str:
     if not isinstance(endpoint.asked, type):
-        return "Selected by `type`; each says who may send it."
-    said: str = types.shape(endpoint.asked).get("description", endpoint.summary)
-    return said
+        return "The `type` field selects the request. Each request type documents which API keys may send it."
+    description: str = types.shape(endpoint.asked).get("description", endpoint.summary)
+    return description
 
 
 def _tag_of(name: str) -> str:
@@ -198,11 +198,11 @@ def _is_required(endpoint: Endpoint) -> bool:
 
 _IDEMPOTENCY = {
     "name": "Idempotency-Key", "in": "header", "required": False,
-    "description": "The same for every copy of one request: it is carried out once, and copies get the first answer.",
+    "description": "Send the same key with every retry. The request runs once, and retries get the first response.",
     "schema": {"type": "string", "minLength": 1, "maxLength": KEY_CHARS_MAX, "pattern": f"^({KEY_PATTERN})$"},
 }  # fmt: skip
 _IF_NONE_MATCH = {
-    "name": "If-None-Match", "in": "header", "required": False, "description": "`ETag` of an answer before.",
+    "name": "If-None-Match", "in": "header", "required": False, "description": "The `ETag` of an earlier response.",
     "schema": {"type": "string", "examples": ['W/"1f2e3d"']},
 }  # fmt: skip
 
@@ -216,7 +216,7 @@ def _path_parameters(endpoint: Endpoint, types: _Types) -> list[dict[str, Any]]:
         {
             "name": name, "in": "path", "required": True,
             "schema": {key: part for key, part in properties[name].items() if key != "default"} | {"minLength": 1},
-            "description": "Percent-encoded as a whole.",
+            "description": "The value must be percent-encoded, including any slashes.",
         }
         for name in names
     ]  # fmt: skip
@@ -242,7 +242,7 @@ def _responses(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
     told: dict[str, Any] = {"schema": types.references[endpoint.result]}
     if endpoint.told:
         told["example"] = endpoint.told
-    found: dict[str, Any] = {str(endpoint.status): {"description": "Done", "content": {"application/json": told}}}
+    found: dict[str, Any] = {str(endpoint.status): {"description": "Success", "content": {"application/json": told}}}
     return found | _problems(endpoint.problems, types, with_body=endpoint.body is not None)
 
 
@@ -254,8 +254,8 @@ def _problems(kinds: Iterable[type[HoldfastError]], types: _Types, *, with_body:
     codes[404] = codes.get(404, ["`not-found`: There is no such path"])
     codes[431] = [f"`{HEAD_TOO_LARGE.code}`: {HEAD_TOO_LARGE.title}"]
     if with_body:
-        codes[408] = ["`request-timeout`: The body came too slowly"]
-        codes[415] = ["`unsupported-media-type`: A body is application/json"]
+        codes[408] = ["`request-timeout`: The request body arrived too slowly"]
+        codes[415] = ["`unsupported-media-type`: The body must be application/json"]
     content = {MEDIA_TYPE: {"schema": types.references[ProblemDetails]}}
     return {str(code): {"description": "; ".join(words), "content": content} for code, words in sorted(codes.items())}
 
@@ -264,9 +264,9 @@ def _probe(path: str, told: str, types: _Types) -> dict[str, Any]:
     answers: dict[str, Any] = {"200": {"description": f"Yes: {told}"}}
     if path == "/readyz":
         problem = {MEDIA_TYPE: {"schema": types.references[ProblemDetails]}}
-        answers["503"] = {"description": "No, not now", "content": problem}
+        answers["503"] = {"description": "The router is not ready", "content": problem}
     return {
-        "operationId": path[1:], "summary": f"Whether {told}", "description": "For whoever watches it.",
+        "operationId": path[1:], "summary": f"Check whether {told}", "description": "A probe for monitoring systems.",
         "tags": ["health"], "security": [], "responses": answers,
     }  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""Errors as ``application/problem+json`` (RFC 9457)."""
+"""Encodes errors as ``application/problem+json`` (RFC 9457)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ MEDIA_TYPE = "application/problem+json"
 
 
 class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """``code`` is stable; programs decide by it. ``definite``: it is certain that nothing was changed."""
+    """An error response. ``code`` is stable, so programs should use it to tell errors apart. If ``definite`` is true,
+    the request certainly changed nothing."""
 
     type: Annotated[str, Meta(description=f"{TYPE_PREFIX}CODE")]
     code: str
@@ -24,10 +25,10 @@ class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
     status: int
     detail: str
     definite: bool | UnsetType = UNSET
-    retry_after_ms: Annotated[int, Meta(description="When to try again.")] | UnsetType = UNSET
-    quota: Annotated[str, Meta(description="Which quota is used up.")] | UnsetType = UNSET
-    limit: Annotated[int, Meta(description="How much of it there is.")] | UnsetType = UNSET
-    reason: Annotated[str, Meta(description="Why the lock or the session was lost.")] | UnsetType = UNSET
+    retry_after_ms: Annotated[int, Meta(description="The time to wait before retrying.")] | UnsetType = UNSET
+    quota: Annotated[str, Meta(description="The name of the exceeded quota.")] | UnsetType = UNSET
+    limit: Annotated[int, Meta(description="The limit of the exceeded quota.")] | UnsetType = UNSET
+    reason: Annotated[str, Meta(description="The reason why the lock or session was lost.")] | UnsetType = UNSET
 
     @property
     def headers(self) -> dict[str, str]:
@@ -63,9 +64,9 @@ def details_of(error: HoldfastError) -> ProblemDetails:
 
 
 RETRY_MS = 1000
-"""When nothing better is known: about what an election takes."""
+"""The retry delay for a 503 error that does not specify one. It is roughly the duration of a leader election."""
 
 
 def plain_problem(status: int, slug: str, title: str, detail: str) -> ProblemDetails:
-    """What only HTTP knows: no such path, method or media type."""
+    """Build the problem details for an HTTP-specific error, such as an unknown path, method or media type."""
     return ProblemDetails(type=TYPE_PREFIX + slug, code=slug, title=title, status=status, detail=detail, definite=True)

@@ -1,4 +1,4 @@
-"""A request over HTTP: what ASGI says of it, and what it asks, as the type that its endpoint takes."""
+"""Reads an HTTP request from ASGI and decodes it into the request type of its endpoint."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ class Request:
     __slots__ = ("_fields", "params", "receive", "scope")
 
     def __init__(self, scope: Scope, receive: Receive, params: dict[str, str]) -> None:
-        """``params``: parameters of the path, still percent-encoded."""
+        """Wrap an ASGI request. ``params`` holds the path parameters, which are still percent-encoded."""
         self.scope = scope
         self.receive = receive
         self.params = params
-        # If a field comes twice, the first one counts.
+        # If a header is repeated, its first value is used.
         self._fields: dict[bytes, bytes] = dict(scope["headers"][::-1])
 
     def has(self, name: bytes) -> bool:
-        """Whether the request has this header field; ``name`` in lower case."""
+        """Return whether the request has this header. ``name`` must be in lower case."""
         return name in self._fields
 
     def field(self, name: bytes, default: str = "") -> str:
-        """The value of a header field."""
+        """Return the value of a header, or ``default`` if it is missing."""
         value = self._fields.get(name)
         return default if value is None else value.decode("latin-1")
 
@@ -60,7 +60,7 @@ class Request:
 
     @property
     def scheme(self) -> str:
-        """As the caller's. A proxy that speaks TLS for the router says so."""
+        """The URL scheme that the client used. A proxy that terminates TLS reports it in ``X-Forwarded-Proto``."""
         return "https" if self.field(b"x-forwarded-proto") == "https" else str(self.scope["scheme"])
 
     @property
@@ -70,28 +70,30 @@ class Request:
 
 BODY_BYTES_MAX: Final = BATCH_BYTES_MAX
 BODY_S: Final = 10.0
-"""Longest time for a body to arrive."""
+"""The time within which a request body must arrive."""
 
 _JSON: Final = "application/json"
 _LIKE: Final = '{"ttl_ms": 30000}'
 
 
 def key_of(request: Request) -> str:
-    """The API key of a request. Raises ``Unauthenticated`` when there is none."""
+    """Return the API key of a request, or raise ``Unauthenticated`` if it has none."""
     scheme, _, key = request.field(b"authorization").partition(" ")
     if scheme.lower() != "bearer":
-        raise Unauthenticated("a request carries its API key as a header: Authorization: Bearer hf_...")
+        raise Unauthenticated("the API key is missing: send the header Authorization: Bearer hf_...")
     return key.strip()
 
 
 async def read_body(request: Request, kind: type[S], bytes_max: int) -> S:
-    """The body alone, as a ``kind``. Raises as :func:`read_request` does."""
-    return cast(S, _said(await _body(request, bytes_max) or b"{}", kind))
+    """Decode only the body, as an instance of ``kind``. Raises the same errors as :func:`read_request`."""
+    return cast(S, _decode_body(await _body(request, bytes_max) or b"{}", kind))
 
 
 async def read_request(endpoint: Endpoint, request: Request) -> Struct:
-    """The request as the type of its endpoint, from path, query and body. Raises ``InvalidArgument``, ``BadMessage``,
-    ``TooLarge``, and ``HTTPException`` for what only HTTP knows."""
+    """Decode the path, query and body into the endpoint's request type.
+
+    Raises ``InvalidArgument``, ``BadMessage`` or ``TooLarge``, or ``HTTPException`` for HTTP-specific errors.
+    """
     named = _query_of(request) if endpoint.query is not None else {}
     if endpoint.body is not None and endpoint.query is None and request.scope["query_string"]:
         # Ignore other parameters: a proxy may add some.
@@ -102,25 +104,27 @@ async def read_request(endpoint: Endpoint, request: Request) -> Struct:
 
 
 def put_together(endpoint: Endpoint, named: dict[str, str], body: bytes, path: dict[str, str]) -> Struct:
-    """Build the request from named parameters, the body and the percent-encoded path. Raises ``InvalidArgument``,
-    ``BadMessage``."""
+    """Build the request object from the query parameters, the body and the percent-encoded path parameters.
+
+    Raises ``InvalidArgument`` or ``BadMessage``.
+    """
     fields: dict[str, Any] = {}
     if endpoint.query is not None:
         fields |= _fields(_converted(named, endpoint.query, is_query=True))
     if endpoint.body is not None:
-        said = _said(body or b"{}", endpoint.body)
+        decoded = _decode_body(body or b"{}", endpoint.body)
         if endpoint.body is endpoint.asked:
-            return said
-        fields |= _fields(said)
+            return decoded
+        fields |= _fields(decoded)
     try:
         fields |= {name: unquote(text, errors="strict") for name, text in path.items()}
     except UnicodeDecodeError:
-        raise InvalidArgument("a name in a path is percent-encoded UTF-8") from None
+        raise InvalidArgument("a name in a path must be percent-encoded UTF-8") from None
     return _converted(fields, endpoint.asked)
 
 
-def _said(body: bytes, kind: Any) -> Struct:
-    body = body.removeprefix(BOM_UTF8)  # of files that Windows saved
+def _decode_body(body: bytes, kind: Any) -> Struct:
+    body = body.removeprefix(BOM_UTF8)  # Windows editors often start a file with a byte order mark.
     try:
         try:
             found: Struct = msgspec.json.decode(body, type=kind)
@@ -129,12 +133,12 @@ def _said(body: bytes, kind: Any) -> Struct:
         return found
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         why = str(error).removeprefix("JSON is malformed: ")
-        raise BadMessage(f"the body is not JSON: {why}; JSON looks like {_LIKE}") from None
+        raise BadMessage(f"the body is not JSON: {why}; send JSON such as {_LIKE}") from None
 
 
 @cache
 def _fields_within(kind: Any) -> frozenset[str]:
-    """The names of all fields that a body of this type may have, at any depth."""
+    """Return the names of all fields that a body of this type can contain, at any depth."""
     names: set[str] = set()
     left = [inspect.type_info(kind)]
     while left:
@@ -150,7 +154,7 @@ def _fields_within(kind: Any) -> frozenset[str]:
 
 
 def _plain(value: Any, fields: frozenset[str]) -> Any:
-    """Accept what other languages write: 30000.0 for a whole number, and null for ``fields`` that were not set."""
+    """Normalize JSON from other languages: convert 30000.0 to an integer, and drop ``fields`` whose value is null."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, list):
@@ -161,14 +165,14 @@ def _plain(value: Any, fields: frozenset[str]) -> Any:
 
 
 def read_query(request: Request, kind: type[S]) -> S:
-    """Raises ``InvalidArgument``."""
+    """Decode the query string as an instance of ``kind``, or raise ``InvalidArgument``."""
     return cast(S, _converted(_query_of(request), kind))
 
 
 def _query_of(request: Request) -> dict[str, str]:
     given = request.query
     if len(given.multi_items()) != len(given):
-        raise InvalidArgument("each parameter of the query may be given once")
+        raise InvalidArgument("a query parameter must not be repeated")
     return dict(given)
 
 
@@ -177,7 +181,7 @@ def _fields(value: Struct) -> dict[str, Any]:
 
 
 def _converted(fields: Any, kind: Any, *, is_query: bool = False) -> Struct:
-    """``is_query``: all values are texts, numbers too."""
+    """Convert fields to an instance of ``kind``. With ``is_query``, numbers are parsed from strings."""
     try:
         found: Struct = msgspec.convert(fields, kind, strict=not is_query)
         return found
@@ -188,7 +192,7 @@ def _converted(fields: Any, kind: Any, *, is_query: bool = False) -> Struct:
 
 async def _body(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
     if request.field(b"content-encoding", "identity") != "identity":
-        raise HTTPException(415, "send the body uncompressed")
+        raise HTTPException(415, "compressed bodies are not supported: send the body uncompressed")
     if request.exchange.whole:
         body = await _received(request.receive, bytes_max)
     else:
@@ -200,8 +204,8 @@ async def _body(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
     if body:
         media = request.field(b"content-type")
         if media != _JSON and (kind := media.partition(";")[0].strip()).lower() != _JSON:
-            came = f"came as {kind}" if kind else "does not say what it is"
-            raise HTTPException(415, f"this body {came}: send JSON, with the header Content-Type: {_JSON}")
+            problem = f"unsupported content type {kind}" if kind else "the content type is missing"
+            raise HTTPException(415, f"{problem}: send JSON with the header Content-Type: {_JSON}")
     return body
 
 
@@ -217,14 +221,14 @@ async def _received(receive: Receive, bytes_max: int) -> bytes:
         more = message.get("more_body", False)
         size += len(part)
         if size > bytes_max:
-            raise TooLarge(f"a body has at most {bytes_max} bytes")
+            raise TooLarge(f"the body must be at most {bytes_max} bytes")
         parts.append(part)
     return b"".join(parts)
 
 
 _OPERATION: Final = r"\$(?:\.operations\[(\d+)\])?"
 _MISSING: Final = re.compile(r"Object missing required field `\w+`")
-# Only short words are compared, because long ones take too long.
+# The patterns match only short words, because searching for a close match to a long word is slow.
 _UNKNOWN: Final = re.compile(rf"Object contains unknown field `([\w.-]{{1,64}})`(?: - at `{_OPERATION}`)?")
 _INVALID: Final = re.compile(rf"Invalid (?:enum )?value '([\w.-]{{1,64}})' - at `{_OPERATION}\.(\w+)`")
 _NUMBER: Final = re.compile(rf"Expected `int`[^-]* - at `{_OPERATION}\.(\w+_ms)`")
@@ -233,17 +237,16 @@ _UNIT: Final = re.compile(r"(ms|milli\w*|s|sec\w*)$")
 
 
 def hint(error: str, given: Any, kind: Any, place: str) -> str:
-    """What to write instead, to follow the decoder's ``error``, which only says what is wrong; empty if nothing is
-    known.
+    """Return a suggestion to append to the decoder's ``error`` message, or an empty string if there is none.
 
-    ``given`` should be a ``kind`` and came in the request's ``place``.
+    ``given`` is the value that failed to decode as ``kind``, and ``place`` is "query" or "body".
     """
     if _MISSING.fullmatch(error):
         return f"; it belongs in the {place}"
     try:
         return _hint(error, given, kind)
     except (AttributeError, LookupError, TypeError):
-        # The name of a field can make the error look as if it were about another place.
+        # A crafted field name can make the error message point to a location that does not exist.
         return ""
 
 
@@ -261,19 +264,20 @@ def _hint(error: str, given: Any, kind: Any) -> str:
     if found := _NUMBER.fullmatch(error):
         value = _part(given, kind, found[1])[0][found[2]]
         is_seconds = isinstance(value, int | float) and 0 < value < 100
-        return "; this is in milliseconds" + (f": {value:g} s are {value * 1000:.0f}" if is_seconds else "")
+        return "; the unit is milliseconds" + (f": for {value:g} s, pass {value * 1000:.0f}" if is_seconds else "")
     return ""
 
 
 def _part(given: Any, kind: Any, operation: str | None) -> tuple[Any, Any]:
-    """The value that an error is about, and its type: one operation of a batch, or the whole request."""
+    """Return the value that an error refers to, and its type. This is one operation of a batch, or the whole
+    request."""
     if operation is None or kind is not Batch:
         return given, kind
     return given["operations"][int(operation)], Operation
 
 
 def _kind_of(given: Any, kind: Any) -> type[Struct] | None:
-    """The member of a union that ``given`` names."""
+    """Return the member of a union that the tag in ``given`` selects."""
     for one in get_args(kind) or (kind,):
         config = one.__struct_config__
         if config.tag is None or given.get(config.tag_field) == config.tag:
@@ -283,11 +287,11 @@ def _kind_of(given: Any, kind: Any) -> type[Struct] | None:
 
 
 def _instead(word: str, known: Iterable[str]) -> str:
-    # ttl, waitMs and ttl_seconds mean the same field.
+    # Treat ttl, ttlMs and ttl_seconds as spellings of the same field.
     stems = {_stem(each): each for each in known}
     close = get_close_matches(_stem(word), stems, 1, cutoff=0.7)
     if not close:
-        return f"; known here: {', '.join(stems.values()) or 'none'}"
+        return f"; valid choices: {', '.join(stems.values()) or 'none'}"
     meant = stems[close[0]]
     return f": did you mean `{meant}`{', in milliseconds' if meant.endswith('_ms') else ''}?"
 

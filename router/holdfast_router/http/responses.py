@@ -1,4 +1,4 @@
-"""Answers over HTTP: results or problems, with their header fields."""
+"""Builds HTTP responses, with their headers, from results and errors."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from .problem_details import MEDIA_TYPE, ProblemDetails, details_of, plain_probl
 from .request import Request
 
 HEADERS: Final = {"x-content-type-options": "nosniff", "cache-control": "no-store"}
-"""Header fields of every answer."""
+"""The headers that every response carries."""
 
 Fields = Iterable[tuple[bytes, bytes]]
 
 
 def encoded(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
-    """As ASGI wants them."""
+    """Convert headers to the pairs of bytes that ASGI expects."""
     return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]
 
 
@@ -43,7 +43,7 @@ _PROBLEM: Final = MEDIA_TYPE.encode()
 
 
 class Answer:
-    """A complete answer. It has a length, so head and body are sent together."""
+    """A complete response. Its length is known, so its headers and body are sent in one write."""
 
     __slots__ = ("_body", "_fields", "_written", "status_code")
 
@@ -59,7 +59,7 @@ class Answer:
         self._fields += fields
 
     def when_written(self, call: Callable[[bool], object]) -> Answer:
-        """``call`` is told whether the caller was there to get the answer."""
+        """Register a callback that is called with True if the client was still connected when the response was sent."""
         self._written = call
         return self
 
@@ -67,7 +67,7 @@ class Answer:
         exchange: Exchange = scope["state"][EXCHANGE]
         is_told = False
         try:
-            # Waits until the caller has taken earlier answers.
+            # This waits until the client has read the earlier responses.
             await send({"type": "http.response.start", "status": self.status_code, "headers": self._fields})
             is_told = self._written is None or not exchange.is_cut
             await send({"type": "http.response.body", "body": self._body})
@@ -82,14 +82,14 @@ def answer(endpoint: Endpoint, request: Request, answer: Struct, *, replayed: bo
         tag = _tag(answer)
         fields.append((b"etag", tag.encode()))
         known = request.field(b"if-none-match")
-        # Compared weakly (RFC 9110, 13.1.2): whether a tag is called weak does not matter.
+        # Use weak comparison (RFC 9110, section 13.1.2), which ignores the W/ prefix.
         if known.strip() == "*" or tag.removeprefix("W/") in known:
             return Answer(304, fields=fields)
     return Answer(endpoint.status, msgspec.json.encode(answer), fields=fields)
 
 
 def rate_limit(status: RateLimitStatus) -> list[tuple[bytes, bytes]]:
-    """The ``RateLimit`` header fields (draft-ietf-httpapi-ratelimit-headers), in operations."""
+    """Return the ``RateLimit`` headers (draft-ietf-httpapi-ratelimit-headers). Their unit is operations."""
     left = f'"{RATE}";r={max(status.remaining, 0)};t={math.ceil(status.reset_s)}'
     return [_policy(status.burst, status.limit), (b"ratelimit", left.encode())]
 
@@ -101,7 +101,7 @@ def _policy(burst: int, limit: int) -> tuple[bytes, bytes]:
 
 
 def _tag(state: LockState) -> str:
-    """A weak ETag, of everything but ages and remaining times."""
+    """Return a weak ETag for a lock state. It ignores elapsed and remaining times."""
     lasting = [
         [state.name, state.holder_count, state.waiters, state.capacity, state.closed_ms > 0],
         [[one.token, one.mode, one.permits, one.session_id, one.leaving, one.count] for one in state.holders],
@@ -114,7 +114,7 @@ def json_of(value: object) -> Answer:
 
 
 def refused(error: HoldfastError, *, definite: bool = True, replayed: bool = False) -> Answer:
-    """``definite``: False when the request may have had an effect."""
+    """Return the error response for ``error``. Pass ``definite=False`` if the request may have had an effect."""
     details = details_of(error)
     if not definite:
         details = msgspec.structs.replace(details, definite=False)
@@ -136,24 +136,24 @@ def problem(details: ProblemDetails, headers: Mapping[str, str] | None = None) -
 
 _SLUGS: Final = {
     404: ("not-found", "There is no such path"),
-    405: ("method-not-allowed", "This path has other methods"),
-    408: ("request-timeout", "The body came too slowly"),
-    415: ("unsupported-media-type", "A body is application/json"),
+    405: ("method-not-allowed", "This path does not support the method"),
+    408: ("request-timeout", "The request body arrived too slowly"),
+    415: ("unsupported-media-type", "The body must be application/json"),
 }
 
 
 CODES: Final = frozenset(slug for slug, _ in _SLUGS.values()) | {HEAD_TOO_LARGE.code, "internal"}
-"""That no other interface has."""
+"""The error codes that only the HTTP interface uses."""
 
 
 def of_http(error: HTTPException) -> Answer:
-    """What only HTTP knows."""
+    """Return the error response for an HTTP-specific error, such as an unknown path."""
     slug, title = _SLUGS[error.status_code]
     return problem(plain_problem(error.status_code, slug, title, error.detail), error.headers)
 
 
 def unforeseen() -> Answer:
-    """The error itself goes on to the log."""
+    """Return the 500 response for an unexpected exception. The exception itself is only logged."""
     title = "This request failed unexpectedly"
     detail = "see the router's log; the request may or may not have had an effect"
     details = plain_problem(500, "internal", title, detail)

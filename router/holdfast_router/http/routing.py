@@ -49,7 +49,8 @@ class Routes:
         """Raise 405 if the path exists with other methods, and 404 otherwise."""
         method, path = request.scope["method"], request.scope["path"]
         if allowed := self._allowed_methods(path):
-            detail = f"this path takes {' or '.join(allowed)}, not {method}{self._list_below(method, path)}"
+            hint = self._list_below(method, path)
+            detail = f"method must be {' or '.join(allowed)} for this path, got {method}{hint}"
             raise HTTPException(405, detail, {"allow": ", ".join(allowed)})
         raise HTTPException(404, self._suggest(method, path))
 
@@ -70,7 +71,7 @@ class Routes:
             guess = f"{collection}/{'%2F'.join(rest)}"
             if method not in self._allowed_methods(guess):
                 return f"there is no such path{self._list_below(method, collection) or ': see /docs'}"
-        return f"a name is one segment of the path, with / written as %2F: did you mean {guess}?"
+        return f"a name must be a single path segment, with / encoded as %2F: did you mean {guess}?"
 
     def _list_below(self, method: str, path: str) -> str:
         """Return a hint that lists the endpoints below a path, preferring those with the given method."""
@@ -78,7 +79,7 @@ class Routes:
         prefix = "/".join(segments[:_NAME_INDEX]) + "/"
         below = [each for each in self._endpoints if each[1].startswith(prefix) and each[1].count("/") >= len(segments)]
         shown = [each for each in below if each[0] == method] or below
-        return f"; there is {', '.join(map(' '.join, shown))}" if shown else ""
+        return f"; available endpoints: {', '.join(map(' '.join, shown))}" if shown else ""
 
 
 class _Resource:

@@ -20,15 +20,16 @@ from .application import Application, ConsoleRoutes
 from .connection import HttpConnection
 
 FAREWELL_S: Final = 1.0
-"""How long requests in flight may take when the router stops; then as long again to report that they were ended."""
+"""The time that requests in flight get to finish at shutdown. Cancelled requests get the same time again to send their
+errors."""
 LINGER_S: Final = 0.1
-"""How long new requests are still answered: their callers are told to try another router."""
+"""The time during shutdown for which new requests still get a response that directs them to another router."""
 
 log = logging.getLogger("holdfast.router")
 
 
 class HttpServer:
-    """``tls``: the certificate for new connections."""
+    """The router's HTTP listener. If ``tls`` is given, it supplies the certificate for each new connection."""
 
     def __init__(
         self,
@@ -67,11 +68,11 @@ class HttpServer:
             log.warning("refused a caller", extra={"address": address, "why": why})
 
     async def listen(self, host: str, port: int) -> None:
-        """Returns when it listens. Raises ``OSError`` when the port is taken."""
+        """Start listening. Raises ``OSError`` if the port is in use."""
         self.address = join_address(*await self._acceptor.listen(host, port))
 
     async def finish(self) -> None:
-        """Refuse new requests and wait for those in flight, ``FAREWELL_S`` at most, but not for watches."""
+        """Reject new requests, and wait up to ``FAREWELL_S`` for those in flight. Event streams are not awaited."""
         self._acceptor.close()
         self._application.stopping = True
         for connection in self._connections:
@@ -84,7 +85,7 @@ class HttpServer:
         return any(connection.is_busy for connection in self._connections)
 
     async def _wait_while(self, condition: Callable[[], bool]) -> None:
-        """Wait for ``FAREWELL_S`` at most."""
+        """Wait until ``condition`` is false, but no longer than ``FAREWELL_S``."""
         until = asyncio.get_running_loop().time() + FAREWELL_S
         while condition():
             if asyncio.get_running_loop().time() >= until:
@@ -92,13 +93,14 @@ class HttpServer:
             await asyncio.sleep(0.01)
 
     def let_go(self) -> None:
-        """Cancel requests that go on without a caller, while groups can still be told. Leave locks to their holders."""
+        """Cancel abandoned requests while the groups are still reachable, and end all hold streams without releasing
+        their locks."""
         self._application.close()
 
     async def close(self) -> None:
-        """Cancel requests in flight and tell their callers."""
+        """Cancel the requests in flight, send their error responses, and close all connections."""
         self._acceptor.close()
-        await self._wait_while(lambda: self._application.has_holdings)  # They are writing the event ``left``.
+        await self._wait_while(lambda: self._application.has_holdings)  # Let the streams send their final event.
         for connection in self._connections:
             connection.cancel()
         await self._wait_while(self._is_busy)

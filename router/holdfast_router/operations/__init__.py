@@ -1,21 +1,20 @@
-"""What the router's interfaces do for their callers: one implementation of every operation, for HTTP and gRPC alike.
+"""The lock, session and administration operations that the HTTP and gRPC interfaces share.
 
-    operations = Operations(...)                       # one per router, made by it
+    operations = Operations(...)                       # one instance per router
     grant = await operations.acquire(caller, Acquire(name="orders/7"))
     await operations.release(caller, Release(name="orders/7", token=grant.token))
 
-Each method takes the :class:`Caller` that :meth:`Operations.caller` made (who asks, and when the request came) and one
-typed request of ``requests``; it returns one typed result, or raises one of the errors that ``error_statuses.PROBLEMS``
-has a row for: an interface looks its status up there and says nothing of its own. Cancelling a method takes back what
-was asked.
+Each method takes a :class:`Caller` from :meth:`Operations.caller` and a typed request from ``requests``. It returns a
+typed result, or raises an error that is listed in ``error_statuses.PROBLEMS``. Both interfaces take their status codes
+from that table. Cancelling a method withdraws the request.
 
-Behind them the router is a client of its own service, one for each tenant that has asked for something
-(``local_link``): the SDK's core, with its batching, its tickets and its exactly-once numbers, whose batches go the way
-of every other caller's through admission, checks and dispatch.
+To run the operations, the router acts as a client of its own service, with one SDK core per active tenant (see
+``local_link``). It therefore reuses the SDK's batching, tickets and exactly-once sequence numbers, and its batches go
+through the same admission, validation and dispatch as those of any other client.
 
-A lock that was acquired here is its caller's once the answer is given: the router neither renews nor releases it, and
-any router serves whoever has its token. Times called ``expires_in_ms`` count from the moment the caller *sent* the
-request: what comes late is over sooner, never later, than the service grants the name to another.
+Once the response to an acquire has been sent, the lock belongs to the caller. The router neither renews nor releases
+it, and any router accepts its token. ``expires_in_ms`` counts from the moment when the caller *sent* the request, so a
+delayed response can only make the caller give up the lock early, never late.
 """
 
 from __future__ import annotations

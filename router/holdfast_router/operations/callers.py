@@ -1,4 +1,4 @@
-"""The caller of a request over HTTP or gRPC: its API key, and when the request came."""
+"""The caller of an HTTP or gRPC request: its identity and the arrival time of the request."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ from holdfast.protocol.tenants import Principal
 class Caller(Struct, frozen=True):
     principal: Principal
     arrived_ms: float
-    """When the request came, on the router's clock that runs through suspend. Times in answers count from here."""
+    """The arrival time of the request, on a clock that keeps running during suspend. Durations in the response count
+    from this time."""
     address: str = ""
-    """Its address, for the audit log."""
+    """The caller's network address, for the audit log."""
     request: bytes = b""
-    """The request id: 16 bytes, the same for each copy of the request through any router, or empty."""
+    """The 16-byte request id, or empty if there is none. Every retry of a request has the same id on every router."""
     untold: list[Callable[[], object]] = field(default_factory=list)
-    """Functions that take back grants which the caller was never told of. Copies of a caller share the list."""
+    """The callbacks that undo grants if the response does not reach the caller. Copies of a ``Caller`` share this
+    list."""
 
     @property
     def tenant(self) -> int:
@@ -34,25 +36,27 @@ class Caller(Struct, frozen=True):
         return boottime_ms() - self.arrived_ms
 
     def heard(self) -> Caller:
-        """The same caller, with a request that came now. Of a stream, the latest message counts."""
+        """Return a copy whose arrival time is now. Streams call this for each message that they receive."""
         return replace(self, arrived_ms=boottime_ms())
 
     def part(self, at: int) -> Caller:
-        """The same caller for one operation of a batch, with a request id of its own."""
+        """Return the caller for the operation at index ``at`` of a batch, with a request id derived from the batch's
+        id."""
         if not self.request:
             return self
         return replace(self, request=blake2b(self.request + at.to_bytes(4, "big"), digest_size=16).digest())
 
     def expires_in_ms(self, until_ms: float) -> int:
-        """Time left on the caller's clock, which may drift from the router's by ``DRIFT``."""
+        """Return the time from the request until ``until_ms``, reduced because the caller's clock may drift by
+        ``DRIFT``."""
         return max(int((until_ms - self.arrived_ms) * (1.0 - DRIFT)), 0)
 
     def drift_ms(self, now_ms: float) -> int:
-        """How much longer a lease has to be to make up for drift since the request came."""
+        """Return how much longer a lease must be to compensate for clock drift since the request arrived."""
         return ceil((now_ms - self.arrived_ms) * DRIFT / (1.0 - DRIFT) ** 2)
 
     def told(self, is_there: bool) -> None:
-        """Whether the caller got the answer. If not, its grants are taken back."""
+        """Record whether the caller received the response. If it did not, undo its grants."""
         while self.untold:
             take_back = self.untold.pop()
             if not is_there:
@@ -60,7 +64,7 @@ class Caller(Struct, frozen=True):
 
 
 def uncancel() -> None:
-    """End a cancellation that was caught."""
+    """Clear the current task's cancellation request after its ``CancelledError`` has been handled."""
     task = asyncio.current_task()
     if task is not None and task.cancelling():
         task.uncancel()

@@ -1,6 +1,6 @@
-"""The HTTP status, gRPC status, code and title of each error: one row for each kind, used by both interfaces.
+"""The table that maps each error class to its code, title, HTTP status and gRPC status.
 
-The ``slug`` is the stable code: programs decide by it, people read the message.
+The ``slug`` is the stable error code for programs. Titles and messages are for people.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ TYPE_PREFIX: Final = "urn:holdfast:error:"
 
 
 class IdempotencyConflict(errors.Rejected):
-    """The Idempotency-Key was used for another request already."""
+    """The Idempotency-Key was already used for a different request."""
 
 
 class Problem(Struct, frozen=True):
@@ -25,7 +25,7 @@ class Problem(Struct, frozen=True):
     title: str
     http: int
     grpc: str
-    """Name of the ``grpc.StatusCode``."""
+    """The name of a ``grpc.StatusCode`` member."""
 
     @property
     def type(self) -> str:
@@ -34,31 +34,35 @@ class Problem(Struct, frozen=True):
 
 PROBLEMS: Final[dict[type[HoldfastError], Problem]] = {
     errors.InvalidName: Problem("invalid-name", "The lock name is invalid", 400, "INVALID_ARGUMENT"),
-    errors.InvalidLockID: Problem("invalid-lock-id", "This is not a LockID of this tenant", 400, "INVALID_ARGUMENT"),
-    errors.InvalidArgument: Problem("invalid-argument", "An argument is wrong", 400, "INVALID_ARGUMENT"),
-    errors.BadMessage: Problem("bad-request", "The request cannot be read", 400, "INVALID_ARGUMENT"),
+    errors.InvalidLockID: Problem(
+        "invalid-lock-id", "The LockID is not valid for this tenant", 400, "INVALID_ARGUMENT"
+    ),
+    errors.InvalidArgument: Problem("invalid-argument", "An argument is invalid", 400, "INVALID_ARGUMENT"),
+    errors.BadMessage: Problem("bad-request", "The request is malformed", 400, "INVALID_ARGUMENT"),
     errors.TooLarge: Problem("too-large", "The request is too large", 413, "INVALID_ARGUMENT"),
     IdempotencyConflict: Problem(
         "idempotency-key-reused", "The Idempotency-Key belongs to another request", 422, "INVALID_ARGUMENT"
     ),
     errors.Unauthenticated: Problem("unauthenticated", "The API key is missing or unknown", 401, "UNAUTHENTICATED"),
-    Forbidden: Problem("forbidden", "The API key may not do this", 403, "PERMISSION_DENIED"),
-    NotFound: Problem("not-found", "There is nothing with this name", 404, "NOT_FOUND"),
-    Conflict: Problem("conflict", "Its state does not allow this", 409, "FAILED_PRECONDITION"),
+    Forbidden: Problem("forbidden", "The API key lacks permission", 403, "PERMISSION_DENIED"),
+    NotFound: Problem("not-found", "The resource does not exist", 404, "NOT_FOUND"),
+    Conflict: Problem("conflict", "The request conflicts with the current state", 409, "FAILED_PRECONDITION"),
     errors.LockTimeout: Problem("lock-timeout", "The lock could not be acquired in time", 409, "ABORTED"),
-    errors.AlreadyHeld: Problem("already-held", "The session has this lock already", 409, "ALREADY_EXISTS"),
+    errors.AlreadyHeld: Problem("already-held", "The session already holds this lock", 409, "ALREADY_EXISTS"),
     errors.CapacityMismatch: Problem(
-        "capacity-mismatch", "The semaphore has another capacity", 409, "FAILED_PRECONDITION"
+        "capacity-mismatch", "The semaphore has a different capacity", 409, "FAILED_PRECONDITION"
     ),
     errors.NotHeld: Problem("not-held", "The lock is no longer held under this grant", 409, "FAILED_PRECONDITION"),
-    errors.LockLost: Problem("lock-lost", "The lock is being taken away", 409, "FAILED_PRECONDITION"),
-    errors.SessionLost: Problem("session-lost", "There is no such session any more", 404, "NOT_FOUND"),
-    errors.QuotaExceeded: Problem("quota-exceeded", "A quota is used up", 429, "RESOURCE_EXHAUSTED"),
-    Throttled: Problem("throttled", "The rate is used up for now", 429, "RESOURCE_EXHAUSTED"),
+    errors.LockLost: Problem("lock-lost", "The lock is being revoked", 409, "FAILED_PRECONDITION"),
+    errors.SessionLost: Problem("session-lost", "The session no longer exists", 404, "NOT_FOUND"),
+    errors.QuotaExceeded: Problem("quota-exceeded", "A quota is exceeded", 429, "RESOURCE_EXHAUSTED"),
+    Throttled: Problem("throttled", "The rate limit is exceeded", 429, "RESOURCE_EXHAUSTED"),
     errors.Overloaded: Problem("overloaded", "The service is busy", 503, "UNAVAILABLE"),
-    errors.Unavailable: Problem("unavailable", "The service could not answer in time", 503, "UNAVAILABLE"),
-    errors.OutcomeUnknown: Problem("outcome-unknown", "It may or may not have happened", 504, "DEADLINE_EXCEEDED"),
-    errors.Rejected: Problem("rejected", "Nothing was done", 503, "UNAVAILABLE"),
+    errors.Unavailable: Problem("unavailable", "The service could not respond in time", 503, "UNAVAILABLE"),
+    errors.OutcomeUnknown: Problem(
+        "outcome-unknown", "The request may or may not have taken effect", 504, "DEADLINE_EXCEEDED"
+    ),
+    errors.Rejected: Problem("rejected", "The request was rejected and had no effect", 503, "UNAVAILABLE"),
 }
 
 
@@ -67,6 +71,6 @@ def problem_of(error: HoldfastError) -> Problem:
 
 
 def problem_of_kind(kind: type[HoldfastError]) -> Problem:
-    """The row of the nearest class; of what has none it is not known whether it happened."""
+    """Return the table entry of the closest base class. An error without an entry is treated as an unknown outcome."""
     found = next((PROBLEMS[base] for base in kind.__mro__ if base in PROBLEMS), None)
     return found or PROBLEMS[errors.OutcomeUnknown]

@@ -1,7 +1,7 @@
-"""Locks that the router renews for a caller of ``/v1/hold`` while that caller is connected.
+"""Locks that the router renews for a ``/v1/hold`` caller while that caller is connected.
 
-Once a grant was sent, the router gives it back only when the caller says that it has stopped. In every other case the
-router merely stops renewing, and the shard group ends the hold at its deadline.
+After the grant has been sent, the router releases the lock only if the caller signals that it has stopped using it. In
+all other cases the router just stops renewing, and the shard group ends the hold when its lease expires.
 """
 
 from __future__ import annotations
@@ -19,31 +19,34 @@ from holdfast.protocol.frames import Reason
 from .requests import Grant, Renewed, Told
 
 LOOKS_PER_TTL: Final = 12
-"""How often the lease is checked for a renewal. It is renewed three times per TTL."""
+"""The number of times per TTL that the stream checks whether the lease was renewed. It is renewed three times per
+TTL."""
 DELIVERY_PART: Final = 0.1
 DELIVERY_MS_MAX: Final = 1000
-"""A caller that hangs up to release counts from the arrival of an event. The router allows this part of the TTL, and at
-most this time, for the delivery."""
+"""The upper limit of the time allowed for delivering an event, which is otherwise ``DELIVERY_PART`` of the TTL. It is
+subtracted from ``expires_in_ms``, because a caller of a non-resumable hold counts from the event's arrival."""
 
 
 class Lost(Told, frozen=True, kw_only=True):
-    """The router renews the lock no longer. Unless the reason is ``left``, the lock is lost: stop, then release it. It
-    passes on when you have released it, or when the last ``expires_in_ms`` is over."""
+    """The router has stopped renewing the lock. Unless the reason is ``left``, the lock is lost: stop your work, then
+    release it. The next waiter gets the lock when you release it or when the last ``expires_in_ms`` has passed."""
 
     reason: Annotated[
-        str, Meta(description="`stolen`, `forced`, `released`, `expired`, or `left` by a router that stops.")
+        str, Meta(description="One of `stolen`, `forced`, `released`, `expired`, or `left` if the router is stopping.")
     ]
     text: Annotated[str, Meta(description="The reason given by the client that took the lock.")] = ""
 
 
 class Holding(ABC):
-    """A lock that is renewed while its caller listens. Call :meth:`tell`, then :meth:`news` until that returns a
-    :class:`Lost`. Call :meth:`end` in any case."""
+    """A lock that the router renews while its caller is connected.
+
+    Call :meth:`tell` first, then call :meth:`news` until it returns :class:`Lost`. Always call :meth:`end` at the end.
+    """
 
     def __init__(self, ttl_ms: int) -> None:
         self.ttl_ms = ttl_ms
         self._is_told = False
-        """Whether the caller may know of the grant."""
+        """True once the grant may have reached the caller."""
         self._lost: asyncio.Future[Lost] = asyncio.get_running_loop().create_future()
 
     @abstractmethod
@@ -57,11 +60,11 @@ class Holding(ABC):
 
     @abstractmethod
     async def over(self) -> None:
-        """After a loss, wait for as long as the connection is still of use."""
+        """After the lock is lost, wait for as long as the connection should stay open."""
 
     @abstractmethod
     def end(self, *, hung_up: bool) -> None:
-        """Stop renewing. ``hung_up``: the other end has closed the connection."""
+        """Stop renewing the lock. ``hung_up`` is true if the caller closed the connection."""
 
     def _lose(self, reason: str, text: str) -> None:
         if not self._lost.done():
@@ -69,14 +72,14 @@ class Holding(ABC):
 
 
 class ConnectionHolding(Holding):
-    """A lock that its caller releases by hanging up. It is the listener of its hold."""
+    """A lock that its caller releases by closing the connection. This object is also the listener of its ``Hold``."""
 
     def __init__(self, hold: Hold) -> None:
         super().__init__(hold.ttl_ms)
         self._hold = hold
         self.lock_id = ""
         self._until_ms = 0.0
-        """The end of the lease, as the caller knows it."""
+        """The lease deadline that was last reported to the caller."""
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def hold_lost(self, reason: Reason, text: str) -> None:
@@ -103,7 +106,8 @@ class ConnectionHolding(Holding):
         return self._lost.result()
 
     async def over(self) -> None:
-        """Wait until the lease has ended: until then a hang-up passes the lock on sooner."""
+        """Wait until the lease has expired. If the caller disconnects before then, the next waiter gets the lock
+        sooner."""
         await asyncio.wait((self._ended,), timeout=(self._until_ms - self._hold.core.clock()) / 1000)
 
     def end(self, *, hung_up: bool) -> None:
@@ -114,4 +118,4 @@ class ConnectionHolding(Holding):
             self._hold.give_up()
         elif self._hold.until_ms:
             self._hold.leave_to_its_caller()
-        self._lose("left", "this router is stopping: renew the lock by its token at another one")
+        self._lose("left", "this router is stopping: renew the lock by its token on another router")

@@ -1,4 +1,4 @@
-"""The router as a client of its own service: an SDK core whose messages never leave the process."""
+"""An in-process transport for the SDK core, which lets the router act as a client of its own service."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ from ..traces.tracer import TRACEPARENT
 from .signed_text import Cursor
 
 TIMEOUT_MS: Final = 5_000.0
-"""Timeout of an operation. Waiting for a lock does not count."""
+"""The timeout of an operation, excluding the time that it waits for a lock."""
 Answer = LeaseAnswer
 FAREWELL_S: Final = 0.5
-"""How long closing waits until groups have taken back waiting requests."""
+"""The time that ``close`` waits for the groups to cancel waiting requests."""
 
 
 class LocalConnection(Connection):
-    """Messages arrive in a later tick of the event loop, as over a socket. So the core is never interrupted by one."""
+    """An in-process connection. Like a socket, it delivers messages in a later iteration of the event loop, so the core
+    is never re-entered."""
 
     def __init__(self, core: ClientCore) -> None:
         super().__init__(lambda *_: None, lambda *_: None)
@@ -55,24 +56,25 @@ class LocalConnection(Connection):
                 self._core.message(kind, group, request, body)
 
     def flush(self) -> None:
-        """Messages are never held back."""
+        """Do nothing, because this connection does not buffer messages."""
 
     def close(self, error: Exception | None = None) -> None:
-        """Nothing to do: callers that wait run into their timeouts."""
+        """Do nothing. Pending requests end when they time out."""
 
     def keep_alive(self) -> None:
-        """There is no peer that could vanish."""
+        """Do nothing, because there is no remote peer to monitor."""
 
 
 class LocalLink:
-    """Drives a :class:`ClientCore` for one tenant. Rights of callers were checked before."""
+    """Drives a :class:`ClientCore` for one tenant. It has admin permissions, so callers must be authorized
+    beforehand."""
 
     def __init__(self, tenant: int, listener: ClientListener, table: SlotTable, roles: list[GroupRole]) -> None:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self.core = ClientCore(self, boottime_ms, TIMEOUT_MS, SystemRandom())
-        self.core.vouched = True  # Callers name sessions by sealed text, so each session is the caller's own.
+        self.core.vouched = True  # Session handles are signed, so a caller can only use its own sessions.
         self._connection = LocalConnection(self.core)
         listener.admit(self._connection, Principal(tenant, "", KeyRole.ADMIN))
         self.core.start(tenant)
@@ -80,22 +82,22 @@ class LocalLink:
         self.core.message(Msg.ROLES, 0, 0, encode(roles))
 
     async def close(self) -> None:
-        """Take back requests that still wait. Callers keep the grants that they know of."""
+        """Cancel the requests that are still waiting. Callers keep the grants that they have received."""
         self.core.release_all()
         self.core.flush()
         try:
             async with asyncio.timeout(FAREWELL_S):
-                while self.core.busy:  # noqa: ASYNC110 - once, at the end of the router's life
+                while self.core.busy:  # noqa: ASYNC110 - polls only once, at shutdown
                     await asyncio.sleep(0.001)
         except TimeoutError:
-            pass  # Their leases end by themselves.
+            pass  # The remaining leases will expire.
         self.core.close()
         self._connection.closed = True
         if self._timer is not None:
             self._timer.cancel()
         self._listener.dismiss(self._connection)
 
-    # Driver of the core.
+    # The driver interface that the core calls.
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
         self._listener.receive(self._connection, kind, group, request, body)
@@ -113,7 +115,8 @@ class LocalLink:
         self.core.advance()
 
     def drop(self, why: str) -> None:
-        """The core had no answer for too long, or was refused as a whole. It starts again, as over a new connection."""
+        """Restart the core as if it had reconnected. The core requests this after a timeout or a connection-level
+        error."""
         self.core.stop(why)
         self._loop.call_soon(self._again)
 
@@ -123,7 +126,7 @@ class LocalLink:
 
 
 class Links:
-    """One link per tenant, made at its first request."""
+    """The links of all tenants. Each link is created on its tenant's first request."""
 
     def __init__(
         self, listener: ClientListener, table: Callable[[], SlotTable | None], roles: Callable[[], list[GroupRole]]
@@ -147,7 +150,7 @@ class Links:
         return found.core
 
     def forget(self, tenants: Iterable[int]) -> None:
-        """These tenants were deleted."""
+        """Close the links of tenants that were deleted."""
         for link in [self._links.pop(tenant) for tenant in tenants if tenant in self._links]:
             leaving = asyncio.ensure_future(link.close())
             self._leaving.add(leaving)
@@ -160,7 +163,7 @@ class Links:
 
 
 def trace_context() -> TraceContext | None:
-    """Of the request that this task serves, if it is traced."""
+    """Return the trace context of the request that the current task serves, or None if the request is not traced."""
     traceparent = TRACEPARENT.get()
     return TraceContext(traceparent) if traceparent else None
 
@@ -176,7 +179,7 @@ async def ask(
     ttl_ms: int = 0,
     lease: int = 0,
 ) -> Answer:
-    """Send one operation and wait for its answer. Raises when there is none."""
+    """Send one operation and return its response. Raises an error if no response arrives."""
     core.check_open()
     waiter: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     LeaseCall(core, waiter, int(kind), name, token, options, group, ttl_ms, lease, trace=trace_context())
@@ -194,9 +197,10 @@ V = TypeVar("V")
 async def gather_page(
     core: ClientCore, kind: Kind, start: Cursor, limit: int, shape: type[P], rows_of: Callable[[P], list[V]]
 ) -> tuple[list[tuple[int, V]], Cursor | None]:
-    """Up to ``limit`` rows from ``start`` on, each with its group; and where the next page begins, if there is one.
+    """Return up to ``limit`` rows from ``start``, each with its group number, and the cursor of the next page, if any.
 
-    One read of each group at most: a page is charged as one, and a read may have to look at many rows to show a few.
+    Each group is read at most once, because a page is charged as a single read and a group may scan many rows to return
+    a few.
     """
     found: list[tuple[int, V]] = []
     groups = [group for group in core.all_groups() if group.number >= start.group]

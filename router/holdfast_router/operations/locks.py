@@ -52,11 +52,11 @@ from .sessions import check_unsealed, keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
 DRIFT_PART_MAX: Final = 0.05
-"""Part of a TTL. When clocks may have drifted by more than that during a long wait, the lease is extended before the
-caller gets it. Otherwise a short lease could be over on arrival."""
+"""The largest fraction of a TTL that clock drift may consume during a wait. Above it, the lease is extended before the
+grant is returned. Otherwise a short lease could already be expired when it reaches the caller."""
 HANG_UP_MS: Final = 20
-"""How long a release waits for a caller of ``/v1/hold`` at this router to hang up. Some clients release their own lock
-by its LockID and hang up only when they have the answer."""
+"""The time that a release waits for a ``/v1/hold`` caller on this router to disconnect. It is short because some
+clients release their own lock by LockID and disconnect only after they receive the response."""
 
 
 class LockOperations:
@@ -74,10 +74,10 @@ class LockOperations:
         self._held_names = HeldNames()
 
     async def acquire(self, caller: Caller, asked: Acquire) -> Grant:
-        """Wait until the lock is held, at most ``wait_ms``; cancelling this takes back what was asked.
+        """Acquire a lock, waiting up to ``wait_ms``. Cancelling the call withdraws the request.
 
-        Raises ``LockTimeout``, ``AlreadyHeld``, ``CapacityMismatch``, ``QuotaExceeded``, ``SessionLost``, ``LockLost``
-        (granted and taken away again before it could be told), ``Unavailable``.
+        Raises ``LockTimeout``, ``AlreadyHeld``, ``CapacityMismatch``, ``QuotaExceeded``, ``SessionLost`` or
+        ``Unavailable``. Raises ``LockLost`` if the lock was granted but lost before the response could be sent.
         """
         check_permission(caller.principal, KeyRole.ADMIN if asked.now else KeyRole.LOCKS, asked.name)
         check_name(asked.name)
@@ -98,10 +98,11 @@ class LockOperations:
                 if more_ms > ttl_ms * DRIFT_PART_MAX:
                     until_ms = await _extend(core, hold, session, min(ttl_ms + more_ms, TTL_MS_MAX))
         except BaseException:
-            # Of an answer that is still to come only the session's owner could know.
+            # The caller never receives this grant, so release it.
             hold.release_grant()
             raise
-        # A group of level 1 does not know of whom it told a grant: another copy's caller may believe in it.
+        # At level 1, a group does not track which copies of a request received a grant. The caller of another copy may
+        # rely on it, so it must not be undone.
         if not caller.request or is_lifted(token):
             caller.untold.append(hold.release_grant)
         lock_id = self._lock_id(caller, hold)
@@ -109,11 +110,11 @@ class LockOperations:
         return Grant(name=asked.name, token=token, lock_id=lock_id, expires_in_ms=expires_in_ms, session=asked.session)
 
     async def hold(self, caller: Caller, asked: HoldLock) -> Holding:
-        """As :meth:`acquire`, and the router renews the lock from then on."""
+        """Acquire a lock like :meth:`acquire`, and keep renewing it for the caller."""
         check_permission(caller.principal, KeyRole.ADMIN if asked.now else KeyRole.LOCKS, asked.name)
         check_name(asked.name)
         if asked.session:
-            raise InvalidArgument("a lock that is held as long as the connection lasts cannot belong to a session")
+            raise InvalidArgument("session cannot be used with /v1/hold: use /v1/acquire for a session lock")
         core = self._holding_core_of(caller.tenant)
         if asked.resumable and _level_of(core, asked.name) >= HARDENED:
             return await self._hold_resumably(core, caller, asked)
@@ -132,7 +133,7 @@ class LockOperations:
         return holding
 
     async def resume(self, caller: Caller, asked: Resume) -> Holding:
-        """Renew a resumable hold now, and from then on. If the lock is lost, that is the holding's first event."""
+        """Renew a resumable hold and keep renewing it. If the lock is already lost, the first event reports that."""
         name, token = self._named(caller, Renew(lock_id=asked.lock_id))
         self._secrets.check(asked.secret, caller.tenant, name, token)
         core = self._holding_core_of(caller.tenant)
@@ -141,7 +142,7 @@ class LockOperations:
         return holding
 
     async def release(self, caller: Caller, asked: Release) -> Done:
-        """Raises ``NotHeld`` when the lock is no longer held under this grant."""
+        """Release a lock. Raises ``NotHeld`` if it is no longer held under this grant."""
         name, token = self._named(caller, asked)
         if asked.secret:
             self._secrets.check(asked.secret, caller.tenant, name, token)
@@ -149,8 +150,9 @@ class LockOperations:
         holding_core = self._holding_core_of(caller.tenant)
         will_hang_up = not asked.secret and bool(Hold.valid_in(holding_core, name, token))
         is_streamed = will_hang_up or self._held_names.has(holding_core, name, token)
-        # A plain release also revokes what a stream relies on. But it does not wait for time that only ``/v1/renew`` at
-        # this router has added, which is how a caller goes on after the event ``left``.
+        # A release without the secret only revokes a hold that a stream relies on. However, it does not wait for lease
+        # time that was added only by ``/v1/renew`` on this router, which is how a caller continues after a ``left``
+        # event.
         behalf = BY_HOLDER if asked.secret else FOR_OTHER if is_streamed else 0
         answer = await ask(core, Kind.RELEASE, name, token, lease=behalf)
         if answer.status != Status.OK:
@@ -163,8 +165,11 @@ class LockOperations:
         return Done()
 
     async def renew(self, caller: Caller, asked: Renew) -> Renewed:
-        """Extend a plain lease. Raises ``NotHeld``; ``LockLost`` when it is being taken away and extended no more;
-        ``InvalidArgument`` when a session holds it."""
+        """Extend the lease of a plain lock.
+
+        Raises ``NotHeld`` if the grant has ended, ``LockLost`` if it is being revoked, and ``InvalidArgument`` if the
+        lock belongs to a session.
+        """
         name, token = self._named(caller, asked)
         answer = await ask(self._core_of(caller.tenant), Kind.RENEW, name, token, ttl_ms=asked.ttl_ms)
         if answer.status != Status.OK:
@@ -189,14 +194,14 @@ class LockOperations:
         return Checked(held=answer.status == Status.OK)
 
     async def list(self, caller: Caller, asked: ListLocks) -> LockList:
-        """One page. Locks that change between two pages may be missed or shown twice."""
+        """Return one page of locks. A lock that changes between two pages may be missed or listed twice."""
         check_permission(caller.principal, KeyRole.READ, prefix_of(asked.prefix))
         tenant = caller.tenant
         start = Cursor("locks", asked.prefix, 0, "")
         if asked.cursor:
             start = self._signer.verify(tenant, CURSOR, asked.cursor, Cursor)
         if (start.what, start.prefix) != ("locks", asked.prefix):
-            raise InvalidArgument("this cursor belongs to a list of another prefix")
+            raise InvalidArgument("this cursor belongs to a listing with a different prefix")
         views, following = await gather_page(
             self._core_of(tenant), Kind.LIST, start, asked.limit, LockPage, lambda page: page.locks
         )
@@ -207,15 +212,15 @@ class LockOperations:
         return LockID(caller.tenant, hold.name, hold.token).text(self._signer.key(caller.tenant))
 
     def _named(self, caller: Caller, asked: Release | Renew | Check, role: KeyRole = KeyRole.LOCKS) -> tuple[str, int]:
-        """The name and the token of the grant."""
+        """Return the name and token of the grant that a request refers to, after checking the caller's permission."""
         name, token = asked.name, asked.token
         if asked.lock_id:
             if name or token:
-                raise InvalidArgument("a grant is named by lock_id, or by name and token, not by both")
+                raise InvalidArgument("pass either lock_id, or name and token, but not both")
             found = parse_lock_id(asked.lock_id, caller.tenant, self._signer.key(caller.tenant))
             name, token = found.name, found.token
         elif not token:
-            raise InvalidArgument("a grant is named by lock_id, or by name and token: there is no token")
+            raise InvalidArgument("token is missing: pass either lock_id, or name and token")
         check_name(name)
         check_permission(caller.principal, role, name)
         return name, token
@@ -243,7 +248,7 @@ def _hold_for(caller: Caller, core: ClientCore, asked: Acquire, ttl_ms: int, opt
 
 
 async def _acquired(hold: Hold, listener: Listener | None) -> None:
-    """Cancelling this takes back what was asked."""
+    """Wait until the lock is granted. Cancelling the call withdraws the request."""
     waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     hold.core.check_open()
     hold.acquire(waiter, listener)
@@ -255,9 +260,9 @@ async def _acquired(hold: Hold, listener: Listener | None) -> None:
 
 
 async def _had(hold: Hold, listener: Listener | None = None) -> tuple[int, float]:
-    """The token and the end of the lease. From now on the hold belongs to the caller."""
+    """Acquire the lock, hand the hold over to the caller, and return the token and the lease deadline."""
     await _acquired(hold, listener)
-    # A hold that was lost before this task ran again has no time left.
+    # The hold may have been lost before this task resumed. In that case it has no time left.
     until_ms = hold.until_ms
     if until_ms <= hold.core.clock():
         hold.give_up()
@@ -267,7 +272,7 @@ async def _had(hold: Hold, listener: Listener | None = None) -> tuple[int, float
 
 
 async def _hand_over(core: ClientCore, hold: Hold, session: bytes) -> float:
-    """Move the hold to a session. Returns the end of the session's lease."""
+    """Move the hold to a session, and return the session's lease deadline."""
     answer = await ask(core, Kind.RENEW, hold.name, hold.token, Options(session=session))
     if answer.status != Status.OK:
         raise _why_not(answer, hold.name, hold.token)
@@ -275,7 +280,7 @@ async def _hand_over(core: ClientCore, hold: Hold, session: bytes) -> float:
 
 
 async def _extend(core: ClientCore, hold: Hold, session: SessionKey | None, ttl_ms: int) -> float:
-    """Until when it may be believed; of a session only the part that has it is extended."""
+    """Extend the lease and return its new deadline. For a session, only the part in the lock's group is extended."""
     if session is not None:
         return (await keep_part(core, hold.group, replace(session, ttl_ms=ttl_ms), 0)).until_ms
     answer = await ask(core, Kind.RENEW, hold.name, hold.token, ttl_ms=ttl_ms)
@@ -287,13 +292,13 @@ async def _extend(core: ClientCore, hold: Hold, session: SessionKey | None, ttl_
 def _options(asked: Acquire, request: bytes, session: bytes) -> Options:
     if asked.mode == "permits":
         if asked.permits > asked.capacity:
-            raise InvalidArgument(f"permits is at most capacity, {asked.capacity}, not {asked.permits}")
+            raise InvalidArgument(f"permits must be at most capacity ({asked.capacity}), got {asked.permits}")
     elif asked.permits != 1 or asked.capacity != 1:
-        raise InvalidArgument(f"permits and capacity go with mode permits, not with {asked.mode}")
+        raise InvalidArgument(f"mode must be 'permits' when permits or capacity is set, got {asked.mode!r}")
     if asked.now and not asked.steal:
-        raise InvalidArgument("now needs steal")
+        raise InvalidArgument("steal must be true when now is set")
     if asked.steal and asked.mode != "exclusive":
-        raise InvalidArgument("steal needs mode exclusive")
+        raise InvalidArgument(f"mode must be 'exclusive' when steal is set, got {asked.mode!r}")
     return Options(
         mode=MODES[asked.mode],
         permits=asked.permits,

@@ -1,4 +1,4 @@
-"""Applies the budget of priority operations (``admission.priority``) to requests over HTTP and gRPC."""
+"""Applies the budget for priority operations (``admission.priority``) to HTTP and gRPC requests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .requests import Batch, Leased
 T = TypeVar("T")
 
 WAIT_S_MAX: Final = 4.0
-"""How long a request waits for the budget before it is refused."""
+"""The longest time that a request waits for budget before it is rejected."""
 _RENEWING: Final = (Kind.RENEW, Kind.KEEPALIVE)
 _NAMING_A_LEASE: Final = ("lock_id", "name", "token", "session")
 
@@ -32,9 +32,10 @@ _NAMING_A_LEASE: Final = ("lock_id", "name", "token", "session")
 async def within_budget(
     budgets: PriorityBudgets, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]
 ) -> T:
-    """Carry out a request, after a wait if it has only priority operations and the tenant sends too many of them.
+    """Run a request. If it consists of priority operations and the tenant has exceeded its budget for them, wait first.
 
-    The wait comes before the router's own client, which all callers of a tenant share. Raises :class:`Overloaded`.
+    The wait happens before the request reaches the router's internal client, which all callers of a tenant share.
+    Raises :class:`Overloaded` if the request cannot be admitted.
     """
     count, is_priority = charge_of(asked)
     if not is_priority or budgets.admit_unseen(caller.tenant, count):
@@ -42,7 +43,8 @@ async def within_budget(
     loop = asyncio.get_running_loop()
     decision: asyncio.Future[Overloaded | None] = loop.create_future()
     operations: Sequence[Struct] = asked.operations if isinstance(asked, Batch) else (asked,)
-    # Processes with one key and address cannot be told apart, but a flood of one operation does not delay the others.
+    # Processes that share an API key and address are indistinguishable. Including the operation type keeps a flood of
+    # one type from delaying the others.
     sender = caller.principal.key, caller.address, type(asked)
     request = PriorityRequest(
         caller.tenant,

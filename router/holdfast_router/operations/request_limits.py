@@ -1,6 +1,6 @@
-"""Limits on requests over HTTP and gRPC: the tenant's rate, and how many are served at a time.
+"""Limits on HTTP and gRPC requests: the tenant's rate limit, and the number of concurrent requests.
 
-A request is decided on when it comes, and refused at once.
+A request is admitted or rejected as soon as it arrives. It is never queued.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ from .requests import (
 T = TypeVar("T")
 
 IN_FLIGHT_S: Final = 1.0
-"""Longest that an operation counts as in flight: what takes longer waits for a lock, and waiters have a quota."""
+"""The longest time that an operation counts as in flight. A slower operation is waiting for a lock, and waiters have
+their own quota."""
 
 _KINDS: Final[dict[type[Struct], Kind]] = {
     Acquire: Kind.ACQUIRE,
@@ -59,7 +60,7 @@ _KINDS: Final[dict[type[Struct], Kind]] = {
 
 
 class _Admitted:
-    """One operation, or those of a batch, that count as in flight."""
+    """An admitted request that counts as in flight. It is a single operation or a batch."""
 
     __slots__ = ("began", "operations", "tenant")
 
@@ -70,16 +71,18 @@ class _Admitted:
 
 
 class AdmissionGuard:
-    """Asks the rate limiter once for each request. The batches that the router sends for it are not charged again."""
+    """Charges each request to the rate limiter once. The internal batches that the router sends for it are not charged
+    again."""
 
     def __init__(self, limiter: RateLimiter) -> None:
         self._limiter = limiter
         self._in_flight: dict[_Admitted, None] = {}
-        """Oldest first. One timer looks after all of them: most have ended long before it is due."""
+        """The requests in flight, oldest first. They share one timer, because most finish long before it fires."""
         self._timer: asyncio.TimerHandle | None = None
 
     async def admitted(self, tenant: int, asked: Struct, carry_out: Callable[[], Awaitable[T]]) -> T:
-        """What ``carry_out`` comes to. Raises ``Throttled`` when a rate is used up."""
+        """Admit the request and return the result of ``carry_out``. Raises ``Throttled`` if a rate limit is
+        exceeded."""
         operations, priority = charge_of(asked)
         denied = await self._limiter.admit(tenant, operations, priority=priority)
         if denied is not None:
@@ -100,7 +103,7 @@ class AdmissionGuard:
         self._limiter.ended(admitted.tenant, admitted.operations, now - admitted.began)
 
     def _end_overdue(self, loop: asyncio.AbstractEventLoop) -> None:
-        """End what has been in flight for as long as counts."""
+        """Stop counting the requests that have been in flight for longer than ``IN_FLIGHT_S``."""
         self._timer = None
         now = loop.time()
         while self._in_flight:
@@ -116,7 +119,7 @@ class AdmissionGuard:
             self._timer.cancel()
 
     def told(self, tenant: int) -> None:
-        """A watcher was shown how a lock looks."""
+        """Charge the tenant for one lock state that was sent to a watcher."""
         self._limiter.told(tenant, 1)
 
     def rate_limit_status(self, tenant: int) -> RateLimitStatus:
@@ -124,19 +127,20 @@ class AdmissionGuard:
 
 
 def has_priority(asked: Any) -> bool:
-    """Whether all requests of this type are priority operations. Of a batch that is known only when it was read."""
+    """Return whether every request of this type is a priority operation. For a batch this depends on its contents, so
+    the result is False."""
     return _KINDS.get(asked, Kind.GET) in frames.PRIORITY
 
 
 def is_read(asked: Struct) -> bool:
-    """Tell whether a request only reads."""
+    """Return whether a request is read-only."""
     if isinstance(asked, Batch):
         return all(map(is_read, asked.operations))
     return kind_of(type(asked)) >= frames.FIRST_READ
 
 
 def charge_of(asked: Struct) -> tuple[int, bool]:
-    """How many operations a request is charged as, and whether all are priority operations."""
+    """Return the number of operations to charge for a request, and whether all of them are priority operations."""
     if not isinstance(asked, Batch):
         return _charge_of_one(type(asked))
     charges = [_charge_of_one(type(one)) for one in asked.operations]
@@ -145,7 +149,7 @@ def charge_of(asked: Struct) -> tuple[int, bool]:
 
 @cache
 def _charge_of_one(asked: type[Struct]) -> tuple[int, bool]:
-    # Sessions are said by what only their callers have.
+    # Session handles are signed, so the caller is known to own the session.
     return 1, frames.is_priority(kind_of(asked), None, vouched=True)
 
 
@@ -155,20 +159,24 @@ def kind_of(asked: type[Struct]) -> Kind:
 
 
 RESERVE_PART: Final = 8
-"""One slot in so many is kept for priority operations (``holdfast.protocol.frames``)."""
+"""The divisor that sets the reserve: one slot in this many is kept for priority operations (see
+``holdfast.protocol.frames``)."""
 
 
 class _Slots:
-    """A tenant may have at most as many slots as are free (dynamic thresholds: Choudhury and Hahne, 1998). One alone
-    gets half of them, and the next tenant finds as many free again as it may have."""
+    """A pool of slots that tenants share using dynamic thresholds (Choudhury and Hahne, 1998).
+
+    A tenant may take a slot only while it uses fewer slots than are free. A single tenant can therefore take half of
+    the pool, and the next tenant half of the rest.
+    """
 
     def __init__(self, slots: int) -> None:
         self._free = slots
         self._of: dict[int, int] = {}
-        """Slots in use, by tenant."""
+        """The number of slots in use, by tenant."""
 
     def enter(self, tenant: int) -> bool:
-        """Take a slot until :meth:`leave`. Returns whether there was one."""
+        """Take a slot until :meth:`leave` is called. Return False if the tenant may not take another one."""
         mine = self._of.get(tenant, 0)
         if mine >= self._free:
             return False
@@ -186,9 +194,11 @@ class _Slots:
 
 
 class CallLimit:
-    """How many calls an interface serves at a time. No tenant keeps another's calls out, nor what holders need.
+    """Limits the number of concurrent calls on one interface, so that a tenant can starve neither other tenants nor
+    priority operations.
 
-    ``total_max``: of all tenants. Waiting and watching calls count for as long as they last."""
+    ``total_max`` is the limit across all tenants. Calls that wait or watch count for their whole duration.
+    """
 
     def __init__(self, total_max: int) -> None:
         reserved = total_max // RESERVE_PART
@@ -196,17 +206,19 @@ class CallLimit:
         self._reserve = _Slots(reserved)
 
     def of(self, tenant: int, *, priority: bool) -> CallSlot:
-        """A slot for one call: a context to be entered at once. A priority operation may use the reserve. Raises
-        :class:`Overloaded`."""
+        """Take a slot for one call, and return a context manager that frees it. The result must be entered immediately.
+
+        Priority operations may use the reserve. Raises :class:`Overloaded` if no slot is available.
+        """
         if self._open.enter(tenant):
             return CallSlot(self._open, tenant)
         if priority and self._reserve.enter(tenant):
             return CallSlot(self._reserve, tenant)
-        raise Overloaded("too many calls are in flight at this router, in all or of this tenant", BUSY_RETRY_MS)
+        raise Overloaded("too many calls are in flight on this router, in total or for this tenant", BUSY_RETRY_MS)
 
 
 class CallSlot:
-    """A class, because a context made from a generator costs three times as much."""
+    """A context manager that frees a call's slot. It is a class because ``@contextmanager`` is three times as slow."""
 
     __slots__ = ("_slots", "_tenant")
 

@@ -1,6 +1,6 @@
-"""What the interfaces take and give: the types that decode requests, and from which their documentation is made.
+"""The request and response types of the HTTP and gRPC interfaces. The OpenAPI schemas are generated from them.
 
-Times are whole milliseconds. Texts have their limits in bytes of UTF-8, which is checked where they are used.
+Durations are integer milliseconds. String limits are in UTF-8 bytes and are checked where the strings are used.
 """
 
 from __future__ import annotations
@@ -26,88 +26,107 @@ from holdfast.protocol.limits import (
 )
 
 LONG_POLL_MS_MAX = 300_000
-"""Longest wait of one request: what waits longer asks again."""
+"""The longest time that one request may wait for a lock. A client that wants to wait longer sends another request."""
 BATCH_OPERATIONS_MAX = 256
 TTL_MS = 30_000
 
 _NAME_PATTERN: Final = r"^[^\x00-\x1f\x7f-\x9f]+$"
 Name = Annotated[
     str, Meta(min_length=1, max_length=NAME_BYTES_MAX, pattern=_NAME_PATTERN,
-              description="UTF-8, 1 to 512 bytes, no control characters.", examples=["orders/7"]),
+              description="The lock name: 1 to 512 bytes of UTF-8 without control characters.", examples=["orders/7"]),
 ]  # fmt: skip
-Prefix = Annotated[str, Meta(max_length=NAME_BYTES_MAX, description="Names that begin with it.", examples=["orders/"])]
-Ttl = Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX, description="Life of the lease unless it is renewed, ms.")]
+Prefix = Annotated[
+    str,
+    Meta(
+        max_length=NAME_BYTES_MAX,
+        description="Include only locks whose names start with this prefix.",
+        examples=["orders/"],
+    ),
+]
+Ttl = Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX, description="The duration of the lease in milliseconds.")]
 Wait = Annotated[
-    int, Meta(ge=0, le=LONG_POLL_MS_MAX, description="How long to queue for it, ms; 0 tries once. The answer comes when"
-              " the lock is had, or when this is over."),
+    int, Meta(ge=0, le=LONG_POLL_MS_MAX, description="The longest time to wait for the lock, in milliseconds."
+              " With 0, the request fails immediately if the lock is not available."),
 ]  # fmt: skip
 Token = Annotated[int, Meta(ge=1, le=TOKEN_MAX, description="The fencing token of the grant.")]
-LockIdText = Annotated[str, Meta(max_length=1024, description="The grant as opaque text, as it came with it.")]
-Secret = Annotated[str, Meta(max_length=64, description="`secret` of the grant of a resumable hold.")]
-SessionText = Annotated[str, Meta(max_length=128, description="The session, as it was named when it was created.")]
+LockIdText = Annotated[str, Meta(max_length=1024, description="The opaque `lock_id` that was returned with the grant.")]
+Secret = Annotated[str, Meta(max_length=64, description="The `secret` from the grant of a resumable hold.")]
+SessionText = Annotated[
+    str, Meta(max_length=128, description="The `session` handle that was returned when the session was created.")
+]
 Metadata = Annotated[
-    str, Meta(max_length=METADATA_BYTES_MAX, description="At most 1 KiB, shown to whoever inspects.",
+    str, Meta(max_length=METADATA_BYTES_MAX, description="Up to 1 KiB of text that inspection and listings show.",
               examples=["host-1"]),
 ]  # fmt: skip
-Why = Annotated[str, Meta(max_length=REASON_BYTES_MAX, description="Told to whoever loses something by it.")]
+Why = Annotated[
+    str, Meta(max_length=REASON_BYTES_MAX, description="An explanation that is sent to the holder that loses the lock.")
+]
 Permits = Annotated[int, Meta(ge=1, le=PERMITS_MAX)]
-Limit = Annotated[int, Meta(ge=1, le=LIST_PAGE_MAX, description="Most rows of one page.")]
-Cursor = Annotated[str, Meta(max_length=2048, description="`cursor` of the page before; empty for the first page.")]
+Limit = Annotated[int, Meta(ge=1, le=LIST_PAGE_MAX, description="The maximum number of results per page.")]
+Cursor = Annotated[
+    str, Meta(max_length=2048, description="The `cursor` from the previous page. Leave it empty for the first page.")
+]
 
 
 def complaint(error: ValidationError) -> str:
-    """What is wrong with a request, in words: a pattern tells people nothing."""
+    """Return the message of a validation error, with the lock name pattern replaced by a readable description."""
     return str(error).replace(f"matching regex {_NAME_PATTERN!r}", "without control characters")
 
 
 class Asked(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
-    """A request; what it does not know is refused."""
+    """The base class of requests. Unknown fields are rejected."""
 
 
 class Told(Struct, frozen=True, kw_only=True):
-    """A result; later releases may add fields."""
+    """The base class of results. Later releases may add fields."""
 
 
 # Locks.
 
 
 class AcquireOptions(Asked, frozen=True, kw_only=True):
-    """How to acquire a lock."""
+    """The options for acquiring a lock."""
 
     ttl_ms: Ttl = TTL_MS
     wait_ms: Wait = 0
     mode: Literal["exclusive", "shared", "permits"] = "exclusive"
-    permits: Annotated[Permits, Meta(description="With mode permits: how many of the semaphore's.")] = 1
-    capacity: Annotated[Permits, Meta(description="With mode permits: how many the semaphore has.")] = 1
+    permits: Annotated[Permits, Meta(description="The number of permits to acquire. Requires mode `permits`.")] = 1
+    capacity: Annotated[Permits, Meta(description="The total number of permits. Requires mode `permits`.")] = 1
     metadata: Metadata = ""
     lock_delay_ms: Annotated[
-        int, Meta(ge=0, le=LOCK_DELAY_MS_MAX, description="Closes the name for so long after this lease ran out.")
+        int,
+        Meta(
+            ge=0,
+            le=LOCK_DELAY_MS_MAX,
+            description="The time for which the lock stays unavailable if this lease expires.",
+        ),
     ] = 0
-    session: Annotated[SessionText, Meta(description="Hold it under this session's lease.")] = ""
-    steal: Annotated[bool, Meta(description="Take it from whoever holds it, ahead of all who wait.")] = False
+    session: Annotated[SessionText, Meta(description="Hold the lock under this session's lease.")] = ""
+    steal: Annotated[bool, Meta(description="Take the lock from its current holders, ahead of all waiters.")] = False
     now: Annotated[
-        bool, Meta(description="With steal: do not wait until the holder's lease is invalid. Needs role admin.")
+        bool, Meta(description="Steal without waiting for the holder's lease to end. Requires the admin role.")
     ] = False
     reason: Why = ""
 
 
 class Acquire(AcquireOptions, frozen=True, kw_only=True):
-    """Take a lock, waiting for it if need be."""
+    """Acquire a lock, waiting for it if necessary."""
 
     name: Name
 
 
 class HoldLock(Acquire, frozen=True, kw_only=True):
-    """Take a lock, which the router then renews for as long as the connection lasts."""
+    """Acquire a lock and have the router renew it for as long as the connection stays open."""
 
     resumable: Annotated[
         bool, Meta(description="Keep the lock when the connection ends, until it is released with the grant's `secret`"
-                   " or expires. If the grant has no `secret`, the cluster is below level 5 and hanging up releases."),
+                   " or expires. If the grant has no `secret`, the cluster is below level 5, and closing the"
+                   " connection releases the lock."),
     ] = False  # fmt: skip
 
 
 class Resume(Asked, frozen=True, kw_only=True):
-    """Continue a resumable hold on a new connection, at any router."""
+    """Continue a resumable hold on a new connection to any router."""
 
     lock_id: LockIdText
     secret: Secret
@@ -115,9 +134,9 @@ class Resume(Asked, frozen=True, kw_only=True):
 
 
 class Release(Asked, frozen=True, kw_only=True):
-    """Release a lock, named by ``lock_id`` or by ``name`` and ``token``. It is free at once if it came from
-    ``acquire``, or if ``secret`` is given. If a lock object of an SDK or a caller of ``/v1/hold`` holds it, it is free
-    when that holder has stopped, at the latest at the end of its lease."""
+    """Release a lock, identified by ``lock_id`` or by ``name`` and ``token``. The lock is free immediately if it came
+    from ``acquire`` or if ``secret`` is given. If an SDK lock object or a ``/v1/hold`` caller holds it, the lock
+    becomes free when that holder stops or its lease expires."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
     token: Annotated[int, Meta(ge=0, le=TOKEN_MAX)] = 0
@@ -126,7 +145,7 @@ class Release(Asked, frozen=True, kw_only=True):
 
 
 class Renew(Asked, frozen=True, kw_only=True):
-    """Extend the lease of a grant: by ``lock_id``, or by ``name`` and ``token``."""
+    """Extend the lease of a grant, identified by ``lock_id`` or by ``name`` and ``token``."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
     token: Annotated[int, Meta(ge=0, le=TOKEN_MAX)] = 0
@@ -135,13 +154,13 @@ class Renew(Asked, frozen=True, kw_only=True):
 
 
 class Get(Asked, frozen=True, kw_only=True):
-    """Who holds a name, and how many wait."""
+    """Get the holders of a lock and the number of its waiters."""
 
     name: Name
 
 
 class Check(Asked, frozen=True, kw_only=True):
-    """Whether a grant still holds: by ``lock_id``, or by ``name`` and ``token``."""
+    """Check whether a grant is still valid. Identify it by ``lock_id`` or by ``name`` and ``token``."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
     token: Annotated[int, Meta(ge=0, le=TOKEN_MAX)] = 0
@@ -149,21 +168,23 @@ class Check(Asked, frozen=True, kw_only=True):
 
 
 class BreakBody(Asked, frozen=True, kw_only=True):
-    """What to take, and why."""
+    """The options for breaking a lock."""
 
-    token: Annotated[int, Meta(ge=0, le=TOKEN_MAX, description="Of one holder; 0 for all of them.")] = 0
+    token: Annotated[
+        int, Meta(ge=0, le=TOKEN_MAX, description="The token of the holder to remove, or 0 to remove all holders.")
+    ] = 0
     reason: Why = ""
-    now: Annotated[bool, Meta(description="Do not wait until the holder's lease is invalid.")] = False
+    now: Annotated[bool, Meta(description="Do not wait for the holder's lease to end.")] = False
 
 
 class Break(BreakBody, frozen=True, kw_only=True):
-    """Take a lock from its holders, or from that of ``token`` alone. Needs role admin."""
+    """Take a lock away from all its holders, or only from the holder of ``token``. Requires the admin role."""
 
     name: Name
 
 
 class ListLocks(Asked, frozen=True, kw_only=True):
-    """Names that are held, awaited or closed."""
+    """List the locks that are held, have waiters, or are in a lock delay."""
 
     prefix: Prefix = ""
     limit: Limit = 100
@@ -171,26 +192,32 @@ class ListLocks(Asked, frozen=True, kw_only=True):
 
 
 class Watch(Asked, frozen=True, kw_only=True):
-    """A name, or every name under a prefix: one of them."""
+    """Watch one lock or all locks under a prefix. Pass exactly one of ``name`` and ``prefix``."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] | None = None
     prefix: Prefix | None = None
 
 
 class Leased(Told, frozen=True, kw_only=True):
-    expires_in_ms: Annotated[int, Meta(ge=0, description="Counted from when the request was sent.")]
-    renew_after_ms: Annotated[int, Meta(ge=0, description="When to renew it, counted likewise.")] = 0
+    expires_in_ms: Annotated[
+        int, Meta(ge=0, description="The time until the lease expires, counted from when you sent the request.")
+    ]
+    renew_after_ms: Annotated[
+        int, Meta(ge=0, description="The time until you should renew, counted from when you sent the request.")
+    ] = 0
 
     def __post_init__(self) -> None:
         force_setattr(self, "renew_after_ms", self.expires_in_ms // RENEWALS_PER_TTL)
 
 
 class Grant(Leased, frozen=True, kw_only=True):
-    """A lock that is held. It is the caller's to renew after ``renew_after_ms``, before ``expires_in_ms`` is over, and
-    to release."""
+    """An acquired lock. The caller must renew it after ``renew_after_ms`` and before ``expires_in_ms``, and release it
+    when done."""
 
     name: str
-    token: Annotated[int, Meta(description="Greater than that of every earlier grant of the name, below 2^53.")]
+    token: Annotated[
+        int, Meta(description="The fencing token. It exceeds all earlier tokens of this lock and is below 2^53.")
+    ]
     lock_id: str
     session: str = ""
 
@@ -202,11 +229,11 @@ class ResumableGrant(Grant, frozen=True, kw_only=True):
 
 
 class Renewed(Leased, frozen=True, kw_only=True):
-    """It is believed held for longer."""
+    """The lease was extended."""
 
 
 class Done(Told, frozen=True, kw_only=True):
-    """It was carried out."""
+    """The operation succeeded."""
 
     ok: bool = True
 
@@ -219,90 +246,98 @@ class Holder(Told, frozen=True, kw_only=True):
     token: int
     mode: Literal["exclusive", "shared", "permits"]
     permits: int
-    session_id: Annotated[str, Meta(description="`id` of the session that holds it; empty otherwise.")]
+    session_id: Annotated[str, Meta(description="The `id` of the holder's session, or empty for a plain lock.")]
     metadata: str
-    metadata_base64: Annotated[str, Meta(description="Instead of metadata when it is not text.")]
+    metadata_base64: Annotated[str, Meta(description="The metadata in base64, if it is not valid UTF-8.")]
     held_ms: int
-    remaining_ms: Annotated[int, Meta(description="Until its lease ends unless it is renewed.")]
-    why: Annotated[str, Meta(description="How it was acquired: free, queued or stolen.")]
-    leaving: Annotated[str, Meta(description="Why it is being taken away; empty when it is not.")]
+    remaining_ms: Annotated[int, Meta(description="The time until the lease expires, unless it is renewed.")]
+    why: Annotated[str, Meta(description="How the lock was acquired: `free`, `queued` or `stolen`.")]
+    leaving: Annotated[str, Meta(description="The reason if the hold is being revoked, otherwise empty.")]
     count: int
-    delegated: Annotated[bool, Meta(description="An agent has it that has not said who uses it, if anybody.")] = False
-    tree: Annotated[bool, Meta(description="It also excludes the tree locks above and below its name.")] = False
-    key: Annotated[str, Meta(description="Id of the API key that acquired it; empty when it is not known.")] = ""
-    address: Annotated[str, Meta(description="From where it was acquired; empty when it is not known.")] = ""
+    delegated: Annotated[
+        bool, Meta(description="True if an agent holds the lock and has not reported whether a process is using it.")
+    ] = False
+    tree: Annotated[
+        bool, Meta(description="True for a tree lock, which also excludes the tree locks above and below its name.")
+    ] = False
+    key: Annotated[str, Meta(description="The id of the API key that acquired the lock, or empty if unknown.")] = ""
+    address: Annotated[str, Meta(description="The holder's network address, or empty if unknown.")] = ""
 
 
 class Mark(Told, frozen=True, kw_only=True):
-    """A number that the service keeps with a name, held or not."""
+    """A number that the service stores under a lock name, whether or not the lock is held."""
 
-    kind: Annotated[str, Meta(description="gate, window or offer.")]
+    kind: Annotated[str, Meta(description="One of `gate`, `window` or `offer`.")]
     value: int
-    remaining_ms: Annotated[int, Meta(description="0 when it is kept for ever.")]
+    remaining_ms: Annotated[int, Meta(description="The time until the mark expires, or 0 if it never expires.")]
 
 
 class LockState(Told, frozen=True, kw_only=True):
-    """A name as it is now. ``holders`` are the first 256 of ``holder_count``."""
+    """The current state of a lock. ``holders`` lists at most the first 256 of the ``holder_count`` holders."""
 
     name: str
     held: bool
     holder_count: int
     waiters: int
-    capacity: Annotated[int, Meta(description="Of the semaphore while it is one, else 0.")]
-    closed_ms: Annotated[int, Meta(description="What is left of a lock delay.")]
+    capacity: Annotated[int, Meta(description="The total number of permits if the lock is a semaphore, otherwise 0.")]
+    closed_ms: Annotated[int, Meta(description="The remaining time of the lock delay.")]
     holders: list[Holder]
     marks: list[Mark] = []
 
 
 class LockList(Told, frozen=True, kw_only=True):
     locks: list[LockState]
-    cursor: Annotated[str, Meta(description="For the next page; empty on the last.")]
+    cursor: Annotated[str, Meta(description="The cursor of the next page, or empty on the last page.")]
 
 
 # Sessions.
 
 
 class CreateSession(Asked, frozen=True, kw_only=True):
-    """A session: one lease over many locks, kept alive by one keepalive."""
+    """Create a session. A session is one lease that covers many locks, so that one keepalive renews them all."""
 
     ttl_ms: Ttl = TTL_MS
     metadata: Metadata = ""
 
 
 class KeepSessionOptions(Asked, frozen=True, kw_only=True):
-    """What is known of a session already."""
+    """The options for a session keepalive."""
 
     seen: Annotated[
         str,
-        Meta(max_length=16_384, description="`seen` of the answer before: locks that are the same are left out."),
+        Meta(
+            max_length=16_384,
+            description="The `seen` value from the previous response. If nothing has changed, `locks` is omitted.",
+        ),
     ] = ""
 
 
 class KeepSession(KeepSessionOptions, frozen=True, kw_only=True):
-    """Extend a session by its TTL, with all that is held through it."""
+    """Extend a session, and all locks held in it, by the session's TTL."""
 
     session: SessionText
 
 
 class EndSession(Asked, frozen=True, kw_only=True):
-    """End a session, and let go of all that is held through it."""
+    """End a session and release all locks held in it."""
 
     session: SessionText
 
 
 class ListSessions(Asked, frozen=True, kw_only=True):
-    """Every session's part in every shard group."""
+    """List the sessions. A session has one entry for each shard group."""
 
     limit: Limit = 100
     cursor: Cursor = ""
 
 
 class SessionGrant(Leased, frozen=True, kw_only=True):
-    session: Annotated[str, Meta(description="By which it is kept alive, used and ended.")]
-    id: Annotated[str, Meta(description="By which inspection and the SDK name it.")]
+    session: Annotated[str, Meta(description="The handle for using, renewing and ending the session.")]
+    id: Annotated[str, Meta(description="The public id that identifies the session in listings and in the SDK.")]
     ttl_ms: int
     seen: Annotated[
-        str, Meta(description="Opaque. Pass it to the next keepalive, once you have dropped the locks in `lost`."),
+        str, Meta(description="An opaque value. Pass it to the next keepalive after you have stopped using"
+                  " the locks in `lost`."),
     ]  # fmt: skip
 
 
@@ -312,35 +347,35 @@ class HeldLock(Told, frozen=True, kw_only=True):
 
 
 class LostLock(HeldLock, frozen=True, kw_only=True):
-    reason: Annotated[str, Meta(description="Why: stolen, forced, released or expired.")]
+    reason: Annotated[str, Meta(description="One of `stolen`, `forced`, `released` or `expired`.")]
 
 
 class SessionKept(SessionGrant, frozen=True, kw_only=True):
-    """A session that goes on. Stop believing in the locks in ``lost``, and in no others: one that was granted meanwhile
-    may be missing from ``locks``."""
+    """The session was extended. Stop relying on the locks in ``lost``, but not on any others: a lock that was granted
+    during this request may be missing from ``locks``."""
 
     locks: Annotated[
         list[HeldLock],
-        Meta(description="What is held through it, of each shard group the first 10,000; left out when nothing changed"
+        Meta(description="The locks held in the session, up to 10,000 per shard group. Omitted if nothing has changed"
              " since `seen`."),
     ] | UnsetType = UNSET  # fmt: skip
     lost: Annotated[
         list[LostLock],
         Meta(
             description="Locks that were stolen, broken or released since `seen`. Stop relying on these, even if the"
-            " answer that grants one arrives later."
+            " response that grants one arrives later."
         ),
     ] = []
     more_lost: Annotated[
-        bool, Meta(description="`lost` may be incomplete, as when `seen` was left out. Then also drop every lock that"
-                   " you had been granted before you sent this and that `locks` does not list."),
+        bool, Meta(description="True if `lost` may be incomplete, for example because `seen` was omitted. In that case"
+                   " also stop relying on every lock that was granted before this request and is not in `locks`."),
     ] = False  # fmt: skip
 
 
 class SessionState(Told, frozen=True, kw_only=True):
-    """A session's part in one shard group."""
+    """The state of a session in one shard group."""
 
-    id: Annotated[str, Meta(description="By which administrators end it.")]
+    id: Annotated[str, Meta(description="The session id, which administrators use to end the session.")]
     group: int
     ttl_ms: int
     remaining_ms: int
@@ -352,7 +387,7 @@ class SessionState(Told, frozen=True, kw_only=True):
 
 class SessionList(Told, frozen=True, kw_only=True):
     sessions: list[SessionState]
-    cursor: Annotated[str, Meta(description="For the next page; empty on the last.")]
+    cursor: Annotated[str, Meta(description="The cursor of the next page, or empty on the last page.")]
 
 
 # Batches.
@@ -390,14 +425,17 @@ Operation = AcquireOne | ReleaseOne | RenewOne | GetOne | CheckOne | BreakOne | 
 
 
 class Batch(Asked, frozen=True, kw_only=True):
-    """Operations that are carried out side by side, each for itself; they are answered in the order they stand in."""
+    """Run several independent operations concurrently. The results are in the same order as the operations."""
 
     operations: Annotated[list[Operation], Meta(min_length=1, max_length=BATCH_OPERATIONS_MAX)]
 
 
 def takes_from_holder(asked: object) -> bool:
-    """Tell whether a request steals or breaks a lock. If it has a request id, none of its errors is definite: an
-    earlier copy may have taken the lock through another router."""
+    """Return whether a request steals or breaks a lock.
+
+    If such a request has a request id, none of its errors is definite, because an earlier copy may have taken the lock
+    through another router.
+    """
     if isinstance(asked, Batch):
         return any(map(takes_from_holder, asked.operations))
     return isinstance(asked, Break) or (isinstance(asked, Acquire) and asked.steal)
@@ -413,7 +451,7 @@ MODES: Final = {name: mode for mode, name in _MODES.items()}
 
 
 def lock_state(view: LockView) -> LockState:
-    """Rows of the lock machine as callers are shown them."""
+    """Convert the state machine's view of a lock to the response type."""
 
     return LockState(
         name=view.name,
@@ -467,7 +505,7 @@ def session_state(view: SessionView, group: int) -> SessionState:
 
 
 def _metadata(data: bytes) -> tuple[str, str]:
-    """(text, "") or, when it is no UTF-8, ("", base64)."""
+    """Return ``(text, "")`` if the metadata is valid UTF-8, and ``("", base64)`` otherwise."""
     try:
         return data.decode(), ""
     except UnicodeDecodeError:

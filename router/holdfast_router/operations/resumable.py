@@ -30,15 +30,16 @@ from .local_link import ask
 from .requests import Renewed, ResumableGrant
 
 WATCH_AFTER_S: Final = 0.05
-"""How long a name is held before it is watched. Short holds then cost no watch."""
+"""The delay before the router starts watching a held lock. Short holds therefore need no watch."""
 RETRY_MS: Final = 100
-"""Pause after a renewal that failed."""
+"""The delay before a failed renewal is retried."""
 PAST_HOLDS: Final = 16
-"""How many of a name's ended holds are searched for the reason of a loss."""
+"""The number of a lock's past holds that are searched for the reason why a hold was lost."""
 
 
 class HoldSecrets:
-    """Makes and checks the secrets of grants. SDKs know the key that signs LockIDs, so this one is another."""
+    """Creates and checks the secrets of resumable grants. It uses its own key, because SDKs know the key that signs
+    LockIDs."""
 
     def __init__(self, cluster_secret: str) -> None:
         self._key = blake2b(cluster_secret.encode(), digest_size=32, person=b"holdfast hold").digest()
@@ -49,11 +50,12 @@ class HoldSecrets:
     def check(self, secret: str, tenant: int, name: str, token: int) -> None:
         """Raise ``InvalidArgument`` unless the secret belongs to this grant."""
         if not hmac.compare_digest(secret.encode(), self.make(tenant, name, token).encode()):
-            raise InvalidArgument("secret must be the one that came with this grant: pass it exactly as you got it")
+            raise InvalidArgument("secret does not match this grant: pass it exactly as you got it")
 
 
 class ResumableHolding(Holding):
-    """A lock that only its holder's release or its deadline ends. Times count from the caller's request."""
+    """A lock that survives a disconnect and ends only when it is released or expires. Durations in its events count
+    from the caller's request."""
 
     def __init__(
         self, streams: HeldNames, core: ClientCore, caller: Caller, name: str, token: int, ttl_ms: int
@@ -66,11 +68,11 @@ class ResumableHolding(Holding):
         self._give_back: Callable[[], None] | None = None
         self._until_ms = 0.0
         self._renewal_ms = 0.0
-        """When the next renewal is due."""
+        """The time at which the next renewal is due."""
         self._woken = asyncio.Event()
 
     def granted(self, lock_id: str, secret: str, until_ms: float, give_back: Callable[[], None]) -> None:
-        """Start with a new grant. ``give_back`` is called if the caller never learns of it."""
+        """Initialize the holding from a new grant. ``give_back`` is called if the grant never reaches the caller."""
         self._give_back = give_back
         self._renewal_ms = until_ms - self.ttl_ms + self.ttl_ms / RENEWALS_PER_TTL
         expires_in_ms = self._caller.expires_in_ms(until_ms)
@@ -79,7 +81,7 @@ class ResumableHolding(Holding):
         )
 
     async def renew(self) -> None:
-        """Renew the lease once, or find out that the lock is lost. Raises if the group does not answer."""
+        """Renew the lease once, or record that the lock is lost. Raises an error if the group does not respond."""
         answer = await ask(self.core, Kind.RENEW, self.name, self.token, ttl_ms=self.ttl_ms)
         if answer.status == Status.OK:
             now_ms = self.core.clock()
@@ -95,7 +97,8 @@ class ResumableHolding(Holding):
             raise refusal(answer.status, answer.detail, self.name, None)
 
     async def _why_ended(self) -> tuple[Reason, str]:
-        """Look the hold up in the name's history. A hold that is not found there counts as expired."""
+        """Return why the hold ended, according to the lock's history. A hold that is not found there counts as
+        expired."""
         with suppress(HoldfastError):
             answer = await ask(self.core, Kind.HISTORY, self.name, 0, Options(limit=PAST_HOLDS))
             for past in msgspec.convert(answer.detail, list[PastHold]) if answer.status == Status.OK else ():
@@ -116,8 +119,8 @@ class ResumableHolding(Holding):
         return Renewed(expires_in_ms=self._caller.expires_in_ms(self._until_ms))
 
     async def news(self) -> Renewed | Lost:
-        # Only the group declares a loss. While it does not answer its clock may stand still, and the caller has its
-        # own deadline.
+        # Keep retrying until the group itself reports a loss. The clock of an unreachable group may be stopped, and the
+        # caller enforces its own deadline.
         while not self._lost.done():
             with suppress(TimeoutError):
                 async with asyncio.timeout((self._renewal_ms - self.core.clock()) / 1000):
@@ -138,23 +141,24 @@ class ResumableHolding(Holding):
         return self._lost.result()
 
     def doubt(self) -> None:
-        """Renew now: the answer says whether the lock is lost, and why."""
+        """Trigger a renewal now. Its response shows whether the lock is lost, and why."""
         self._woken.set()
 
     async def over(self) -> None:
-        """Return at once: the caller releases by a request of its own."""
+        """Return immediately, because the caller releases the lock with a separate request."""
 
     def end(self, *, hung_up: bool) -> None:
         self._streams.discard(self)
         give_back, self._give_back = self._give_back, None
         if give_back is not None and not self._is_told:
             give_back()
-        self._lose("left", "this router renews the lock no longer: resume the hold at any router")
+        self._lose("left", "this router no longer renews the lock: resume the hold on any router")
         self._woken.set()
 
 
 class HeldNames:
-    """The resumable holds that this router renews. A grant has one stream here, and a name has one watch."""
+    """The resumable holds that this router renews. There is at most one stream per grant and one watch per lock
+    name."""
 
     def __init__(self) -> None:
         self._names: dict[tuple[ClientCore, str], _HeldName] = {}
@@ -183,7 +187,7 @@ class HeldNames:
 
 
 class _HeldName:
-    """Watches one name for its holdings. A loss that the watch misses is found by the next renewal."""
+    """Watches one lock on behalf of its holdings. If the watch misses a loss, the next renewal detects it."""
 
     def __init__(self, core: ClientCore, name: str) -> None:
         self.holdings: dict[int, ResumableHolding] = {}

@@ -1,4 +1,4 @@
-"""All operations for callers of HTTP and gRPC."""
+"""The entry point for all operations of HTTP and gRPC callers."""
 
 from __future__ import annotations
 
@@ -73,7 +73,8 @@ from .streams import Shown, begin_watch
 Result = Grant | Renewed | Done | LockState | Checked | SessionKept
 
 Note = Callable[[Principal, str, str, str, str], Awaitable[Callable[[str], object]]]
-"""(principal, address, action, target, reason). Returns a function that writes how it ended."""
+"""A function that writes an audit record from (principal, address, action, target, reason). It returns another
+function, which records the outcome."""
 
 A = TypeVar("A", bound=Struct)
 R = TypeVar("R")
@@ -81,7 +82,11 @@ Taking = TypeVar("Taking", bound=Acquire)
 
 
 class Operations:
-    """``authenticate`` raises ``Unauthenticated`` or ``Forbidden``; ``table`` is None until the cluster is known."""
+    """Runs operations for callers, applying rate limits and recording usage.
+
+    ``authenticate`` must raise ``Unauthenticated`` or ``Forbidden`` for an invalid key. ``table`` returns None until
+    the router has received the slot table.
+    """
 
     def __init__(
         self,
@@ -104,8 +109,8 @@ class Operations:
         self._meters = administration.meters
         self._links = Links(listener, table, roles)
         self._holding_links = Links(listener, table, roles)
-        """The clients of ``/v1/hold``. To a group they are other clients than those that release by LockID, so below
-        level 5, too, such a release revokes a hold and does not free it."""
+        """The internal clients for ``/v1/hold``. They are separate from the clients that release by LockID, so that
+        even below level 5 a group treats such a release as a revocation and does not free the lock immediately."""
         self._admission = AdmissionGuard(limiter)
         self._budgets = budgets
         self._read_refusal = read_refusal
@@ -114,7 +119,7 @@ class Operations:
         self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms)
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
-        """The caller with this API key. Raises ``Unauthenticated``, ``Forbidden``."""
+        """Authenticate an API key and return its caller. Raises ``Unauthenticated`` or ``Forbidden``."""
         return self.caller_of(self._authenticate(key, address), address, request)
 
     def caller_of(self, principal: Principal, address: str, request: bytes = b"") -> Caller:
@@ -129,7 +134,7 @@ class Operations:
         return self._holding_links.core(tenant)
 
     def rate_limit_status(self, caller: Caller) -> RateLimitStatus:
-        """How much of its rate the caller's tenant has left."""
+        """Return how much of its rate limit the caller's tenant has left."""
         return self._admission.rate_limit_status(caller.tenant)
 
     async def _admitted(self, caller: Caller, asked: A, carry_out: Callable[[Caller, A], Awaitable[R]]) -> R:
@@ -147,7 +152,7 @@ class Operations:
             self._count(caller, asked, outcome)
 
     def _count(self, caller: Caller, asked: Struct, outcome: object) -> None:
-        """For the caller's key, once it is known whether the request was refused."""
+        """Add a finished or rejected request to the usage counters of the caller's API key."""
         meter = self._meters.use(caller.principal, caller.address)
         if isinstance(outcome, Refusal) and meter.refused(outcome):
             return
@@ -165,11 +170,11 @@ class Operations:
         return await self._admitted(caller, asked, self._acquire)
 
     async def hold(self, caller: Caller, asked: HoldLock) -> Holding:
-        """Hold a lock until the result is ended."""
+        """Acquire a lock, and keep renewing it until the returned holding is ended."""
         return await self._admitted(caller, asked, self._hold)
 
     async def resume(self, caller: Caller, asked: Resume) -> Holding:
-        """Renew a resumable hold until the result is ended."""
+        """Keep renewing a resumable hold until the returned holding is ended."""
         return await self._admitted(caller, asked, self._locks.resume)
 
     async def release(self, caller: Caller, asked: Release) -> Done:
@@ -191,7 +196,7 @@ class Operations:
         return await self._admitted(caller, asked, self._break)
 
     async def watch(self, caller: Caller, asked: Watch) -> Shown:
-        """Charged once, as a read."""
+        """Start a watch. Starting it is charged as one read."""
         watch = await self._admitted(caller, asked, self._begin_watch)
         return Shown(watch, partial(self._admission.told, caller.tenant))
 
@@ -215,11 +220,11 @@ class Operations:
     # Administration.
 
     async def administer(self, caller: Caller, asked: AdminRequest) -> AdminResult:
-        """Carry out an administrator's request. Rights and rates are checked there.
+        """Run an administration request. ``Administration`` checks its permissions and rate limits.
 
-        A repetition with the same request id is recognized; a different request with that id is carried out as its own.
-        A change that has begun is finished and answered even when the caller is cancelled, because the change may have
-        ended the caller's own API key.
+        A retry with the same request id runs only once, but a different request that reuses the id runs as a new
+        request. A change that has started is completed and reported even if the call is cancelled, because the change
+        itself may have revoked the caller's API key.
         """
         with self._meters.administration(caller.principal, caller.address):
             return await self._administer(caller, asked)
@@ -237,15 +242,16 @@ class Operations:
             return await executing
 
     async def _acquire(self, caller: Caller, asked: Acquire) -> Grant:
-        return await self._perhaps_stolen(caller, asked, self._locks.acquire)
+        return await self._audit_if_immediate_steal(caller, asked, self._locks.acquire)
 
     async def _hold(self, caller: Caller, asked: HoldLock) -> Holding:
-        return await self._perhaps_stolen(caller, asked, self._locks.hold)
+        return await self._audit_if_immediate_steal(caller, asked, self._locks.hold)
 
-    async def _perhaps_stolen(
+    async def _audit_if_immediate_steal(
         self, caller: Caller, asked: Taking, acquire: Callable[[Caller, Taking], Awaitable[R]]
     ) -> R:
-        """What does not wait for the holder is written to the audit log first, and then how it ended."""
+        """Run an acquire. If it is a steal that does not wait for the holder, write an audit record first and record
+        the outcome afterwards."""
         if not asked.now:
             return await acquire(caller, asked)
         check_permission(caller.principal, KeyRole.ADMIN, asked.name)
@@ -262,8 +268,10 @@ class Operations:
             ended(outcome)
 
     async def _break(self, caller: Caller, asked: Break) -> Done:
-        """As an administrator's request: one that is repeated cannot take the lock from the next holder. Without an id
-        nobody can ask what became of it, so it ends with its call."""
+        """Break a lock by running an administration request, so that a retry cannot take the lock from the next holder.
+
+        Without a request id the outcome cannot be retrieved later, so the request is cancelled together with its call.
+        """
         check_tenant(caller.tenant)
         request = BreakLock(asked.name, token=asked.token, reason=asked.reason, now=asked.now)
         try:
@@ -275,7 +283,7 @@ class Operations:
             raise NotHeld(str(error)) from None
         return Done()
 
-    # Many.
+    # Batches.
 
     async def _carry_out(self, caller: Caller, asked: Operation) -> Result:
         with after_a_change() if caller.request and takes_from_holder(asked) else nullcontext():
@@ -296,9 +304,12 @@ class Operations:
                     return await self._sessions.keep(caller, asked)
 
     async def batch(self, caller: Caller, asked: Batch, requests: Sequence[bytes] = ()) -> list[Result | HoldfastError]:
-        """Carry out operations concurrently, with the answers in their order. Errors are returned as answers, except a
-        refusal by the rate limiter, which decides about all of them together. ``requests``: an id for each
-        (:attr:`Caller.request`); by default derived from the caller's."""
+        """Run operations concurrently, and return their results in the same order.
+
+        The error of an operation is returned in place of its result. A rejection by the rate limiter applies to the
+        whole batch and is raised. ``requests`` gives each operation a request id (:attr:`Caller.request`). By default
+        the ids are derived from the caller's request id.
+        """
         callers = [caller.part(at) for at in range(len(asked.operations))]
         if requests:
             callers = [replace(caller, request=request) for request in requests]
@@ -319,12 +330,12 @@ class Operations:
         return results
 
     def forget(self, tenants: Iterable[int]) -> None:
-        """These tenants were deleted."""
+        """Close the internal clients of tenants that were deleted."""
         deleted = list(tenants)
         self._links.forget(deleted)
         self._holding_links.forget(deleted)
 
     async def close(self) -> None:
-        """Take back requests that still wait."""
+        """Cancel the requests that are still waiting, and close the internal clients."""
         await asyncio.gather(self._links.close(), self._holding_links.close())
         self._admission.close()

@@ -1,7 +1,8 @@
-"""Operations on sessions: one lease in every group, addressed by the session's id, so that any router serves it.
+"""Operations on sessions. A session has one lease, called a part, in every group. Parts are addressed by the session
+id, so any router can serve any session.
 
-A session is opened in all groups at once: a group in which it is over means that the session is lost, never that it
-had not come there yet.
+A session is opened in all groups at once. If a group has no part, the session is therefore lost. It cannot mean that
+the session has not reached that group yet.
 """
 
 from __future__ import annotations
@@ -48,8 +49,9 @@ from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 T = TypeVar("T")
 
 OPENING_MS: Final = 5_000
-"""Within which every group has to have its part of a session that copies of a request may open: longer than an
-election takes, and short, for what a refused one leaves in other groups counts until then."""
+"""The initial TTL of a session that is opened with a request id. All groups must open their parts within this time. It
+is longer than a leader election, but short, because the parts of a rejected session count against the quota until then.
+"""
 
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
 
@@ -58,13 +60,16 @@ class SessionOperations:
     def __init__(
         self, core_of: Callable[[int], ClientCore], signer: TextSigner, longest_ttl_ms: Callable[[int], int]
     ) -> None:
-        """``longest_ttl_ms``: by tenant, as far as this router has heard."""
+        """Create the operations. ``longest_ttl_ms`` returns a tenant's maximum TTL, as last known to this router."""
         self._core_of = core_of
         self._signer = signer
         self._longest_ttl_ms = longest_ttl_ms
 
     async def create(self, caller: Caller, asked: CreateSession) -> SessionGrant:
-        """Raises ``QuotaExceeded``; ``Unavailable`` when not every group answered: then there is no session."""
+        """Create a session in all groups.
+
+        Raises ``QuotaExceeded``, or ``Unavailable`` if a group did not respond. In both cases no session is created.
+        """
         check_permission(caller.principal, KeyRole.LOCKS)
         core = self._core_of(caller.tenant)
         number = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
@@ -84,7 +89,7 @@ class SessionOperations:
         )
 
     async def _open(self, core: ClientCore, options: Options, ttl_ms: int) -> float:
-        """Until when it may be believed."""
+        """Open the session in all groups, and return the earliest lease deadline."""
         try:
             answers = await _everywhere(core, Kind.OPEN, options, ttl_ms)
             _check_opened(answers, Status.OK)
@@ -94,12 +99,13 @@ class SessionOperations:
         return min(answer.until_ms for answer in answers)
 
     def _take_back(self, core: ClientCore, number: bytes) -> None:
-        """Parts that were opened of a session that nobody will hear of; what cannot be reached runs out by itself."""
+        """End the parts of a session that the caller will never receive. Parts in unreachable groups are left to
+        expire."""
         for group in core.all_groups():
             group.writes.call(NOBODY, int(Kind.END), options=Options(session=number, now=True))
 
     async def keep(self, caller: Caller, asked: KeepSession) -> SessionKept:
-        """Raises ``SessionLost`` when its part in any group is over."""
+        """Extend a session and report its held and lost locks. Raises ``SessionLost`` if it has ended in any group."""
         check_permission(caller.principal, KeyRole.LOCKS)
         known = _changes_of(asked.seen)
         key = self._opened(caller, asked.session)
@@ -121,13 +127,14 @@ class SessionOperations:
             lost = [row for rows in shown.values() for row in rows]
             names_all = all(_names_all_lost(view, known.get(number, 0)) for number, view in views.items())
             more_lost = not asked.seen or not names_all
-            # What this key may not see is still to be told to somebody else.
+            # Do not acknowledge losses that this API key may not see, because they must still be reported to another
+            # key.
             known |= {number: view.change for number, view in views.items() if len(shown[number]) == len(view.lost)}
         return SessionKept(
             session=asked.session,
             id=key.session.hex(),
             ttl_ms=key.ttl_ms,
-            # Of what was told before the locks were looked at: what was lost since ends no sooner than that.
+            # Use the deadlines from before the locks were listed. A lock lost since then cannot pass on any earlier.
             expires_in_ms=caller.expires_in_ms(min(part.until_ms for part in parts)),
             seen=_seen(known),
             locks=locks,
@@ -136,7 +143,7 @@ class SessionOperations:
         )
 
     async def end(self, caller: Caller, asked: EndSession) -> Done:
-        """Raises ``SessionLost`` when it was over in every group."""
+        """End a session in all groups. Raises ``SessionLost`` if it had already ended in every group."""
         check_permission(caller.principal, KeyRole.LOCKS)
         session = self._opened(caller, asked.session)
         core = self._core_of(caller.tenant)
@@ -144,7 +151,7 @@ class SessionOperations:
             try:
                 views = await _views(core, session.session, WITHOUT_ROWS)
             except SessionLost:
-                pass  # in some group; the other parts are still to be ended
+                pass  # The session has ended in one group, but its other parts must still be ended.
             else:
                 _check_incarnation(session, views)
         options = Options(session=session.reference, now=True)
@@ -160,12 +167,12 @@ class SessionOperations:
         if asked.cursor:
             start = self._signer.verify(tenant, CURSOR, asked.cursor, Cursor)
         if start.what != "sessions":
-            raise InvalidArgument("this cursor belongs to another list")
+            raise InvalidArgument("this cursor belongs to a different listing")
         views, following = await gather_page(
             self._core_of(tenant), Kind.SESSIONS, start, asked.limit, SessionPage, lambda page: page.sessions
         )
         cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
-        # Never the text that stands for one: whoever has that uses and ends the session as its own.
+        # List only ids. A session handle would let the reader use and end the session.
         return SessionList(sessions=[session_state(view, group) for group, view in views], cursor=cursor)
 
     def _opened(self, caller: Caller, text: str) -> SessionKey:
@@ -173,12 +180,14 @@ class SessionOperations:
 
 
 async def _open_once(core: ClientCore, options: Options, ttl_ms: int, longest_ms: int) -> tuple[SessionKey, float]:
-    """Open the one session that all copies of a request share, and return it with the end of its lease.
+    """Open the single session that all copies of a request share, and return its key and lease deadline.
 
-    Nothing is taken back: another copy may have told its caller, who holds locks by now. Instead parts are kept for
-    their TTL only when all groups have one; what is opened of a session that some group refuses soon expires.
+    A failure is not rolled back, because the caller of another copy may already hold locks in the session. Instead,
+    parts start with a short TTL and get the full TTL only when every group has one. If a group rejects the session, the
+    other parts soon expire.
     """
-    if ttl_ms > longest_ms:  # to open for a moment is within any quota, and keepalives are shortened silently
+    # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
+    if ttl_ms > longest_ms:
         raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
     opened = await _everywhere(core, Kind.OPEN, options, min(ttl_ms, OPENING_MS))
     _check_opened(opened, Status.OK, Status.INVALID)
@@ -214,11 +223,11 @@ def _check_opened(answers: list[Answer], *fine: Status) -> None:
 class Kept(Struct, frozen=True):
     until_ms: float
     changed: bool
-    """Whether it holds something else than was known."""
+    """True if the part's locks have changed since the change number that the caller sent."""
 
 
 async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, change: int) -> Kept:
-    """Extend a session's part in one group by its TTL. Its owner knows what happened up to ``change``."""
+    """Extend a session's part in one group by its TTL. ``change`` is the last change number that the owner has seen."""
     options = Options(session=key.reference)
     return _kept(await ask(core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=key.ttl_ms))
 
@@ -230,21 +239,22 @@ def _kept(answer: Answer) -> Kept:
 
 
 async def _views(core: ClientCore, session: bytes, token: int) -> dict[int, HoldsView]:
-    """Of its parts, by group."""
+    """Return the view of the session's part in each group, by group number."""
     return dict(await _all_of(_holds(core, group, session, token) for group in core.all_groups()))
 
 
 def _incarnation(views: dict[int, HoldsView]) -> bytes:
-    """See :attr:`SessionKey.incarnation`."""
+    """Compute :attr:`SessionKey.incarnation` from the views of all parts."""
     parts = [view.opened_by for view in views.values()]
     return b"" if None in parts else blake2b(encode(parts), digest_size=INCARNATION_BYTES).digest()
 
 
 async def check_unsealed(core: ClientCore, key: SessionKey) -> None:
-    """Raise ``SessionLost`` if a later session has the id of one that was opened below level 5.
+    """Raise ``SessionLost`` if this session was opened below level 5 and a later session has taken over its id.
 
-    The groups cannot tell the two apart. So call this before an operation, to spare the later session, and after it:
-    a part that is still the first one then was the first one when the operation was applied.
+    The groups cannot tell the two sessions apart. Call this before an operation, to protect the later session. Call it
+    again afterwards: if the part is still the original one, it was also the original one when the operation was
+    applied.
     """
     if key.incarnation and not key.is_sealed:
         _check_incarnation(key, await _views(core, key.session, WITHOUT_ROWS))
@@ -252,7 +262,7 @@ async def check_unsealed(core: ClientCore, key: SessionKey) -> None:
 
 def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:
     if _incarnation(views) not in (key.incarnation, b""):
-        raise SessionLost(Reason.EXPIRED, (), "a later copy of its request has opened another one")
+        raise SessionLost(Reason.EXPIRED, (), "a retry of the request that created it has opened a new session")
 
 
 async def _holds(core: ClientCore, group: GroupClient, session: bytes, token: int) -> tuple[int, HoldsView]:
@@ -274,11 +284,14 @@ def _lost(view: HoldsView, prefix: str) -> list[LostLock]:
 
 
 def _names_all_lost(view: HoldsView, known: int) -> bool:
-    """Tell whether ``view.lost`` has every loss since the change ``known``. Another keepalive, such as that of a
-    stream whose responses never arrived, may have acknowledged some."""
+    """Return whether ``view.lost`` lists every loss since the change number ``known``.
+
+    Another keepalive may have acknowledged some losses, for example one from a stream whose responses never arrived.
+    """
     if view.forgotten is not None:
         return view.forgotten <= known <= view.change
-    # Below level 5 the list is known to be complete only if it explains every change. At level 1 it has older losses.
+    # Below level 5, the list is known to be complete only if it accounts for every change. At level 1 it also contains
+    # older losses.
     are_recent = all(is_lifted(token) for _, token, _ in view.lost)
     return view.change == known or (are_recent and len(view.lost) == view.change - known)
 
@@ -288,17 +301,20 @@ def _seen(changes: dict[int, int]) -> str:
 
 
 def _changes_of(seen: str) -> dict[int, int]:
-    """Change number by group."""
+    """Parse a ``seen`` value into the change number for each group."""
     pairs = [part.partition(":") for part in seen.split(",")] if seen else []
     for number in (number for group, _, change in pairs for number in (group, change)):
         if not (number.isascii() and number.isdecimal() and len(number) <= _DIGITS_MAX):
-            raise InvalidArgument("pass seen exactly as you got it")
+            raise InvalidArgument("seen is malformed: pass it exactly as you got it")
     return {int(group): min(int(change), TOKEN_MAX) for group, _, change in pairs}
 
 
 async def _everywhere(core: ClientCore, kind: Kind, options: Options, ttl_ms: int) -> list[Answer]:
-    """The answers of all groups. Raises the first error, once all have ended; of an END that some group carried out,
-    :class:`OutcomeUnknown`."""
+    """Send an operation to all groups and return their responses.
+
+    If any call fails, the first error is raised after all calls have finished. If an END succeeded in only some groups,
+    :class:`OutcomeUnknown` is raised.
+    """
     groups = core.all_groups()
     ended = await asyncio.gather(
         *(ask(core, kind, options=options, group=group, ttl_ms=ttl_ms) for group in groups), return_exceptions=True
@@ -311,7 +327,7 @@ async def _everywhere(core: ClientCore, kind: Kind, options: Options, ttl_ms: in
 
 
 async def _all_of(asked: Iterable[Awaitable[T]]) -> list[T]:
-    """Their results. Raises the first error, once all have ended."""
+    """Await all calls and return their results. If any call fails, raise the first error after all have finished."""
     return _unless_failed(await asyncio.gather(*asked, return_exceptions=True))
 
 
@@ -325,7 +341,7 @@ async def _keep_parts(core: ClientCore, key: SessionKey, known: dict[int, int]) 
 
 
 def _after(ended: Iterable[Answer | Kept | BaseException]) -> AbstractContextManager[None]:
-    """For an error that comes of what some groups may have carried out."""
+    """Return a context that marks errors as not definite if any group has already applied the operation."""
     return after_a_change() if any(isinstance(each, Kept) or _is_ok(each) for each in ended) else nullcontext()
 
 

@@ -1,4 +1,4 @@
-"""Sessions and cursors as signed text: callers cannot make it up, change it, or use another tenant's."""
+"""Session handles and cursors as signed strings, which callers cannot forge, modify or use with another tenant."""
 
 from __future__ import annotations
 
@@ -14,27 +14,28 @@ from holdfast.protocol.signing import signed, signing_key, verified
 T = TypeVar("T", bound=msgspec.Struct)
 
 TENANTS_KEPT: Final = 1024
-"""Keys kept ready: making one costs as much as using it."""
+"""The number of signing keys to cache. Deriving a key costs as much as signing with it."""
 
 
 class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     session: bytes
     ttl_ms: int
-    """So that a keepalive need not say it, and every router knows it."""
+    """The session's TTL. It is part of the handle so that every router knows it and keepalives need not send it."""
     incarnation: bytes = b""
-    """Tells it from a later session with the same id, which a late copy of its request opens. Empty when there can be
-    none, or its nodes were too old to say it."""
+    """A value that distinguishes this session from a later one with the same id, which a delayed retry can open. It is
+    empty if no retry is possible, or if the nodes were too old to report it."""
     is_sealed: bool = False
-    """Whether the groups know the incarnation and compare it themselves. They can from level 5 on."""
+    """True if the groups know the incarnation and check it themselves, which they can do from level 5 on."""
 
     @property
     def reference(self) -> bytes:
-        """The bytes by which operations name the session."""
+        """The bytes that identify the session in operations."""
         return self.session + self.incarnation if self.is_sealed else self.session
 
 
 class Cursor(msgspec.Struct, array_like=True, frozen=True):
-    """Where the next page of a list begins; ``what`` and ``prefix`` are those of the list that it belongs to."""
+    """The position at which the next page starts. ``what`` and ``prefix`` identify the listing that the cursor belongs
+    to."""
 
     what: str
     prefix: str
@@ -43,7 +44,7 @@ class Cursor(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TextSigner:
-    """Signs with a key of the tenant, which is derived from the cluster's secret."""
+    """Signs and verifies values with a per-tenant key that is derived from the cluster secret."""
 
     def __init__(self, secret: str) -> None:
         self.key = lru_cache(TENANTS_KEPT)(partial(signing_key, secret))
@@ -52,16 +53,17 @@ class TextSigner:
         return f"{kind}_{signed(self.key(tenant), _PURPOSES[kind], encode(value))}"
 
     def verify(self, tenant: int, kind: str, text: str, shape: type[T]) -> T:
-        """The signed value. Raises :class:`InvalidArgument` for text that :meth:`sign` did not make for this tenant."""
+        """Return the signed value. Raises :class:`InvalidArgument` unless :meth:`sign` created ``text`` for this
+        tenant."""
         head, _, rest = text.partition("_")
         try:
             if head != kind:
-                raise ValueError("another kind")
+                raise ValueError("wrong prefix")
             return decoder(shape)(verified(self.key(tenant), _PURPOSES[kind], rest))
         except ValueError:
             what = _PURPOSES[kind].decode()
             raise InvalidArgument(
-                f"this {what} does not come from this service: pass it exactly as you got it"
+                f"this {what} was not issued by this service: pass it exactly as you got it"
             ) from None
 
 

@@ -1,4 +1,4 @@
-"""Watches of callers over HTTP and gRPC."""
+"""Watches for HTTP and gRPC callers."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ __all__ = ["LOOKS_PER_TTL", "Holding", "Lost", "Shown", "begin_watch"]  # Releas
 
 
 def begin_watch(core: ClientCore, caller: Caller, asked: Watch) -> CoreWatch:
-    """Raises ``InvalidArgument``, ``InvalidName``, ``Forbidden``."""
+    """Validate a watch request and start the watch. Raises ``InvalidArgument``, ``InvalidName`` or ``Forbidden``."""
     if (asked.name is None) == (asked.prefix is None):
-        raise InvalidArgument("a watch is of a name or of a prefix: pass one of them")
+        raise InvalidArgument("a watch must have exactly one of name and prefix")
     target = asked.name if asked.name is not None else prefix_of(asked.prefix or "")
     check_permission(caller.principal, KeyRole.READ, target)
     if asked.name is not None:
@@ -33,10 +33,11 @@ def begin_watch(core: ClientCore, caller: Caller, asked: Watch) -> CoreWatch:
 
 
 class Shown:
-    """The state of the watched names, now and after each change. Several quick changes may be shown as one.
+    """An async iterator over the states of the watched locks, now and after each change. Rapid changes may be merged.
 
-    It has no end: close it. It is a class, because a generator that was never started cannot be closed. Raises what
-    ended the watch: ``Forbidden``, or ``Overloaded`` when the tenant has too many.
+    The iterator never ends, so the caller must close it. It is a class because a generator that was never started
+    cannot run its cleanup. Iterating raises the error that ended the watch: ``Forbidden``, or ``Overloaded`` if the
+    tenant has too many watches.
     """
 
     def __init__(self, watch: CoreWatch, told: Callable[[], None]) -> None:
@@ -53,7 +54,7 @@ class Shown:
             watch.wait(waiter)
             await waiter
         if not watch.changed:
-            raise StopAsyncIteration  # It was closed in the meantime.
+            raise StopAsyncIteration  # The watch was closed in the meantime.
         self._told()
         return lock_state(watch.changed.pop(next(iter(watch.changed))))
 
@@ -61,5 +62,5 @@ class Shown:
         self._watch.end()
 
     async def aclose(self) -> None:
-        """For ``contextlib.aclosing``."""
+        """End the watch. This method exists for ``contextlib.aclosing``."""
         self.end()

@@ -1,4 +1,4 @@
-"""Attach, with operations that answer as they are told to: from when its expiry counts."""
+"""Tests for how Attach computes ``expires_in``, using fake operations."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TTL_MS = 5000
 
 
 class Sessions:
-    """Stands in for the operations of a router: a session lives for its TTL from when it is asked for."""
+    """Fake operations in which a session's lease starts when it is requested."""
 
     async def create_session(self, caller: Caller, asked: CreateSession) -> SessionGrant:
         expires_in_ms = caller.expires_in_ms(boottime_ms() + TTL_MS)
@@ -31,7 +31,7 @@ class Sessions:
         return SessionKept(session="s", id="00", ttl_ms=100, expires_in_ms=expires_in_ms, seen="")
 
 
-async def test_expiry_counts_from_the_first_message_however_long_before_it_the_stream_was_opened() -> None:
+async def test_expiry_counts_from_first_message_not_from_stream_start() -> None:
     async def messages() -> AsyncIterator[spb.AttachRequest]:
         yield spb.AttachRequest(number=1)
 
@@ -43,8 +43,8 @@ async def test_expiry_counts_from_the_first_message_however_long_before_it_the_s
     assert responses[0].expires_in.ToMilliseconds() <= TTL_MS
 
 
-async def test_a_stream_ends_before_its_age_has_eaten_up_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who numbers nothing would else be told of a lease that is over by its count, and go on believing or stop."""
+async def test_idle_attach_stream_ends_before_clock_drift_consumes_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a client that sends no messages would receive leases that have already expired on its clock."""
     monkeypatch.setattr("holdfast_router.operations.callers.DRIFT", 0.2)
 
     async def messages() -> AsyncIterator[spb.AttachRequest]:
@@ -53,8 +53,8 @@ async def test_a_stream_ends_before_its_age_has_eaten_up_the_lease(monkeypatch: 
 
     caller = Caller(Principal(1, "key", KeyRole.LOCKS), boottime_ms())
     left: list[int] = []
-    with pytest.raises(Unavailable, match="attach to the session again"):
+    with pytest.raises(Unavailable, match="attach again"):
         async for response in SessionService(cast(Operations, Sessions())).attach(caller, messages()):
             left.append(response.expires_in.ToMilliseconds() - int(boottime_ms() - caller.arrived_ms))
     assert len(left) > 1
-    assert min(left) > 0, "each was of use when it came"
+    assert min(left) > 0, "every lease was still valid on arrival"

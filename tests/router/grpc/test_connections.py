@@ -1,4 +1,4 @@
-"""Connections and calls of gRPC are bounded, and silent ones end."""
+"""Tests for the limits and timeouts of gRPC connections and calls."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ Listening = Callable[..., Awaitable[StubServer]]
 
 @pytest.fixture
 async def listening(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listening]:
-    """Interfaces made so are closed also when a test fails: the library's thread would keep the test run from
-    ending."""
+    """Yield a function that starts a stub server. Servers are closed even if a test fails, because grpcio's thread
+    would otherwise keep pytest from exiting."""
     async with AsyncExitStack() as stack:
 
         async def listen(**options: Any) -> StubServer:
@@ -56,7 +56,7 @@ async def listening(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listening]
 
 
 async def dial(front: StubServer, says: bytes = PREFACE) -> tuple[bytes, asyncio.StreamReader, asyncio.StreamWriter]:
-    """The first that is answered: settings, or nothing when there is no room."""
+    """Connect and return the first bytes received: a SETTINGS frame header, or nothing if the server is full."""
     host, _, port = front.front.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(says)
@@ -66,7 +66,7 @@ async def dial(front: StubServer, says: bytes = PREFACE) -> tuple[bytes, asyncio
         return b"", reader, writer
 
 
-async def test_so_many_connections_and_room_again_when_one_leaves(listening: Listening) -> None:
+async def test_connection_limit_rejects_until_a_connection_closes(listening: Listening) -> None:
     assert dict(server._OPTIONS)["grpc.max_allowed_incoming_connections"] == CONNECTIONS_MAX
     front = await listening(max_allowed_incoming_connections=2)
     first, second, third = [await dial(front) for _ in range(3)]
@@ -79,7 +79,7 @@ async def test_so_many_connections_and_room_again_when_one_leaves(listening: Lis
         writer.close()
 
 
-async def test_a_connection_without_calls_is_closed(listening: Listening) -> None:
+async def test_connection_without_calls_is_closed(listening: Listening) -> None:
     front = await listening(max_connection_idle_ms=200)
     _, reader, writer = await dial(front)
     async with asyncio.timeout(10):
@@ -87,7 +87,7 @@ async def test_a_connection_without_calls_is_closed(listening: Listening) -> Non
     writer.close()
 
 
-async def test_a_connection_that_says_nothing_is_closed(listening: Listening) -> None:
+async def test_connection_without_handshake_is_closed(listening: Listening) -> None:
     front = await listening(server_handshake_timeout_ms=200)
     _, reader, writer = await dial(front, b"")
     async with asyncio.timeout(10):
@@ -95,10 +95,10 @@ async def test_a_connection_that_says_nothing_is_closed(listening: Listening) ->
     writer.close()
 
 
-async def test_a_connection_of_some_age_takes_no_new_calls_and_those_in_flight_go_on(
+async def test_old_connection_takes_no_new_calls_but_keeps_calls_in_flight(
     listening: Listening,
 ) -> None:
-    assert dict(server._OPTIONS)["grpc.max_connection_age_ms"] == 3_600_000, "as docs/reference/grpc.md has it"
+    assert dict(server._OPTIONS)["grpc.max_connection_age_ms"] == 3_600_000, "see docs/reference/grpc.md"
     front = await listening(max_connection_age_ms=300)
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         watch = api_over(channel).locks("Watch", pb.WatchRequest(name="a"))
@@ -111,7 +111,7 @@ async def test_a_connection_of_some_age_takes_no_new_calls_and_those_in_flight_g
 
 
 class Wire:
-    """Between a caller and the interface, until it is cut: then nothing passes, and neither end is told."""
+    """A TCP proxy that can be cut. After that it drops all data without notifying either end."""
 
     def __init__(self, address: str) -> None:
         self._host, _, self._port = address.rpartition(":")
@@ -141,11 +141,11 @@ class Wire:
             end.transport.abort()
 
 
-async def test_a_caller_that_vanished_is_noticed_and_what_it_waits_for_taken_back(
+async def test_vanished_client_is_detected_and_its_acquire_is_cancelled(
     monkeypatch: pytest.MonkeyPatch,
     listening: Listening,
 ) -> None:
-    assert server.PING_AFTER_S + server.PING_TIMEOUT_S <= 30, "as docs/reference/grpc.md has it"
+    assert server.PING_AFTER_S + server.PING_TIMEOUT_S <= 30, "see docs/reference/grpc.md"
     assert dict(server._OPTIONS)["grpc.http2.ping_timeout_ms"] == server.PING_TIMEOUT_S * 1000
     patience = {"keepalive_timeout_ms": 100, "http2.ping_timeout_ms": 100}
     front = await listening(keepalive_time_ms=200, **patience)
@@ -173,7 +173,9 @@ def api_over(channel: Any) -> Api:
     return Api(channel, TENANT_KEY)
 
 
-async def test_so_many_calls_of_one_address(monkeypatch: pytest.MonkeyPatch, listening: Listening) -> None:
+async def test_per_address_call_limit_rejects_until_a_call_ends(
+    monkeypatch: pytest.MonkeyPatch, listening: Listening
+) -> None:
     monkeypatch.setattr(server, "CALLS_PER_ADDRESS_MAX", 1)
     front = await listening()
     async with grpc.aio.insecure_channel(front.front.address) as channel:
@@ -189,7 +191,7 @@ async def test_so_many_calls_of_one_address(monkeypatch: pytest.MonkeyPatch, lis
                 pass
 
 
-async def test_so_many_calls_in_all_and_one_tenant_takes_no_more_than_it_leaves(
+async def test_total_call_limit_is_shared_between_tenants(
     monkeypatch: pytest.MonkeyPatch,
     listening: Listening,
 ) -> None:
@@ -206,7 +208,7 @@ async def test_so_many_calls_in_all_and_one_tenant_takes_no_more_than_it_leaves(
             answer = await refused(Api(channel, key).locks("Get", pb.GetRequest(name="a")))
             assert (answer.status, answer.reason) == (grpc.StatusCode.UNAVAILABLE, "OVERLOADED")
             assert answer.details["RetryInfo"].retry_delay.seconds == 1
-        # One place of the eight is kept for what holders need.
+        # One of the eight slots is reserved for priority operations.
         kept = asyncio.ensure_future(Api(channel, keys[3]).release(Grant(lock_id="hf1_a")))
         async with asyncio.timeout(10):
             while not front.failing.callers:
@@ -215,7 +217,7 @@ async def test_so_many_calls_in_all_and_one_tenant_takes_no_more_than_it_leaves(
         kept.cancel()
 
 
-async def test_holders_let_go_when_their_address_has_too_many_calls(
+async def test_release_is_admitted_above_per_address_call_limit(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
     monkeypatch.setattr(server, "CALLS_PER_ADDRESS_MAX", 1)
@@ -231,7 +233,7 @@ async def test_holders_let_go_when_their_address_has_too_many_calls(
         releasing.cancel()
 
 
-def test_the_rpcs_with_priority_have_it_wherever_they_come_from() -> None:
+def test_priority_rpcs_match_priority_operations() -> None:
     types = {"Acquire": Acquire, "Release": Release, "Renew": Renew, "Get": Get, "Check": Check, "Batch": Batch}
     types |= {"Create": CreateSession, "KeepAlive": KeepSession, "End": EndSession, "Watch": Watch}
     assert {name for name, kind in types.items() if has_priority(kind)} == set(calls.PRIORITY_RPCS)
@@ -245,11 +247,11 @@ async def is_answered(api: Api) -> bool:
     return True
 
 
-# Strangers.
+# Unauthenticated calls.
 
 
 def opened(channel: Any, path: str) -> Any:
-    """A call of which the head has come and no message."""
+    """Start a call without sending a message."""
     return channel.stream_stream(f"/{path}", bytes, bytes)(timeout=PATIENCE_S)
 
 
@@ -262,7 +264,7 @@ async def watched(channel: Any) -> HealthCheckResponse:
     return cast(HealthCheckResponse, await health_watch(channel).read())
 
 
-async def test_watches_of_the_health_take_no_place_of_a_callers_and_have_few(
+async def test_health_watches_have_their_own_per_address_limit(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
     monkeypatch.setattr(server, "CALLS_MAX", 4)
@@ -282,7 +284,7 @@ async def test_watches_of_the_health_take_no_place_of_a_callers_and_have_few(
                 pass
 
 
-async def test_so_many_calls_of_the_standard_services_in_all(
+async def test_health_and_reflection_calls_have_a_total_limit(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
     monkeypatch.setattr(standard, "STANDARD_MAX", 1)
@@ -294,10 +296,10 @@ async def test_so_many_calls_of_the_standard_services_in_all(
         watch.cancel()
 
 
-async def test_who_opens_calls_and_says_nothing_keeps_nobody_out(
+async def test_silent_unauthenticated_calls_do_not_block_authenticated_calls(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
-    """Whatever the method: also one that takes a single message is counted before that has come."""
+    """This also covers unary methods, whose calls are counted before their message arrives."""
     monkeypatch.setattr(server, "CALLS_MAX", 4)
     monkeypatch.setattr(calls, "STRANGERS_MAX", 2)
     monkeypatch.setattr(server, "STRANGERS_MAX", 2)
@@ -315,7 +317,7 @@ async def test_who_opens_calls_and_says_nothing_keeps_nobody_out(
         assert await is_answered(Api(channel, TENANT_KEY))
 
 
-async def test_a_caller_with_a_key_is_told_what_is_missing_when_no_message_came(
+async def test_call_without_request_message_gets_invalid_argument(
     listening: Listening,
 ) -> None:
     front = await listening()
@@ -326,13 +328,13 @@ async def test_a_caller_with_a_key_is_told_what_is_missing_when_no_message_came(
                 metadata=metadata, timeout=PATIENCE_S
             )
             await call.done_writing()
-            assert (await call.code(), "one message" in await call.details()) == (
+            assert (await call.code(), "one request message" in await call.details()) == (
                 grpc.StatusCode.INVALID_ARGUMENT,
                 True,
             )
 
 
-async def test_a_caller_with_a_key_that_never_sends_its_message_is_not_waited_for_for_ever(
+async def test_call_that_never_sends_its_message_times_out(
     monkeypatch: pytest.MonkeyPatch,
     listening: Listening,
 ) -> None:
@@ -346,7 +348,7 @@ async def test_a_caller_with_a_key_that_never_sends_its_message_is_not_waited_fo
             assert "within 0.1 s" in await call.details()
 
 
-async def test_so_many_strangers_are_waited_for_and_others_refused_at_once(
+async def test_unauthenticated_calls_above_total_limit_are_rejected_immediately(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
     monkeypatch.setattr(calls, "STRANGERS_MAX", 1)
@@ -362,7 +364,7 @@ async def test_so_many_strangers_are_waited_for_and_others_refused_at_once(
         assert [await code for code in kept] == [grpc.StatusCode.UNAUTHENTICATED]
 
 
-async def test_strangers_that_say_nothing_take_few_of_a_routers_calls(
+async def test_unauthenticated_calls_above_per_address_limit_are_rejected_immediately(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
     monkeypatch.setattr(calls, "STRANGERS_PER_ADDRESS_MAX", 1)
@@ -379,15 +381,13 @@ async def test_strangers_that_say_nothing_take_few_of_a_routers_calls(
         assert [await code for code in kept] == [grpc.StatusCode.UNAUTHENTICATED]
 
 
-async def test_a_reflection_stream_that_asks_nothing_is_ended(
-    monkeypatch: pytest.MonkeyPatch, listening: Listening
-) -> None:
+async def test_idle_reflection_stream_is_closed(monkeypatch: pytest.MonkeyPatch, listening: Listening) -> None:
     monkeypatch.setattr(standard, "SILENT_S", 0.1)
     front = await listening()
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         call = opened(channel, "grpc.reflection.v1.ServerReflection/ServerReflectionInfo")
         assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
-        assert "open another stream" in await call.details()
+        assert "open a new stream" in await call.details()
 
 
 async def refused_or_none(call: Any) -> grpc.aio.AioRpcError | None:

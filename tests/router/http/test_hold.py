@@ -1,4 +1,4 @@
-"""``POST /v1/hold``: a lock that the router renews while its caller is connected."""
+"""Tests for ``POST /v1/hold``, where the router renews a lock while its caller is connected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.router.routers import Node
 
 
 async def hold(caller: Caller, **fields: Any) -> dict[str, Any]:
-    """The grant."""
+    """Start a hold stream and return its grant."""
     caller.say(caller.post("/v1/hold", json.dumps(fields).encode()))
     assert b" 200 OK" in await caller.reader.readuntil(b"\r\n\r\n")
     name, grant = await event(caller)
@@ -44,13 +44,13 @@ async def assert_taken(router: Router, node: Node, name: str) -> None:
 
 
 async def event(caller: Caller) -> tuple[str, dict[str, Any]]:
-    """A chunk with one event."""
+    """Read one event and return its name and data."""
     size = int(await caller.reader.readline(), 16)
     name, data = (await caller.reader.readexactly(size + 2)).decode().strip().split("\n")
     return name.removeprefix("event: "), json.loads(data.removeprefix("data: "))
 
 
-async def test_it_outlives_its_ttl_and_is_free_when_its_caller_hangs_up(router: Router, dial: Dial, node: Node) -> None:
+async def test_hold_outlives_its_ttl_and_is_released_on_hang_up(router: Router, dial: Dial, node: Node) -> None:
     caller = await dial()
     grant = await hold(caller, name="streamed", ttl_ms=1500)
     until = 0.0
@@ -63,19 +63,17 @@ async def test_it_outlives_its_ttl_and_is_free_when_its_caller_hangs_up(router: 
     caller.writer.close()
     next_one = await router.operations.acquire(node.caller(router), Acquire(name="streamed", wait_ms=5000))
     assert next_one.token > grant["token"]
-    assert asyncio.get_running_loop().time() - until < 1.2, "it did not run out"
+    assert asyncio.get_running_loop().time() - until < 1.2, "the lock was released, not expired"
 
 
-async def test_who_loses_it_is_told_and_the_next_has_it_when_he_has_hung_up(
-    router: Router, dial: Dial, node: Node
-) -> None:
+async def test_stolen_hold_gets_lost_event_and_passes_on_after_hang_up(router: Router, dial: Dial, node: Node) -> None:
     caller = await dial()
     await hold(caller, name="taken", ttl_ms=60_000)
     thief = Acquire(name="taken", steal=True, reason="maintenance", wait_ms=30_000)
     stealing = asyncio.create_task(router.operations.acquire(node.caller(router), thief))
     assert await event(caller) == ("lost", {"reason": "stolen", "text": "maintenance"})
     await asyncio.sleep(0.05)
-    assert not stealing.done(), "he may not have stopped yet"
+    assert not stealing.done(), "the holder may not have stopped yet"
     caller.writer.close()
     await asyncio.wait_for(stealing, 5)
 
@@ -116,7 +114,7 @@ async def test_connection_closed_by_the_router_is_no_hang_up(router: Router, dia
     await assert_taken(router, node, "dropped")
 
 
-async def test_what_its_caller_was_never_told_of_is_free_at_once(
+async def test_undelivered_grant_is_released_immediately(
     router: Router, dial: Dial, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = iter([router.operations.caller])
@@ -143,7 +141,7 @@ async def test_stopping_router_sends_left_and_leaves_the_lock_to_its_holder(
     caller = await connect(stopping, node)
     grant = await hold(caller, name=f"left {resumable}", resumable=resumable)
     stopping.http.let_go()
-    await stopping.http.close()  # Nothing between these two has to give the stream time to write.
+    await stopping.http.close()  # The stream must write its last event without any other await in between.
     await stopping.close()
     name, lost = await event(caller)
     assert (name, lost["reason"]) == ("lost", "left")
@@ -151,9 +149,7 @@ async def test_stopping_router_sends_left_and_leaves_the_lock_to_its_holder(
     await assert_taken(router, node, grant["name"])
 
 
-async def test_lock_renewed_by_token_after_left_is_freed_by_a_release_at_that_router(
-    router: Router, node: Node
-) -> None:
+async def test_lock_renewed_by_token_after_router_shutdown_can_be_released(router: Router, node: Node) -> None:
     stopping = await node.router()
     caller = await connect(stopping, node)
     grant = await hold(caller, name="moved", ttl_ms=3000)
@@ -163,11 +159,11 @@ async def test_lock_renewed_by_token_after_left_is_freed_by_a_release_at_that_ro
     await stopping.close()
     caller.writer.close()
     await router.operations.release(node.caller(router), Release(**named))
-    # It is free at the last deadline of the stream, and does not wait for that of the renewal.
+    # The lock becomes free at the stream's last deadline, not at the later deadline of the renewal.
     await router.operations.acquire(node.caller(router), Acquire(name="moved", wait_ms=6000))
 
 
-async def test_what_is_not_had_is_an_answer_like_any_other(dial: Dial) -> None:
+async def test_failed_hold_gets_an_ordinary_error_response(dial: Dial) -> None:
     holder, caller = await dial(), await dial()
     await hold(holder, name="busy", ttl_ms=None, metadata=None)
     caller.say(caller.post("/v1/hold", b'{"name": "busy"}'))
@@ -179,7 +175,7 @@ async def test_what_is_not_had_is_an_answer_like_any_other(dial: Dial) -> None:
 # Resumable holds.
 
 
-async def test_resumable_hold_survives_a_hang_up_and_ends_with_its_secret(
+async def test_resumable_hold_survives_hang_up_and_is_released_with_its_secret(
     router: Router, dial: Dial, node: Node
 ) -> None:
     caller = await dial()
@@ -211,7 +207,7 @@ async def test_resumable_hold_counts_from_the_request_and_expires_after_a_hang_u
 
 
 @pytest.mark.parametrize("reason", ["released", "forced"])
-async def test_resumed_holder_hears_of_a_revocation_and_keeps_the_lock_until_it_releases(
+async def test_resumed_holder_is_notified_of_revocation_and_keeps_lock_until_release(
     router: Router, dial: Dial, node: Node, reason: str
 ) -> None:
     name, admin = f"revoked: {reason}", node.caller(router)
@@ -231,7 +227,7 @@ async def test_resumed_holder_hears_of_a_revocation_and_keeps_the_lock_until_it_
     await router.operations.acquire(admin, Acquire(name=name))
 
 
-async def test_resumable_holder_hears_why_its_lock_was_taken_at_once(router: Router, dial: Dial, node: Node) -> None:
+async def test_resumable_holder_gets_the_reason_for_an_immediate_steal(router: Router, dial: Dial, node: Node) -> None:
     caller = await dial()
     await hold(caller, name="at once", ttl_ms=60_000, resumable=True)
     await router.operations.acquire(node.caller(router), Acquire(name="at once", steal=True, now=True, reason="fire"))
@@ -241,7 +237,7 @@ async def test_resumable_holder_hears_why_its_lock_was_taken_at_once(router: Rou
 async def test_secret_of_another_grant_is_refused(router: Router, dial: Dial, node: Node) -> None:
     mine = await hold(await dial(), name="secret 1", resumable=True)
     other = await hold(await dial(), name="secret 2", resumable=True)
-    with pytest.raises(InvalidArgument, match="secret must be"):
+    with pytest.raises(InvalidArgument, match="secret does not match"):
         await router.operations.release(node.caller(router), Release(lock_id=other["lock_id"], secret=mine["secret"]))
     caller = await dial()
     for secret in (mine["secret"], "", "é"):
@@ -250,9 +246,7 @@ async def test_secret_of_another_grant_is_refused(router: Router, dial: Dial, no
     assert (await router.operations.check(node.caller(router), Check(lock_id=other["lock_id"]))).held
 
 
-async def test_copy_of_a_resumable_request_gets_the_same_grant_at_another_router(
-    router: Router, dial: Dial, node: Node
-) -> None:
+async def test_retried_resumable_hold_gets_same_grant_on_another_router(router: Router, dial: Dial, node: Node) -> None:
     other, grants = await node.router(), []
     callers = [await connect(other, node), await dial()]
     for caller in callers:

@@ -1,4 +1,4 @@
-"""HTTP/1.1 as the clients of different languages speak it."""
+"""Tests for HTTP/1.1 compatibility with the clients of different languages."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.router.http.raw_client import Dial, waiters
 from tests.router.routers import Node
 
 H2C = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2_Settings": "AAMAAABkAAQAAP__"}
-"""What Java's HttpClient sends along with its first request."""
+"""The headers that Java's HttpClient sends with its first request."""
 
 
 @pytest.mark.parametrize("is_chunked", [False, True])
-async def test_who_asks_for_http_2_is_served_whole_in_http_1(dial: Dial, is_chunked: bool) -> None:
+async def test_h2c_upgrade_request_is_served_with_its_body_over_http_1(dial: Dial, is_chunked: bool) -> None:
     caller = await dial()
     body = b'{"name": "upgraded", "mode": "shared"}'
     for _ in range(2):
@@ -39,20 +39,20 @@ async def test_who_asks_for_http_2_is_served_whole_in_http_1(dial: Dial, is_chun
     assert {each["mode"] for each in (await caller.answer())[2]["holders"]} == {"shared"}
 
 
-async def test_a_request_names_its_host_once(dial: Dial) -> None:
+async def test_http_1_1_request_needs_exactly_one_host_header(dial: Dial) -> None:
     caller = await dial()
     head = caller.head("GET", "/healthz")
     caller.say(head.replace("Host: a\r\n", ""))
     assert (await caller.answer())[0] == 400
     caller.say(head.replace("Host: a\r\n", "Host: a\r\nHost: b\r\n"))
-    assert "names its host once" in (await caller.answer())[2]["detail"]
+    assert "exactly one Host header" in (await caller.answer())[2]["detail"]
     caller.say("GET /healthz HTTP/1.0\r\n\r\n")
     status, fields, _ = await caller.answer()
     assert (status, fields["connection"]) == (200, "close")
     assert await caller.until_closed() == b""
 
 
-async def test_the_head_of_a_watch_ends(dial: Dial) -> None:
+async def test_head_request_for_watch_does_not_start_a_stream(dial: Dial) -> None:
     caller = await dial()
     caller.say(caller.head("HEAD", "/v1/watch?name=a") + caller.head("GET", "/healthz"))
     head = await caller.reader.readuntil(b"\r\n\r\n")
@@ -61,7 +61,7 @@ async def test_the_head_of_a_watch_ends(dial: Dial) -> None:
 
 
 class Broken:
-    """What a watch shows that cannot go on."""
+    """A fake watch that fails on its first read."""
 
     def __aiter__(self) -> Self:
         return self
@@ -73,7 +73,7 @@ class Broken:
         pass
 
 
-async def test_the_last_event_of_a_watch_that_cannot_go_on_says_why(
+async def test_failed_watch_ends_with_problem_event(
     router: Router, dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def watch(*_: object) -> Broken:
@@ -87,7 +87,7 @@ async def test_the_last_event_of_a_watch_that_cannot_go_on_says_why(
     assert b"no more" in said
 
 
-async def test_a_request_is_named_in_its_answer(dial: Dial) -> None:
+async def test_response_echoes_valid_request_id_or_generates_one(dial: Dial) -> None:
     caller = await dial()
     for said in ("7f3a", "x" * 128):
         caller.say(caller.head("GET", "/missing", X_Request_Id=said))
@@ -100,7 +100,7 @@ async def test_a_request_is_named_in_its_answer(dial: Dial) -> None:
     assert all(len(each) == 16 for each in ids)
 
 
-async def test_a_router_that_stops_finishes_what_it_has_and_refuses_what_is_new(
+async def test_stopping_router_finishes_requests_in_flight_and_rejects_new_ones(
     router: Router, dial: Dial, node: Node
 ) -> None:
     holder, waiting, idle = [await dial() for _ in range(3)]

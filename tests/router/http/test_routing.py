@@ -93,21 +93,33 @@ async def test_unsupported_method_gets_405_with_all_allowed_methods(method, path
 @pytest.mark.parametrize(
     ("method", "path", "hint"),
     [
-        ("POST", "/v1/locks/orders/7/acquire", "written as %2F: did you mean /v1/locks/orders%2F7/acquire?"),
-        ("GET", "/v1/locks/orders/7/8", "written as %2F: did you mean /v1/locks/orders%2F7%2F8?"),
-        ("GET", "/v1/locks//etc/hosts", "written as %2F: did you mean /v1/locks/%2Fetc%2Fhosts?"),
+        ("POST", "/v1/locks/orders/7/acquire", "encoded as %2F: did you mean /v1/locks/orders%2F7/acquire?"),
+        ("GET", "/v1/locks/orders/7/8", "encoded as %2F: did you mean /v1/locks/orders%2F7%2F8?"),
+        ("GET", "/v1/locks//etc/hosts", "encoded as %2F: did you mean /v1/locks/%2Fetc%2Fhosts?"),
         ("POST", "/v1/locks//acquire", "the name in this path is empty"),
         ("GET", "/v1/locks/", "the name in this path is empty"),
         ("GET", "/v1/locks/a/", "did you mean /v1/locks/a?"),
         ("GET", "//v1/locks", "did you mean /v1/locks?"),
         ("GET", "/locks/a", "did you mean /v1/locks/a?"),
-        ("POST", "/v1/locks/a/aquire", "there is no such path; there is POST /v1/locks/{name}/acquire"),
+        ("POST", "/v1/locks/a/aquire", "there is no such path; available endpoints: POST /v1/locks/{name}/acquire"),
         ("GET", "/v1/lock/a", "there is no such path: see /docs"),
         ("GET", "/", "there is no such path: see /docs"),
-        ("GET", "/v1/locks/a/acquire", "this path takes POST, not GET"),
-        ("POST", "/v1/locks/a", "takes GET or HEAD, not POST; there is POST /v1/locks/{name}/acquire"),
-        ("DELETE", "/v1/locks/a", "takes GET or HEAD, not DELETE; there is POST /v1/locks/{name}/acquire"),
-        ("POST", "/v1/locks", "takes GET or HEAD, not POST; there is POST /v1/locks/{name}/acquire"),
+        ("GET", "/v1/locks/a/acquire", "method must be POST for this path, got GET"),
+        (
+            "POST",
+            "/v1/locks/a",
+            "GET or HEAD for this path, got POST; available endpoints: POST /v1/locks/{name}/acquire",
+        ),
+        (
+            "DELETE",
+            "/v1/locks/a",
+            "GET or HEAD for this path, got DELETE; available endpoints: POST /v1/locks/{name}/acquire",
+        ),
+        (
+            "POST",
+            "/v1/locks",
+            "GET or HEAD for this path, got POST; available endpoints: POST /v1/locks/{name}/acquire",
+        ),
     ],
 )
 async def test_404_and_405_suggest_the_right_endpoint(method, path, hint) -> None:

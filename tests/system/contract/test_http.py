@@ -413,15 +413,15 @@ async def test_a_name_that_cannot_be_is_refused_in_words(http: httpx.AsyncClient
             {"waitSeconds": 3},
             "unknown field `waitSeconds`: did you mean `wait_ms`, in milliseconds?",
         ),
-        ("locks/a/acquire", {"ttl_ms": 30}, "`$.ttl_ms`; this is in milliseconds: 30 s are 30000"),
-        ("locks/a/acquire", {"ttl_ms": "30s"}, "`$.ttl_ms`; this is in milliseconds"),
+        ("locks/a/acquire", {"ttl_ms": 30}, "`$.ttl_ms`; the unit is milliseconds: for 30 s, pass 30000"),
+        ("locks/a/acquire", {"ttl_ms": "30s"}, "`$.ttl_ms`; the unit is milliseconds"),
         ("locks/a/acquire", {"mode": "share"}, "`$.mode`: did you mean `shared`?"),
-        ("locks/a/release", {"lock_id": "hf1_"}, "unknown field `lock_id`; known here: token"),
+        ("locks/a/release", {"lock_id": "hf1_"}, "unknown field `lock_id`; valid choices: token"),
         ("batch", {"operations": [{"op": "get", "nme": "a"}]}, "`$.operations[0]`: did you mean `name`?"),
-        ("batch", {"operations": [{"op": "renew", "ttl_ms": 9}]}, "in milliseconds: 9 s are 9000"),
+        ("batch", {"operations": [{"op": "renew", "ttl_ms": 9}]}, "is milliseconds: for 9 s, pass 9000"),
         ("batch", {"operations": [{"op": "aquire"}]}, "`$.operations[0].op`: did you mean `acquire`?"),
         ("batch", {"a` - at `$.operations[7]": 1}, "unknown field `a` - at `$.operations[7]`"),
-        ("admin", {"type": "key.create", "role": "god"}, "`$.role`; known here: read, locks, admin"),
+        ("admin", {"type": "key.create", "role": "god"}, "`$.role`; valid choices: read, locks, admin"),
     ],
 )
 async def test_a_field_that_cannot_be_is_told_what_can(
@@ -473,7 +473,7 @@ async def test_what_would_be_ignored_in_a_query_is_refused(http: httpx.AsyncClie
     [
         ("application/x-www-form-urlencoded", "ttl_ms=30000", 415, "with the header Content-Type: application/json"),
         ("", '{"ttl_ms": 30000}', 415, "with the header Content-Type: application/json"),
-        ("application/json", "{'ttl_ms': 30000}", 400, 'JSON looks like {"ttl_ms": 30000}'),
+        ("application/json", "{'ttl_ms': 30000}", 400, 'send JSON such as {"ttl_ms": 30000}'),
     ],
 )
 async def test_a_body_that_is_no_json_is_told_how_to_send_it(
@@ -494,7 +494,7 @@ async def test_the_page_for_people_needs_no_network_and_shows_every_operation(ht
     assert not re.findall(r"(?:src|href)=\"(?!/openapi\.json|#)", page)
     for path in (await http.get("/openapi.json")).json()["paths"]:
         assert f"<code>{path}</code>" in page
-    assert "Each connection begins anew" in page, "what is described is shown"
+    assert "After you reconnect, discard" in page, "what is described is shown"
     assert "<code></code>" not in page
     assert "<code>ttl_ms</code> integer, from 100, to 86400000, default <code>30000</code>" in page
 
