@@ -30,12 +30,10 @@ _IDEMPOTENCY = Selection(("tests/router/http/test_idempotency.py",))
 _RETRY_ABUSE = Selection(("tests/router/sdk/test_retry_abuse.py",))
 _REQUESTS = Selection(("tests/router/sdk/test_batch_admission.py",))
 _DRIFT = Selection(("tests/router/operations/test_drift.py",))
-_LOST = Selection(
-    ("tests/router/operations/test_operations.py::test_a_keepalive_names_what_was_lost_until_its_owner_knows",)
-)
+_LOST = Selection(("tests/router/operations/test_operations.py::test_keepalive_reports_lost_locks_until_acknowledged",))
 _GIVEN_UP = Selection(("tests/router/operations/test_given_up.py",))
 _COPIES = Selection(
-    ("tests/router/operations/test_given_up.py::test_the_first_copy_is_given_up_after_the_second_was_told",),
+    ("tests/router/operations/test_given_up.py::test_abandoning_first_copy_keeps_grant_delivered_to_second_copy",),
     children=True,
 )
 _RATE_LIMITER = Selection(("tests/router/admission/test_rate_limiter.py",))
@@ -107,7 +105,7 @@ MUTANTS = (
     Mutant(
         "a session that a late copy opened is taken for the first", Promise.ONE_HOLDER,
         patch(sessions, "_incarnation", lambda views: b""),
-        (Selection(("tests/router/grpc/test_operations.py::test_a_late_copy_brings_no_session_back",), True),),
+        (Selection(("tests/router/grpc/test_operations.py::test_late_retry_does_not_revive_ended_session",), True),),
     ),
     Mutant(
         "more was lost than a keepalive names, and it does not say so", Promise.TOLD,

@@ -37,12 +37,12 @@ MUTANTS = (
     Mutant(
         "a router calls its refusal of a repeated steal definite", Promise.REJECTED,
         patch(calls, "_may_have_robbed", lambda method, message: False),
-        (_over_grpc("test_refusal_of_a_steal_is_definite_only_without_a_request_id"),),
+        (_over_grpc("test_rejected_steal_is_definite_only_without_request_id"),),
     ),
     Mutant(
         "operations name a sealed session without its incarnation", Promise.ONE_HOLDER,
         patch(SessionKey, "reference", property(lambda self: self.session)),
-        (_over_grpc("test_the_text_of_an_ended_session_does_nothing_to_the_next_with_its_id"),),
+        (_over_grpc("test_handle_of_ended_session_cannot_affect_new_session_with_same_id"),),
     ),
     Mutant(
         "a session does not note which losses it has forgotten", Promise.TOLD,

@@ -1,4 +1,4 @@
-"""Debian's Chromium, driven by Selenium, and axe-core, which judges accessibility."""
+"""Browser automation for the console tests: Debian's Chromium, Selenium, and axe-core for accessibility checks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ POLL_S: Final = 0.1
 LOADED_S: Final = 15.0
 _KEY: Final = "input[type=password]"
 _SHOWN: Final = "return [location.href, document.visibilityState, document.body.innerText]"
-# It waits in the page, up to a second: every question from outside passes three processes.
+# Wait inside the page for up to a second, because each poll from the test has to pass through three processes.
 _FIND: Final = """
     const [selector, text] = arguments;
     const find = () => [...document.querySelectorAll(selector)].find((one) => one.textContent.includes(text));
@@ -56,18 +56,18 @@ class Browser(Chrome):
         for name in (
             *("headless=new", "disable-gpu", "disable-quic", "no-first-run", "disable-background-networking"),
             *("disable-component-update", "disable-sync", "disable-dev-shm-usage", "disable-lcd-text"),
-            # Even without a screen it would draw its tabs and its address bar at every step.
+            # Even when headless, Chromium would redraw its tabs and address bar at every step.
             *("kiosk", "disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI"),
         ):
             options.add_argument(f"--{name}")
         if os.geteuid() == 0:
-            options.add_argument("--no-sandbox")  # without which it does not start as root
+            options.add_argument("--no-sandbox")  # Chromium does not start as root without this.
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
         super().__init__(options, ChromeService(str(shutil.which("chromedriver"))))
         self.origin = origin
 
     def look(self, size: tuple[int, int] = DESKTOP, theme: str = "light") -> None:
-        """From now on by a screen of this size, on a system with this theme."""
+        """Emulate a screen size and a system colour scheme."""
         width, height = size
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": size == PHONE}
         self.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
@@ -78,14 +78,15 @@ class Browser(Chrome):
         self.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
 
     def sign_in(self, key: str) -> None:
-        """Without loading the page again if possible: that, and compiling axe anew, costs more than most tests."""
+        """Sign in, without reloading the page if possible. A reload, which also recompiles axe-core, is slower than
+        most tests."""
         if not self.current_url.startswith(f"{self.origin}/") or not self.execute_script(_SIGN_OUT):
             self.execute_cdp_cmd("Network.clearBrowserCookies", {})
             self.get(f"{self.origin}/console")
         try:
             form = WebDriverWait(self, LOADED_S, POLL_S).until(lambda _: self.execute_script(_FIND, _KEY, ""))
         except TimeoutException:
-            # A page some of whose scripts did not arrive stays as it is until somebody loads it again.
+            # If some scripts failed to load, the page stays blank until it is reloaded.
             print("loaded again:", self.execute_script(_SHOWN), self.errors())
             self.get(f"{self.origin}/console")
             form = self.one(_KEY)
@@ -93,27 +94,29 @@ class Browser(Chrome):
         self.one("nav")
 
     def open(self, page: str) -> None:
-        """``page``: as it stands behind the # of its address. Returns when it is shown."""
+        """Navigate to a page and wait until it is displayed. ``page`` is the part of the URL after ``#/``."""
         self.execute_script("location.hash = arguments[0]", f"#/{page}")
         self.one(f'[data-key="page-#/{page}"]')
 
     def until(self, condition: Callable[[], T]) -> T:
-        """What ``condition`` comes to, once it is true. Elements may be replaced while it looks. Fails with the page
-        that is there instead."""
+        """Wait until ``condition`` returns a true value, and return that value.
+
+        Errors from replaced elements are ignored. On a timeout, the failure message shows the current page.
+        """
         waiting = WebDriverWait(self, WAIT_S, POLL_S, ignored_exceptions=[WebDriverException])
         try:
             return waiting.until(lambda _: condition())
         except TimeoutException:
             shown = self.execute_script(_SHOWN)
-            raise AssertionError(f"it did not come in {WAIT_S:g} s: {shown}, {self.errors()}") from None
+            raise AssertionError(f"the condition was not met within {WAIT_S:g} s: {shown}, {self.errors()}") from None
 
     def one(self, selector: str, text: str = "") -> WebElement:
-        """The first that contains ``text``, once there is one."""
+        """Wait for the first element that matches ``selector`` and contains ``text``, and return it."""
         element: WebElement = self.until(lambda: self.execute_script(_FIND, selector, text))
         return element
 
     def press(self, text: str, within: str = "") -> None:
-        """A button or link. The page may be drawn anew just now."""
+        """Click a button or link, and retry if the page is being redrawn."""
         self.until(lambda: self.one(f"{within} button, {within} a" if within else "button, a", text).click() or True)
 
     def texts(self, selector: str) -> list[str]:
@@ -122,7 +125,7 @@ class Browser(Chrome):
         return found
 
     def rows(self, table: str) -> list[dict[str, str]]:
-        """Of the table with this name, by the titles of its columns."""
+        """Return the rows of the table with this label, as dictionaries keyed by column title."""
         read = """
             const [head, ...rows] = document.querySelector(`table[aria-label="${arguments[0]}"]`)?.rows ?? [];
             const named = (cell, at) => [head.cells[at].textContent, cell.textContent];
@@ -134,12 +137,12 @@ class Browser(Chrome):
         return dict(zip(self.texts("main dt"), self.texts("main dd"), strict=True))
 
     def hurry(self) -> None:
-        """The page reads again what is due, without waiting for its timer."""
+        """Make the page refresh its data now instead of waiting for its timer."""
         self.execute_script("document.dispatchEvent(new Event('visibilitychange'))")
 
     @contextmanager
     def answering(self, path: str, body: object) -> Iterator[None]:
-        """Meanwhile the page gets this in the place of the router's answer."""
+        """Inside the block, make the page receive ``body`` instead of the router's response for ``path``."""
         replace = """
             const [path, body] = arguments;
             window.realFetch = fetch;
@@ -151,7 +154,7 @@ class Browser(Chrome):
             self.execute_script("window.fetch = realFetch")
 
     def violations(self) -> list[str]:
-        """What axe-core finds wrong with the page as it is now."""
+        """Return the accessibility violations that axe-core finds on the current page."""
         if not self.execute_script("return 'axe' in window"):
             self.execute_script(AXE.read_text())
         run = "const done = arguments[0]; axe.run({resultTypes: ['violations']}).then((all) => done(all.violations))"
@@ -159,7 +162,7 @@ class Browser(Chrome):
         return [f"{one['help']}: {[node['html'] for node in one['nodes'][:3]]}" for one in found]
 
     def errors(self) -> list[str]:
-        """Of scripts and of the policy for them, since last asked. Refused requests are no errors."""
+        """Return the script and Content Security Policy errors since the last call. Failed requests are ignored."""
         entries: list[dict[str, str]] = self.get_log("browser")
         return [one["message"] for one in entries if "Failed to load resource" not in one["message"]]
 

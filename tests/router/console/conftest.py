@@ -1,4 +1,4 @@
-"""One cluster with some tenants for all tests of the console, and one browser."""
+"""The shared cluster, tenants and HTTP clients for the console tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Served:
     cluster: LocalCluster
     http: httpx.Client
     shop: str
-    """Admin key of the tenant ``shop``."""
+    """An admin API key of the tenant ``shop``."""
 
     @property
     def origin(self) -> str:
@@ -43,13 +43,13 @@ class Served:
         return trace_id
 
     def admin(self, kind: str, /, **asked: Any) -> dict[str, Any]:
-        """As the operator."""
+        """Send an administration request with the operator key."""
         result: dict[str, Any] = self.post("/v1/admin", self.cluster.operator_key, type=kind, **asked)["result"]
         return result
 
     @contextmanager
     def waiting(self, name: str, count: int) -> Iterator[None]:
-        """So many acquires of ``shop`` wait for a lock meanwhile."""
+        """Keep ``count`` acquires of the tenant ``shop`` waiting for a lock inside the block."""
         host, _, port = self.origin.partition("://")[2].partition(":")
         body = json.dumps({"name": name, "wait_ms": 60_000})
         head = f"POST /v1/acquire HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {self.shop}\r\n"
@@ -72,7 +72,7 @@ def served() -> Iterator[Served]:
 
 
 class Visitor(httpx.Client):
-    """Asks as a page of the console does."""
+    """An HTTP client that sends requests as a console page does."""
 
     def __init__(self, served: Served) -> None:
         super().__init__(base_url=served.origin, headers={"Origin": served.origin}, timeout=20)

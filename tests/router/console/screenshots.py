@@ -1,5 +1,7 @@
-"""Takes the screenshots of docs/operations/console.md from a local cluster under load: ``python -m
-tests.router.console.screenshots``."""
+"""Take the screenshots for docs/operations/console.md from a local cluster under load.
+
+Run it with ``python -m tests.router.console.screenshots``.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +33,13 @@ DOCS: Final = Path(__file__).parents[3] / "docs" / "images"
 DOCUMENTED: Final = ("overview", "lock", "trace", "cluster", "trace-phone")
 HOT: Final = "stock/sku-4711"
 CONTENDED: Final = ((HOT, 4, 1.2), ("invoices/next-number", 3, 0.1), ("reports/daily", 2, 4.0))
-"""Name, workers, and seconds of a hold."""
+"""The contended locks, as (name, number of workers, hold time in seconds)."""
 HEIGHT_MAX: Final = 1200
 
 
 async def work(client: holdfast.Client, name: str, worker: str, hold_s: float, pause_s: float) -> None:
-    """``{}`` in the name stands for a new number each time. The load swells and ebbs."""
+    """Acquire and release a lock in a loop, at a rate that rises and falls. ``{}`` in the name becomes a random
+    number."""
     while True:
         with suppress(holdfast.HoldfastError):
             async with client.lock(name.format(random.randrange(10**5)), wait=20, metadata=worker):
@@ -68,7 +71,8 @@ async def run(cluster: LocalCluster, seconds: float, everything: Path | None) ->
 
 
 def traced_acquire(agent_url: str, key: str) -> str:
-    """Returns the trace id. It uses ``holdfast.sync``, because asyncio clients only pass through an agent."""
+    """Run a traced acquire and return its trace id. This uses ``holdfast.sync``, because an agent only forwards the
+    requests of asyncio clients."""
     provider = TracerProvider()
     with holdfast.sync.connect(agent_url, key, telemetry=Telemetry(tracer_provider=provider)) as client:
         with client.lock(HOT):
@@ -114,14 +118,18 @@ def save(browser: Browser, width: int, file: Path) -> None:
     height = min(browser.execute_script("return document.body.offsetHeight"), HEIGHT_MAX)
     clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
     shot = browser.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip, "captureBeyondViewport": True})
-    # A quarter of the size of what the browser encodes.
+    # Re-encoding makes the file a quarter of the size of the browser's output.
     Image.open(BytesIO(base64.b64decode(shot["data"]))).save(file, lossless=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=300, help="of load first; the default fills the charts")
-    parser.add_argument("--all", type=Path, metavar="DIR", help="write every page, in both sizes, there instead")
+    parser.add_argument(
+        "--seconds", type=float, default=300, help="Run the load for this many seconds before taking screenshots."
+    )
+    parser.add_argument(
+        "--all", type=Path, metavar="DIR", help="Write all pages in both sizes to DIR, not to the docs."
+    )
     given = parser.parse_args()
     if given.all:
         given.all.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The history behind the charts, however many tenants there are."""
+"""Tests for the activity history behind the console's charts, with few and with many tenants."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast_router.status import Amounts
 
 
 class Tenants:
-    """What the router counts and nodes know."""
+    """Fake router counters and node usage for a number of tenants."""
 
     def __init__(self, count: int) -> None:
         self.counts = {
@@ -34,7 +34,7 @@ class Tenants:
             await asyncio.sleep(0)
 
 
-async def test_samples_in_which_nothing_happens_are_left_out() -> None:
+async def test_samples_without_activity_are_omitted() -> None:
     tenants = Tenants(3)
     tenants.ask(1, 5)
     await tenants.pass_by()
@@ -47,7 +47,7 @@ async def test_samples_in_which_nothing_happens_are_left_out() -> None:
     assert tenants.activity.of(2) == []
 
 
-async def test_nodes_are_asked_often_only_about_who_is_looked_at() -> None:
+async def test_usage_is_fetched_more_often_for_viewed_tenants() -> None:
     tenants = Tenants(3)
     tenants.used[2] = (7, 1, 0)
     for tenant in range(3):
@@ -61,7 +61,7 @@ async def test_nodes_are_asked_often_only_about_who_is_looked_at() -> None:
     assert tenants.asked == [[0, 1, 2]] * 2
 
 
-async def test_what_is_kept_is_bounded_and_who_is_looked_at_has_a_place() -> None:
+async def test_history_is_bounded_but_includes_viewed_tenants() -> None:
     tenants = Tenants(3 * activity.TENANTS_KEPT)
     for _ in range(8):
         for tenant in tenants.counts:
@@ -79,7 +79,7 @@ async def test_what_is_kept_is_bounded_and_who_is_looked_at_has_a_place() -> Non
     assert len([tenant for tenant in tenants.counts if tenants.activity.of(tenant)]) == activity.TENANTS_KEPT
 
 
-async def test_more_tenants_can_be_looked_at_than_have_a_history() -> None:
+async def test_more_tenants_can_be_viewed_than_have_a_history() -> None:
     tenants = Tenants(activity.TENANTS_KEPT + 100)
 
     def known() -> int:
@@ -92,7 +92,7 @@ async def test_more_tenants_can_be_looked_at_than_have_a_history() -> None:
     assert known() == activity.TENANTS_KEPT
 
 
-async def test_a_deleted_tenant_is_forgotten() -> None:
+async def test_history_of_deleted_tenant_is_removed() -> None:
     tenants = Tenants(2)
     tenants.ask(1, 5)
     tenants.ask(0, 5)

@@ -1,4 +1,4 @@
-"""What the console answers: the pages' files, who sees what, and the figures behind the charts."""
+"""Tests for the console's HTTP endpoints: static files, permissions and chart data."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from .conftest import ODD_NAMES, Served, Visitor
 def until(condition: Callable[[], Any], within_s: float = 15.0) -> Any:
     end = time.monotonic() + within_s
     while not (found := condition()):
-        assert time.monotonic() < end, "it does not come to pass"
+        assert time.monotonic() < end, "the condition was not met in time"
         time.sleep(0.1)
     return found
 
 
-def test_people_are_led_to_the_console_and_programs_are_not(served: Served) -> None:
+def test_root_redirects_only_browsers_to_console(served: Served) -> None:
     for path in ("/", "/console/"):
         answer = httpx.get(served.origin + path, headers={"Accept": "text/html,*/*;q=0.8"})
         assert (answer.status_code, answer.headers["location"]) == (307, "/console")
@@ -28,7 +28,7 @@ def test_people_are_led_to_the_console_and_programs_are_not(served: Served) -> N
 
 
 @pytest.mark.parametrize("path", ["/console", "/console/app.js", "/console/style.css", "/console/icon.svg"])
-def test_pages_allow_no_script_but_their_own_and_no_frame(served: Served, path: str) -> None:
+def test_static_files_forbid_foreign_scripts_and_framing(served: Served, path: str) -> None:
     answer = httpx.get(served.origin + path)
     policy = dict(part.strip().partition(" ")[::2] for part in answer.headers["content-security-policy"].split(";"))
     assert (policy["default-src"], policy["script-src"], policy["frame-ancestors"]) == ("'none'", "'self'", "'none'")
@@ -38,12 +38,12 @@ def test_pages_allow_no_script_but_their_own_and_no_frame(served: Served, path: 
     assert (again.status_code, again.content) == (304, b"")
 
 
-def test_nothing_beside_the_pages_files_is_served(served: Served) -> None:
+def test_only_static_files_are_served(served: Served) -> None:
     for path in ("/console/../service.py", "/console/service.py", "/console/%2e%2e/service.py", "/console/"):
         assert httpx.get(served.origin + path).status_code == 404
 
 
-def test_a_key_sees_in_the_console_what_it_may_see_elsewhere(served: Served, visitor: Visitor) -> None:
+def test_console_enforces_api_key_permissions(served: Served, visitor: Visitor) -> None:
     made = served.admin("key.create", tenant="shop", name="reader", role="read", prefix="orders/")
     served.acquire("orders/seen")
     visitor.sign_in(made["api_key"])
@@ -62,7 +62,7 @@ def test_a_key_sees_in_the_console_what_it_may_see_elsewhere(served: Served, vis
     assert visitor.get("/console/activity", params={"tenant": "default"}).status_code == 404
 
 
-def test_a_page_of_a_list_is_of_all_groups(served: Served, visitor: Visitor) -> None:
+def test_lock_list_includes_all_groups(served: Served, visitor: Visitor) -> None:
     names = sorted(f"many/{number}" for number in range(20))
     for name in names:
         served.acquire(name)
@@ -79,7 +79,7 @@ def test_a_page_of_a_list_is_of_all_groups(served: Served, visitor: Visitor) -> 
 
 
 def throttle(served: Served, key: str) -> int:
-    """Use up a low rate for minutes. Returns how many requests were refused then."""
+    """Exhaust a low rate limit for several minutes, and return the number of requests that were then rejected."""
     served.post("/v1/batch", key, operations=[{"op": "get", "name": "a"}] * 200)
     headers = {"Authorization": f"Bearer {key}"}
     statuses = [httpx.get(f"{served.origin}/v1/locks/a", headers=headers).status_code for _ in range(3)]
@@ -87,7 +87,7 @@ def throttle(served: Served, key: str) -> int:
     return len(statuses)
 
 
-def test_activity_counts_operations_and_what_is_used(served: Served, visitor: Visitor) -> None:
+def test_activity_reports_operation_counts_and_quota_usage(served: Served, visitor: Visitor) -> None:
     key = served.admin("tenant.create", id="busy", quotas={"rate": 1, "burst": 4})["api_key"]
     visitor.sign_in(key)
     assert visitor.get("/console/activity").json()["used"] == [0, 0, 0]
@@ -96,7 +96,7 @@ def test_activity_counts_operations_and_what_is_used(served: Served, visitor: Vi
     refused = throttle(served, key)
 
     def shown() -> Any:
-        """A session counts in each of both groups."""
+        """Return the activity once it is complete. The session counts once in each of the two groups."""
         told = visitor.get("/console/activity").json()
         counted = [sum(column) for column in zip(*(counts for _, counts, _ in told["samples"]), strict=True)]
         return told if counted and counted[1] == refused and told["used"] == [1, 0, 2] else None
@@ -120,7 +120,7 @@ def test_activity_shows_no_counts_to_a_key_with_a_prefix(served: Served, visitor
     assert (shown["used"], shown["samples"], shown["tenant"]["id"]) == (None, [], "teams")
 
 
-def test_a_throttled_tenant_can_look_why(served: Served, visitor: Visitor) -> None:
+def test_throttled_tenant_can_still_use_console(served: Served, visitor: Visitor) -> None:
     key = served.admin("tenant.create", id="throttled", quotas={"rate": 1, "burst": 1})["api_key"]
     visitor.sign_in(key)
     throttle(served, key)
@@ -128,7 +128,7 @@ def test_a_throttled_tenant_can_look_why(served: Served, visitor: Visitor) -> No
     assert visitor.get("/console/awaited").status_code == 200
 
 
-def test_the_most_awaited_locks_come_first(served: Served, visitor: Visitor) -> None:
+def test_awaited_locks_are_sorted_by_number_of_waiters(served: Served, visitor: Visitor) -> None:
     for name in ODD_NAMES:
         served.acquire(f"awaited/{name}", mode="permits", capacity=5, permits=5)
     visitor.sign_in(served.shop)
@@ -143,7 +143,7 @@ def test_the_most_awaited_locks_come_first(served: Served, visitor: Visitor) -> 
     assert (told["looked_at"], told["whole"]) == (len(ODD_NAMES), True)
 
 
-def test_the_operator_sees_nodes_that_are_gone_and_all_tenants(served: Served, visitor: Visitor) -> None:
+def test_operator_sees_all_nodes_and_tenants(served: Served, visitor: Visitor) -> None:
     visitor.sign_in(served.cluster.operator_key)
     nodes = visitor.get("/console/cluster").json()["nodes"]
     assert [node["up"] for node in nodes] == [True, True]

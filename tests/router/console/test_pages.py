@@ -1,4 +1,4 @@
-"""The pages in a browser: what they show and do, and that everybody can use them."""
+"""Browser tests for the content, actions and accessibility of the console pages."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def browser(shared_browser: Browser) -> Iterator[Browser]:
 
 
 @pytest.mark.parametrize(("size", "theme"), [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone, dark"])
-def test_every_page_can_be_used_by_everybody(
+def test_every_page_is_accessible_and_fits_the_screen(
     served: Served, browser: Browser, size: tuple[int, int], theme: str
 ) -> None:
     name = f"seen/by {theme}"
@@ -78,7 +78,7 @@ def test_every_page_can_be_used_by_everybody(
     assert {page: violations for page, violations in found.items() if violations} == {}
 
 
-def test_odd_names_are_text_and_lead_to_their_locks(served: Served, browser: Browser) -> None:
+def test_special_characters_in_lock_names_are_escaped_and_linked(served: Served, browser: Browser) -> None:
     for name in ODD_NAMES:
         served.acquire(f"odd/{name}", metadata=f"<i>{name[:20]}</i>")
     browser.sign_in(served.shop)
@@ -95,14 +95,14 @@ def test_odd_names_are_text_and_lead_to_their_locks(served: Served, browser: Bro
         assert browser.texts("tbody th") == [f"<i>{name[:20]}</i>"]
 
 
-def test_a_lock_that_an_agent_keeps(served: Served, browser: Browser, tmp_path: Path) -> None:
+def test_lock_held_by_agent_shows_its_current_user(served: Served, browser: Browser, tmp_path: Path) -> None:
     browser.sign_in(served.cluster.api_key)
     with (
         RunningAgent(served.cluster, tmp_path / "agent.sock") as agent,
         holdfast.sync.connect(f"holdfast+unix://{agent.path}", agent.key) as client,
     ):
         with client.lock("kept"):
-            pass  # From the second time on, the agent has it.
+            pass  # From the second acquire on, the agent holds the lock.
         with client.lock("kept", metadata="worker"):
             browser.open("locks?prefix=kept")
             assert browser.texts("tbody td")[0] == "an agent"
@@ -110,7 +110,7 @@ def test_a_lock_that_an_agent_keeps(served: Served, browser: Browser, tmp_path: 
             assert [row["Holder"] for row in browser.rows("Holders")] == ["worker"]
 
 
-def test_a_contended_acquire_is_drawn_hop_by_hop(served: Served, browser: Browser, tmp_path: Path) -> None:
+def test_trace_of_contended_acquire_shows_every_hop(served: Served, browser: Browser, tmp_path: Path) -> None:
     held, observed = served.acquire("<b>hot</b>"), Observed()
     browser.sign_in(served.shop)
     with (
@@ -154,7 +154,7 @@ def test_a_contended_acquire_is_drawn_hop_by_hop(served: Served, browser: Browse
     browser.one("details[open] dt", "holdfast.raft.term")
 
 
-def test_a_request_id_leads_to_its_trace_and_callers_text_stays_text(served: Served, browser: Browser) -> None:
+def test_request_id_finds_trace_and_caller_text_is_escaped(served: Served, browser: Browser) -> None:
     served.traced("/v1/acquire", served.shop, {"X-Request-Id": "<i>#&", "tracestate": "a=<b>b</b>"}, name="found")
     browser.sign_in(served.shop)
     browser.open("trace?id=unknown")
@@ -166,7 +166,7 @@ def test_a_request_id_leads_to_its_trace_and_callers_text_stays_text(served: Ser
     assert browser.texts("main b, main i") == []
 
 
-def test_a_listed_trace_opens_after_the_router_forgot_it(served: Served, browser: Browser, visitor: Visitor) -> None:
+def test_listed_trace_opens_after_router_has_evicted_it(served: Served, browser: Browser, visitor: Visitor) -> None:
     served.traced("/v1/acquire", served.shop, name="forgotten")
     visitor.sign_in(served.shop)
     listed = visitor.get("/console/traces?lock=forgotten").json()
@@ -184,7 +184,7 @@ def test_a_listed_trace_opens_after_the_router_forgot_it(served: Served, browser
     browser.one("main .empty", "no trace with this id")
 
 
-def test_who_holds_a_lock_who_waits_and_its_marks(served: Served, browser: Browser) -> None:
+def test_lock_page_shows_holders_waiters_and_marks(served: Served, browser: Browser) -> None:
     key = served.admin("key.create", tenant="shop", name="<b>editor</b>", prefix="{site}")["api_key"]
     name, page = "{site}/docs", "lock?name=%7Bsite%7D%2Fdocs"
     with (
@@ -216,7 +216,7 @@ def test_who_holds_a_lock_who_waits_and_its_marks(served: Served, browser: Brows
         client.gate(name, 1)
 
 
-def test_usage_refusals_and_what_keys_did(served: Served, browser: Browser) -> None:
+def test_pages_show_usage_rejections_and_key_activity(served: Served, browser: Browser) -> None:
     admin = served.admin("tenant.create", id="billed", quotas={"sessions": 0})["api_key"]
     served.admin("key.create", tenant="billed", name="idle")
     leaked = served.admin("key.create", tenant="billed", name="leaked")
@@ -245,7 +245,7 @@ def test_usage_refusals_and_what_keys_did(served: Served, browser: Browser) -> N
     assert "shop" in rows
 
 
-def test_a_lock_is_broken_after_a_question(served: Served, browser: Browser) -> None:
+def test_lock_is_broken_after_confirmation(served: Served, browser: Browser) -> None:
     served.acquire("stuck", metadata="old holder")
     browser.sign_in(served.shop)
     browser.open("lock?name=stuck")
@@ -261,7 +261,7 @@ def test_a_lock_is_broken_after_a_question(served: Served, browser: Browser) -> 
     assert [row["Reason"] for row in browser.rows("History")] == ["broken: its <b>host</b> is gone"]
 
 
-def test_a_session_is_ended(served: Served, browser: Browser) -> None:
+def test_session_can_be_ended_from_sessions_page(served: Served, browser: Browser) -> None:
     session = served.post("/v1/sessions", served.shop, ttl_ms=600_000, metadata="leaving")
     browser.sign_in(served.shop)
     browser.open(f"sessions?id={session['id']}")
@@ -274,7 +274,7 @@ def test_a_session_is_ended(served: Served, browser: Browser) -> None:
     browser.one("tbody td", session["id"])
 
 
-def test_a_new_key_is_shown_once_and_its_end_signs_out(served: Served, browser: Browser) -> None:
+def test_new_key_is_shown_once_and_revoking_it_signs_out(served: Served, browser: Browser) -> None:
     browser.sign_in(served.shop)
     browser.open("keys")
     browser.press("Create key")
@@ -298,7 +298,7 @@ def test_a_new_key_is_shown_once_and_its_end_signs_out(served: Served, browser: 
     browser.one(".sign-in [role=alert]", "his API key was revoked")
 
 
-def test_a_chart_says_what_it_shows_at_the_pointer(served: Served, browser: Browser) -> None:
+def test_chart_shows_values_under_pointer(served: Served, browser: Browser) -> None:
     browser.sign_in(served.shop)
     browser.open("overview")
     browser.until(lambda: "now" in browser.texts(".scale")[1])
@@ -310,7 +310,7 @@ def test_a_chart_says_what_it_shows_at_the_pointer(served: Served, browser: Brow
     browser.until(lambda: not any(browser.texts(".reading")))
 
 
-def test_a_wrong_key_is_told_so(served: Served, browser: Browser) -> None:
+def test_sign_in_with_unknown_key_shows_error(served: Served, browser: Browser) -> None:
     browser.sign_in(served.shop)
     browser.press("Sign out")
     browser.one("input[type=password]").send_keys("hf_wrong", Keys.ENTER)
@@ -320,7 +320,7 @@ def test_a_wrong_key_is_told_so(served: Served, browser: Browser) -> None:
     browser.one("nav .tenant", "shop")
 
 
-def test_who_was_suspended_can_sign_in_with_another_key(served: Served, browser: Browser) -> None:
+def test_suspended_user_can_sign_in_with_another_key(served: Served, browser: Browser) -> None:
     browser.sign_in(served.admin("tenant.create", id="suspended")["api_key"])
     served.admin("tenant.suspend", tenant="suspended")
     browser.one("main .problem", "tenant suspended is suspended")
@@ -331,7 +331,7 @@ def test_who_was_suspended_can_sign_in_with_another_key(served: Served, browser:
     browser.until(lambda: browser.switch_to.active_element.text == "Overview")
 
 
-def test_typed_text_and_focus_stay_while_a_page_is_read_again(served: Served, browser: Browser) -> None:
+def test_refresh_keeps_typed_text_and_focus(served: Served, browser: Browser) -> None:
     browser.sign_in(served.shop)
     browser.open("locks")
     browser.one("body").send_keys("/")
@@ -341,12 +341,12 @@ def test_typed_text_and_focus_stay_while_a_page_is_read_again(served: Served, br
     field = browser.switch_to.active_element
     assert (field.get_attribute("name"), field.get_attribute("value")) == ("prefix", "new/")
     field.send_keys(Keys.ENTER)
-    # Who cannot see the new page hears its title.
+    # Focus moves to the heading, so that a screen reader announces the new page.
     browser.until(lambda: browser.switch_to.active_element.text == "Locks")
     assert browser.texts("tbody th") == ["new/lock"]
 
 
-def test_the_chosen_colours_stay(served: Served, browser: Browser) -> None:
+def test_selected_theme_survives_reload(served: Served, browser: Browser) -> None:
     browser.sign_in(served.shop)
     colour = "return getComputedStyle(document.documentElement).backgroundColor"
     light = browser.execute_script(colour)
@@ -359,7 +359,7 @@ def test_the_chosen_colours_stay(served: Served, browser: Browser) -> None:
     assert browser.execute_script(colour) == light
 
 
-def test_the_operator_is_shown_what_is_gone(served: Served, browser: Browser) -> None:
+def test_cluster_page_shows_failed_node_and_leaderless_group(served: Served, browser: Browser) -> None:
     browser.sign_in(served.cluster.operator_key)
     browser.one("main .lead", "Every node answers, and every group has a leader")
     served.cluster.kill(2)
@@ -378,8 +378,10 @@ def test_the_operator_is_shown_what_is_gone(served: Served, browser: Browser) ->
     browser.one("nav .tenant", "shop")
 
 
-def test_the_map_marks_slow_nodes_and_bad_replicas(served: Served, browser: Browser, visitor: Visitor) -> None:
-    """The faults are written into a real status."""
+def test_cluster_page_flags_slow_nodes_and_unhealthy_replicas(
+    served: Served, browser: Browser, visitor: Visitor
+) -> None:
+    """The test injects the faults into a real status response."""
     visitor.sign_in(served.cluster.operator_key)
     status, health = visitor.get("/console/cluster").json(), Health()
     first, second = status["nodes"]
@@ -407,7 +409,7 @@ def test_the_map_marks_slow_nodes_and_bad_replicas(served: Served, browser: Brow
         assert browser.violations() == []
 
 
-def test_below_level_4_pages_say_what_is_missing(
+def test_pages_explain_missing_features_below_level_4(
     served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with NotUpgraded(shape=Shape(1, 1, 1)) as cluster:

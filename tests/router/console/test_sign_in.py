@@ -1,4 +1,4 @@
-"""Sign-in: who gets in, for how long, and what other pages can do with it."""
+"""Tests for console sign-in: authentication, cookie lifetime and cross-origin protection."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast_router.http.request import Request
 from .conftest import Served, Visitor
 
 
-def test_a_key_is_shown_once_and_a_cookie_takes_its_place(served: Served, visitor: Visitor) -> None:
+def test_sign_in_exchanges_api_key_for_cookie(served: Served, visitor: Visitor) -> None:
     assert visitor.get("/console/session").status_code == 401
     answer = visitor.sign_in(served.shop)
     assert answer.json() == {**answer.json(), "tenant": "shop", "operator": False, "role": "admin", "prefix": ""}
@@ -28,21 +28,21 @@ def test_a_key_is_shown_once_and_a_cookie_takes_its_place(served: Served, visito
     assert secret not in cookie.value
     assert visitor.get("/console/session").json() == answer.json()
     assert visitor.admin("tenant.show").json()["result"]["id"] == "shop"
-    assert visitor.get("/v1/locks").status_code == 401  # The cookie is for the console alone.
+    assert visitor.get("/v1/locks").status_code == 401  # The cookie is valid only for the console.
 
 
-def test_behind_tls_the_cookie_is_for_tls_alone(served: Served, visitor: Visitor) -> None:
+def test_cookie_is_secure_behind_tls_proxy(served: Served, visitor: Visitor) -> None:
     visitor.headers["X-Forwarded-Proto"] = "https"
     assert "Secure" in visitor.sign_in(served.shop).headers["set-cookie"].split("; ")
 
 
-def test_a_wrong_key_is_refused(visitor: Visitor) -> None:
+def test_sign_in_with_wrong_key_is_rejected(visitor: Visitor) -> None:
     answer = visitor.sign_in("hf_abcdefghijkl_wrong")
     assert (answer.status_code, "set-cookie" in answer.headers) == (401, False)
     assert visitor.post("/console/session", json={}).status_code == 400
 
 
-def test_strangers_cannot_make_a_router_keep_much(visitor: Visitor) -> None:
+def test_oversized_sign_in_request_is_rejected(visitor: Visitor) -> None:
     assert visitor.sign_in("x" * 1024).status_code == 413
 
 
@@ -53,7 +53,7 @@ def test_signing_out_removes_the_cookie(served: Served, visitor: Visitor) -> Non
     assert visitor.get("/console/session").status_code == 401
 
 
-def test_a_revoked_key_ends_its_sign_in_at_once(served: Served, visitor: Visitor) -> None:
+def test_revoking_key_ends_its_sign_in_immediately(served: Served, visitor: Visitor) -> None:
     made = served.admin("key.create", tenant="shop", name="passing", role="read")
     visitor.sign_in(made["api_key"])
     assert visitor.get("/console/activity").status_code == 200
@@ -62,17 +62,17 @@ def test_a_revoked_key_ends_its_sign_in_at_once(served: Served, visitor: Visitor
     assert (answer.status_code, answer.json()["detail"]) == (401, "this API key was revoked")
 
 
-def test_every_router_of_the_cluster_knows_who_has_signed_in(served: Served, visitor: Visitor) -> None:
-    """Routers remember nothing of it: the same one does not either after it was started anew."""
+def test_sign_in_survives_router_restart(served: Served, visitor: Visitor) -> None:
+    """Routers store no sign-in state, so a restarted router is equivalent to any other router."""
     visitor.sign_in(served.shop)
     served.cluster.restart_router()
-    while (answer := visitor.get("/console/session")).status_code == 503:  # It does not know the tenants yet.
+    while (answer := visitor.get("/console/session")).status_code == 503:  # The router has not loaded the tenants yet.
         time.sleep(0.05)
     assert answer.json()["tenant"] == "shop"
 
 
 @pytest.mark.parametrize("at", [0, 30, -1])
-def test_a_changed_cookie_is_worth_nothing(served: Served, visitor: Visitor, at: int) -> None:
+def test_tampered_cookie_is_rejected(served: Served, visitor: Visitor, at: int) -> None:
     visitor.sign_in(served.shop)
     ((name, value),) = visitor.cookies.items()
     changed = bytearray(value, "ascii")
@@ -84,7 +84,7 @@ def test_a_changed_cookie_is_worth_nothing(served: Served, visitor: Visitor, at:
     assert answer.status_code == 200
 
 
-def test_a_sign_in_ends() -> None:
+def test_sign_in_expires() -> None:
     me, now = Principal(1, "abc", KeyRole.READ), [1_000_000.0]
     sign_in = SignIn("secret", lambda key, address: me, lambda key: me, lambda: now[0])
     _, cookie = sign_in.begin("hf_abc_def", request(origin="http://router", host="router"))
@@ -110,14 +110,14 @@ def request(**headers: str) -> Request:
     "headers",
     [
         {"Origin": "https://elsewhere.example"},
-        {"Origin": "http://127.0.0.1:1"},  # the same site, for another port makes no other one
+        {"Origin": "http://127.0.0.1:1"},  # A different port is a different origin, but the same site.
         {"Origin": "null"},
         {"Origin": ""},
         {"Sec-Fetch-Site": "same-site"},
         {"Sec-Fetch-Site": "cross-site"},
     ],
 )
-def test_pages_of_other_origins_change_nothing(served: Served, visitor: Visitor, headers: dict[str, str]) -> None:
+def test_cross_origin_requests_are_rejected(served: Served, visitor: Visitor, headers: dict[str, str]) -> None:
     visitor.sign_in(served.shop)
     asked = {"type": "key.create", "name": "stolen"}
     for method, path, body in (

@@ -1,4 +1,4 @@
-"""Who gets which traces."""
+"""Tests for which traces the console shows to which API key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from holdfast_router.traces.recent import Trace
 from .conftest import Served, Visitor
 
 
-def test_a_tenant_gets_its_own_and_a_key_with_a_prefix_its_names(served: Served, visitor: Visitor) -> None:
+def test_traces_are_filtered_by_tenant_and_key_prefix(served: Served, visitor: Visitor) -> None:
     def found(**query: str) -> list[str]:
         answer = visitor.get("/console/traces", params=query)
         return [trace["trace_id"] for trace in answer.json()["traces"]]
@@ -52,7 +52,7 @@ def trace_of(error: str = "") -> Trace:
     return Trace(1, "sdk", root, [root])
 
 
-def test_the_refusal_of_a_batch_shows_no_other_name() -> None:
+def test_batch_error_does_not_reveal_lock_names_outside_prefix() -> None:
     traces, failed = [trace_of(), trace_of("not for 'secret'")], TraceQuery(only="failed")
     (whole,), _ = select(traces, failed, "")
     (limited,), _ = select(traces, failed, "mine/")
@@ -60,7 +60,7 @@ def test_the_refusal_of_a_batch_shows_no_other_name() -> None:
     assert b"secret" not in msgspec.json.encode(limited)
 
 
-def test_span_ids_of_callers_make_no_circle() -> None:
+def test_caller_span_ids_cannot_create_a_cycle() -> None:
     trace = trace_of()
     trace.spans[:0] = [Span(1, 3, 2, "first", 0, 20), Span(1, 3, 3, "second", 5, 20)]
     (view,), _ = select([trace], TraceQuery(), "")
@@ -68,6 +68,6 @@ def test_span_ids_of_callers_make_no_circle() -> None:
 
 
 @pytest.mark.parametrize("more", [False, True])
-def test_the_list_is_bounded(more: bool) -> None:
+def test_trace_list_is_limited(more: bool) -> None:
     views, said = select([trace_of()] * (TRACES_SHOWN_MAX + more), TraceQuery(), "")
     assert (len(views), said) == (TRACES_SHOWN_MAX, more)

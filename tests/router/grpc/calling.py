@@ -1,4 +1,4 @@
-"""Calls of holdfast.v1 as a client in any language makes them."""
+"""Helpers that call holdfast.v1 through the generated stubs, as a client in any language would."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KINDS = {kind.DESCRIPTOR.full_name: kind for kind in (ErrorInfo, RetryInfo, Quot
 
 
 class Api:
-    """Every rpc as a method; its deadline and its key go along."""
+    """Calls RPCs with an API key and a default deadline."""
 
     def __init__(self, channel: Any, key: str) -> None:
         self._locks: Any = LockServiceStub(channel)  # type: ignore[no-untyped-call]
@@ -56,7 +56,7 @@ class Api:
 
 
 class Refusal:
-    """What an error says: its status and the details of google.rpc."""
+    """The status and google.rpc details of a failed call."""
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
         self.status = error.code()

@@ -1,4 +1,4 @@
-"""One cluster for all tests of the gRPC interface, and stubs of a caller with its key."""
+"""The shared cluster for the gRPC tests, and authenticated clients for it."""
 
 from __future__ import annotations
 

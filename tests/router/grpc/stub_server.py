@@ -18,16 +18,16 @@ BUSY = "busy"
 
 
 class Failing:
-    """Stands in for the operations of a router."""
+    """Fake operations that block, or raise the error that a test has set."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self.error: BaseException | None = None
         self.callers: list[Caller] = []
         self.shown = 0
-        """How many changes of ``BUSY`` were handed out, which has one after the other."""
+        """The number of states produced for the lock ``BUSY``, which changes continuously."""
         self.watched = 0
-        """How many watches go on."""
+        """The number of open watches."""
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
         return Caller(self._directory.authenticate(key), 0.0, address, request)

@@ -1,4 +1,5 @@
-"""AdminService beyond what all interfaces promise alike (tests/system/contract/test_administration.py)."""
+"""Tests for gRPC-specific behaviour of AdminService. The shared behaviour is tested in
+tests/system/contract/test_administration.py."""
 
 from __future__ import annotations
 
@@ -20,12 +21,12 @@ def operator(service: LocalCluster, channel: Any) -> Api:
     return Api(channel, service.operator_key)
 
 
-async def test_a_change_sent_again_is_made_once_and_another_under_its_id_is_another(operator: Api) -> None:
+async def test_retried_change_is_applied_once_and_different_change_with_same_id_is_applied(operator: Api) -> None:
     asked = pb.CreateTenantRequest(id="twice", request_id="one")
     made = await operator.admin("CreateTenant", asked)
     again = await refused(operator.admin("CreateTenant", asked))
     assert (again.status, again.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "CONFLICT")
-    assert made.tenant.keys[0].id in again.message, "which key to rotate, for its secret was lost"
+    assert made.tenant.keys[0].id in again.message, "the error must name the key to rotate"
     await operator.admin("SuspendTenant", pb.SuspendTenantRequest(tenant="twice", request_id="one"))
     shown = await operator.admin("GetTenant", pb.GetTenantRequest(tenant="twice"))
     assert shown.tenant.state == pb.TENANT_STATE_SUSPENDED
@@ -35,7 +36,7 @@ async def test_a_change_sent_again_is_made_once_and_another_under_its_id_is_anot
     assert first.tenant.version == again.tenant.version
 
 
-async def test_a_lock_is_broken_and_a_session_ended_once_under_one_id(operator: Api, api: Api) -> None:
+async def test_break_and_end_session_are_applied_once_per_request_id(operator: Api, api: Api) -> None:
     await api.acquire("broken")
     asked = pb.BreakTenantLockRequest(tenant="default", name="broken", now=True, request_id="break")
     await operator.admin("BreakTenantLock", asked)
@@ -57,7 +58,7 @@ async def test_a_lock_is_broken_and_a_session_ended_once_under_one_id(operator: 
     assert answer.status == grpc.StatusCode.NOT_FOUND
 
 
-async def test_pages_follow_one_another(operator: Api) -> None:
+async def test_tenants_and_audit_records_are_paginated(operator: Api) -> None:
     for number in range(3):
         await operator.admin("CreateTenant", pb.CreateTenantRequest(id=f"page-{number}"))
     seen: list[str] = []
@@ -80,7 +81,7 @@ async def test_pages_follow_one_another(operator: Api) -> None:
         assert answer.status == grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_number_that_no_message_can_carry_is_invalid(operator: Api) -> None:
+async def test_quota_too_large_for_wire_format_is_rejected(operator: Api) -> None:
     for quotas in (pb.Quotas(ttl=Duration(seconds=2**63 - 1)), pb.Quotas(rate=2**64 - 1)):
         answer = await refused(operator.admin("UpdateTenant", pb.UpdateTenantRequest(tenant="default", quotas=quotas)))
         assert answer.status == grpc.StatusCode.INVALID_ARGUMENT

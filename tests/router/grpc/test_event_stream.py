@@ -1,4 +1,4 @@
-"""Watching by server-sent events, beside the gRPC stream that shows the same."""
+"""Tests for watches over server-sent events, the HTTP counterpart of the gRPC Watch stream."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def states(response: httpx.Response) -> AsyncIterator[LockState]:
             yield msgspec.json.decode(value, type=LockState)
 
 
-async def test_a_lock_is_shown_now_and_after_every_change(service: LocalCluster, sdk: holdfast.Client) -> None:
+async def test_watch_sends_current_state_and_every_change(service: LocalCluster, sdk: holdfast.Client) -> None:
     name = f"sse/{secrets.token_hex(4)}/ü?&"
     async with watching(service, name=name) as response:
         assert (response.status_code, response.headers["content-type"]) == (200, "text/event-stream; charset=utf-8")
@@ -54,7 +54,9 @@ async def test_a_lock_is_shown_now_and_after_every_change(service: LocalCluster,
         assert not (await anext(shown)).held
 
 
-async def test_a_prefix_is_watched_and_what_cannot_be_is_a_problem(service: LocalCluster, sdk: holdfast.Client) -> None:
+async def test_prefix_watch_works_and_invalid_watch_gets_error_response(
+    service: LocalCluster, sdk: holdfast.Client
+) -> None:
     stem = f"sse/{secrets.token_hex(4)}/"
     async with sdk.lock(f"{stem}1"), watching(service, prefix=stem) as response:
         assert (await anext(states(response))).name == f"{stem}1"
@@ -66,14 +68,14 @@ async def test_a_prefix_is_watched_and_what_cannot_be_is_a_problem(service: Loca
         assert response.status_code == 401
 
 
-async def test_who_goes_away_is_watched_for_no_longer(service: LocalCluster, sdk: holdfast.Client) -> None:
-    """Whatever ended it, the router lets go of the watch: ten thousand in a row would not fit otherwise."""
+async def test_watches_can_be_opened_and_dropped_repeatedly(service: LocalCluster, sdk: holdfast.Client) -> None:
+    """The router must close each watch when its client disconnects, or the tenant would reach its watch limit."""
     for _ in range(20):
         async with watching(service, name="sse/gone") as response:
             await anext(states(response))
 
 
-async def test_silence_is_broken_by_comments(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_stream_sends_heartbeat_comments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_stream, "PULSE_S", 0.01)
 
     async def silent() -> AsyncIterator[LockState]:
@@ -85,7 +87,7 @@ async def test_silence_is_broken_by_comments(monkeypatch: pytest.MonkeyPatch) ->
 
 
 class Silent:
-    """A watch that has nothing to show."""
+    """A fake watch that never reports a change."""
 
     def __init__(self) -> None:
         self.changed: dict[str, LockView] = {}
@@ -103,8 +105,8 @@ class Silent:
             self._waiter.set_result(None)
 
 
-async def test_a_watch_that_is_closed_ends_whoever_waits_for_its_next_state() -> None:
-    """He waited for it without end, and without letting anybody else have a turn."""
+async def test_closing_a_watch_ends_a_pending_read() -> None:
+    """The pending read must not spin, which would block the event loop."""
     shown = Shown(cast(Watch, Silent()), lambda: None)
     waiting = asyncio.ensure_future(anext(shown))
     await asyncio.sleep(0)
@@ -113,10 +115,10 @@ async def test_a_watch_that_is_closed_ends_whoever_waits_for_its_next_state() ->
         await waiting
 
 
-async def test_a_stream_that_is_closed_in_the_middle_of_a_pulse_waits_for_nothing(
+async def test_stream_closed_during_heartbeat_leaves_no_task_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As when its reader has stopped reading, and goes away."""
+    """This happens when a client stops reading and then disconnects."""
     monkeypatch.setattr(event_stream, "PULSE_S", 0.0)
     shown = Shown(cast(Watch, Silent()), lambda: None)
     pieces = event_stream.shown(shown)

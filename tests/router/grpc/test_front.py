@@ -1,5 +1,4 @@
-"""The gRPC interface itself: who may call, what errors say, health, reflection, limits, and bytes that are no
-messages."""
+"""Tests for the gRPC layer: authentication, errors, health, reflection, limits and malformed messages."""
 
 from __future__ import annotations
 
@@ -49,11 +48,11 @@ def identity(data: bytes) -> bytes:
 
 
 async def raw(channel: Any, path: str, data: bytes, metadata: Any, *, streams: bool = False) -> grpc.StatusCode:
-    """The status that any bytes end with, as the request of any method."""
+    """Send raw bytes as the request of a method, and return the status code."""
     try:
         if streams:
             call = channel.stream_stream(path, identity, identity)(metadata=metadata, timeout=3)
-            await call.write(data)  # and no end: written after the answer, it would be an error of the library's own
+            await call.write(data)  # Do not half-close: grpcio raises if that happens after the response.
         else:
             call = channel.unary_stream(path, identity, identity)(data, metadata=metadata, timeout=3)
         async for _ in call:
@@ -63,7 +62,7 @@ async def raw(channel: Any, path: str, data: bytes, metadata: Any, *, streams: b
     return grpc.StatusCode.OK
 
 
-# Who may call.
+# Authentication.
 
 
 @pytest.mark.parametrize(
@@ -76,30 +75,30 @@ async def raw(channel: Any, path: str, data: bytes, metadata: Any, *, streams: b
         (("authorization", "Basic aGY6eA=="),),
     ],
 )
-async def test_without_a_good_key_nothing_is_done(near: Any, metadata: Any) -> None:
-    """By an interface that counts no failures: so many wrong keys of one address are refused for that."""
+async def test_every_rpc_requires_a_valid_api_key(near: Any, metadata: Any) -> None:
+    """Use the stub server, because a real router would block the address after this many invalid keys."""
     for service, rpc, client_streaming, _ in RPCS:
         path = f"/holdfast.v1.{service}/{rpc}"
         status = await raw(near, path, b"", metadata, streams=client_streaming)
         assert status == grpc.StatusCode.UNAUTHENTICATED, rpc
 
 
-async def test_a_stream_that_says_nothing_is_refused_as_well(channel: Any) -> None:
+async def test_unauthenticated_stream_without_messages_is_rejected(channel: Any) -> None:
     call = channel.stream_stream("/holdfast.v1.SessionService/Attach", identity, identity)(timeout=FIRST_MESSAGE_S + 5)
     assert await call.code() == grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_two_keys_are_none(api: Api, channel: Any) -> None:
+async def test_call_with_two_api_keys_is_rejected(api: Api, channel: Any) -> None:
     status = await raw(channel, "/holdfast.v1.LockService/Get", b"\n\x01a", api.metadata * 2)
     assert status == grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_the_operators_key_takes_no_locks(service: LocalCluster, channel: Any) -> None:
+async def test_operator_key_cannot_acquire_locks(service: LocalCluster, channel: Any) -> None:
     answer = await refused(Api(channel, service.operator_key).acquire("a"))
     assert (answer.status, answer.reason) == (grpc.StatusCode.PERMISSION_DENIED, "FORBIDDEN")
 
 
-# Errors, with operations that fail as they are told to.
+# Errors, produced by stub operations.
 
 
 @pytest.fixture
@@ -116,7 +115,7 @@ async def near(front: StubServer) -> AsyncIterator[Any]:
         yield channel
 
 
-async def test_every_error_has_its_status_and_its_reason(front: StubServer, near: Any) -> None:
+async def test_every_error_maps_to_its_status_and_reason(front: StubServer, near: Any) -> None:
     api = Api(near, TENANT_KEY)
     for kind, problem in PROBLEMS.items():
         error = kind.__new__(kind)
@@ -131,15 +130,15 @@ async def test_every_error_has_its_status_and_its_reason(front: StubServer, near
         assert answer.details["ErrorInfo"].metadata["definite"] == ("true" if kind.definite else "false")
 
 
-def test_the_page_lists_every_reason_beside_its_status() -> None:
+def test_docs_list_every_reason_under_its_status() -> None:
     page = (Path(__file__).parents[3] / "docs" / "reference" / "grpc.md").read_text()
     rows = dict(re.findall(r"^\| `([A-Z_]+)` \| (.*) \|$", page, re.MULTILINE))
     for problem in PROBLEMS.values():
-        if problem.slug != "idempotency-key-reused":  # HTTP's alone
+        if problem.slug != "idempotency-key-reused":  # Only HTTP has this error.
             assert f"`{problem.slug.upper().replace('-', '_')}`" in rows[problem.grpc]
 
 
-async def test_a_refusal_says_when_to_come_again_and_which_quota(front: StubServer, near: Any) -> None:
+async def test_quota_errors_carry_retry_delay_and_quota_name(front: StubServer, near: Any) -> None:
     api = Api(near, TENANT_KEY)
     front.failing.error = Throttled("slower", 1250, "rate", 100)
     throttled = await refused(api.acquire("a"))
@@ -153,7 +152,7 @@ async def test_a_refusal_says_when_to_come_again_and_which_quota(front: StubServ
     assert "RetryInfo" not in exceeded.details
 
 
-async def test_what_fails_unforeseen_is_internal_and_tells_nothing(
+async def test_unexpected_exception_becomes_internal_without_leaking_its_message(
     front: StubServer, near: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     front.failing.error = ZeroDivisionError("a secret of ours")
@@ -162,11 +161,11 @@ async def test_what_fails_unforeseen_is_internal_and_tells_nothing(
     assert caplog.records[-1].__dict__["tenant_id"] == 1
 
 
-async def test_a_revoked_key_ends_a_stream_whose_reader_is_slow(front: StubServer, near: Any) -> None:
+async def test_revoking_key_ends_stream_with_slow_reader(front: StubServer, near: Any) -> None:
     watch = Api(near, TENANT_KEY).locks("Watch", pb.WatchRequest(name=BUSY))
     await watch.read()
     before = 0
-    while before != front.failing.shown:  # until the connection takes no more
+    while before != front.failing.shown:  # Wait until the connection's buffers are full.
         before = front.failing.shown
         await asyncio.sleep(0.1)
     front.hears(meta_of(tenant_of(0, key_of(OPERATOR_KEY)), tenant_of(1, version=2), version=2))
@@ -180,7 +179,7 @@ async def test_a_revoked_key_ends_a_stream_whose_reader_is_slow(front: StubServe
     assert front.failing.shown < before + 3
 
 
-async def test_a_revoked_key_ends_a_stream_that_nobody_reads(
+async def test_revoking_key_ends_stream_that_is_never_read(
     front: StubServer, near: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "UNREAD_S", 0.1)
@@ -198,7 +197,7 @@ async def test_a_revoked_key_ends_a_stream_that_nobody_reads(
     watch.cancel()
 
 
-async def test_calls_of_a_revoked_key_end_at_once(front: StubServer, near: Any) -> None:
+async def test_revoking_key_ends_its_calls_immediately(front: StubServer, near: Any) -> None:
     api = Api(near, TENANT_KEY)
     waiting = asyncio.ensure_future(api.acquire("a"))
     stealing = asyncio.ensure_future(api.acquire("a", steal=True))
@@ -217,7 +216,7 @@ async def test_calls_of_a_revoked_key_end_at_once(front: StubServer, near: Any) 
         assert answer.details["ErrorInfo"].metadata["definite"] == definite
 
 
-async def test_callers_are_known_by_their_address(front: StubServer, near: Any) -> None:
+async def test_caller_address_is_taken_from_grpc_peer(front: StubServer, near: Any) -> None:
     front.failing.error = errors.Unavailable("later")
     await refused(Api(near, TENANT_KEY).acquire("a"))
     assert front.failing.callers[0].address == "127.0.0.1"
@@ -236,7 +235,7 @@ async def health(channel: Any, service: str = "") -> int:
     return int(answer.status)
 
 
-async def test_a_code_and_the_name_of_a_call_come_back_as_plain_metadata(front: StubServer, near: Any) -> None:
+async def test_error_code_and_request_id_are_returned_as_plain_metadata(front: StubServer, near: Any) -> None:
     metadata = (*Api(near, TENANT_KEY).metadata, ("x-request-id", "7f3a"))
     front.failing.error = LockTimeout("a", 1.0)
     ask = near.unary_unary(
@@ -248,7 +247,7 @@ async def test_a_code_and_the_name_of_a_call_come_back_as_plain_metadata(front: 
     assert (told["holdfast-code"], told["x-request-id"]) == ("lock-timeout", "7f3a")
 
 
-async def test_every_answer_has_a_request_id(api: Api, channel: Any) -> None:
+async def test_every_response_has_a_request_id(api: Api, channel: Any) -> None:
     made = [
         channel.unary_stream(f"/holdfast.v1.LockService/{rpc}")(body, metadata=metadata, timeout=20)
         for rpc, body, metadata in (
@@ -261,7 +260,7 @@ async def test_every_answer_has_a_request_id(api: Api, channel: Any) -> None:
     assert len({(await call.trailing_metadata())["x-request-id"] for call in made}) == len(made)
 
 
-async def test_the_health_service_needs_no_key_and_follows_the_router(front: StubServer, near: Any) -> None:
+async def test_health_service_needs_no_key_and_reports_readiness(front: StubServer, near: Any) -> None:
     serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
     for service in ("", *SERVICES):
         assert await health(near, service) == serving
@@ -298,27 +297,27 @@ async def test_reflection_lists_the_services_and_shows_their_files(channel: Any,
 # Limits.
 
 
-async def test_a_message_of_more_than_its_limit_is_refused_and_one_below_is_read(api: Api) -> None:
+async def test_message_size_limit_rejects_only_oversized_messages(api: Api) -> None:
     long = await refused(api.locks("Get", pb.GetRequest(name="x" * GRPC_REQUEST_BYTES_MAX)))
     assert long.status == grpc.StatusCode.RESOURCE_EXHAUSTED
     read = await refused(api.locks("Get", pb.GetRequest(name="x" * (GRPC_REQUEST_BYTES_MAX - 100))))
     assert read.status == grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_metadata_of_more_than_its_limit_is_refused(api: Api, channel: Any) -> None:
+async def test_oversized_metadata_is_rejected(api: Api, channel: Any) -> None:
     much = (*api.metadata, ("x-much", "x" * GRPC_METADATA_BYTES_MAX))
     status = await raw(channel, "/holdfast.v1.LockService/Get", b"\n\x01a", much)
     assert status == grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_what_is_compressed_is_refused(service: LocalCluster) -> None:
+async def test_compressed_request_is_rejected(service: LocalCluster) -> None:
     async with grpc.aio.insecure_channel(service.grpc_address, compression=grpc.Compression.Gzip) as channel:
         answer = await refused(Api(channel, service.api_key).locks("Get", pb.GetRequest(name="x" * 500)))
     assert answer.status == grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_a_connection_has_a_bounded_number_of_calls_under_way(front: StubServer, near: Any) -> None:
-    """Those beyond wait on the caller's side until others have ended."""
+async def test_concurrent_calls_per_connection_are_limited(front: StubServer, near: Any) -> None:
+    """Calls above the limit wait on the client side until others have ended."""
     api = Api(near, TENANT_KEY)
     calls = [asyncio.ensure_future(api.acquire("a")) for _ in range(STREAMS_PER_CONNECTION_MAX + 20)]
     while len(front.failing.callers) < STREAMS_PER_CONNECTION_MAX:
@@ -335,11 +334,11 @@ async def health_is_not_answered(channel: Any) -> None:
         await asyncio.wait_for(health(channel), 0.2)
 
 
-# Bytes that are no messages.
+# Malformed messages.
 
 
 @pytest.mark.parametrize(("owner", "rpc", "client_streaming", "server_streaming"), RPCS)
-async def test_bytes_that_are_no_message_are_invalid(
+async def test_malformed_message_gets_invalid_argument(
     api: Api, channel: Any, owner: str, rpc: str, client_streaming: bool, server_streaming: bool
 ) -> None:
     for data in (b"\xff", b"\x0a\xff", b"\x00" * 9, bytes(range(256))):
@@ -347,7 +346,7 @@ async def test_bytes_that_are_no_message_are_invalid(
         assert status == grpc.StatusCode.INVALID_ARGUMENT, data
 
 
-async def test_the_standard_services_take_no_nonsense_either(channel: Any) -> None:
+async def test_health_and_reflection_reject_malformed_messages(channel: Any) -> None:
     for path, streams in (
         ("/grpc.health.v1.Health/Check", False),
         ("/grpc.health.v1.Health/Watch", False),
@@ -365,7 +364,7 @@ EXPECTED = {
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.ALREADY_EXISTS,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
-    grpc.StatusCode.DEADLINE_EXCEEDED,  # of a watch, or of a wait that is longer than the call
+    grpc.StatusCode.DEADLINE_EXCEEDED,  # For a watch, or a wait that is longer than the call's deadline.
 }
 
 TEXTS = st.one_of(st.text(max_size=20), st.sampled_from(["", "a", "\x00", "{", "hf1_x", "hfs1_x", "x" * 600]))
@@ -434,11 +433,11 @@ MESSAGES = st.one_of(
 
 
 @pytest.mark.parametrize("messages", [MESSAGES, ADMIN_MESSAGES], ids=["locks and sessions", "administration"])
-def test_whatever_a_message_says_the_answer_is_one_of_those_promised(
+def test_arbitrary_messages_get_only_documented_statuses(
     service: LocalCluster, messages: st.SearchStrategy[Any]
 ) -> None:
-    """No UNKNOWN, no INTERNAL: neither for any field nor for any bytes. Administration by the operator, who has no
-    pace."""
+    """No field value or byte string may cause UNKNOWN or INTERNAL. Administration calls use the operator key, which has
+    no rate limit."""
     services = {rpc: name for name, rpc, _, _ in RPCS}
     key = service.operator_key if messages is ADMIN_MESSAGES else service.api_key
 
@@ -460,8 +459,7 @@ def test_whatever_a_message_says_the_answer_is_one_of_those_promised(
     each()
 
 
-async def test_a_name_in_a_grant_is_no_secret_of_anothers(api: Api) -> None:
-    """A LockID of nobody's and one that is damaged are refused alike."""
+async def test_damaged_and_made_up_lock_ids_get_the_same_error(api: Api) -> None:
     grant: Grant = await api.acquire("interface/1")
     damaged = grant.lock_id[:-2] + ("AA" if grant.lock_id[-2:] != "AA" else "BB")
     answers = [

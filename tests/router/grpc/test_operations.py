@@ -1,4 +1,4 @@
-"""Every rpc of holdfast.v1 against a real cluster, and what others see of it."""
+"""Tests for the holdfast.v1 RPCs against a real cluster, with their effects checked through the SDK."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.router.grpc.calling import Api, refused
 
 @pytest.fixture
 def name() -> str:
-    """With what has to travel safely."""
+    """Return a unique lock name with characters that need escaping."""
     return f"orders/{secrets.token_hex(4)}/ü {{7}} ?&%/.."
 
 
@@ -54,13 +54,13 @@ async def test_acquire_renew_check_get_release(api: Api, sdk: holdfast.Client, n
     assert (await api.acquire(name)).token > grant.token
 
 
-async def test_a_duration_out_of_its_range_is_named_as_the_message_names_it(api: Api, name: str) -> None:
+async def test_out_of_range_duration_error_uses_grpc_field_name(api: Api, name: str) -> None:
     answer = await refused(api.acquire(name, wait=seconds(301)))
     assert answer.status == grpc.StatusCode.INVALID_ARGUMENT
     assert answer.message == "Expected `int` <= 300000 - at `wait`, in ms"
 
 
-async def test_a_lock_that_is_held_is_waited_for_as_long_as_was_said(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_acquire_waits_only_if_wait_is_set(api: Api, sdk: holdfast.Client, name: str) -> None:
     lock = await sdk.lock(name).acquire()
     at_once = await refused(api.acquire(name))
     assert (at_once.status, at_once.reason) == (grpc.StatusCode.ABORTED, "LOCK_TIMEOUT")
@@ -72,7 +72,7 @@ async def test_a_lock_that_is_held_is_waited_for_as_long_as_was_said(api: Api, s
     assert (await waiting).token > token
 
 
-async def test_a_cancelled_wait_and_a_deadline_leave_nothing_behind(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_cancelled_or_timed_out_acquire_leaves_the_queue(api: Api, sdk: holdfast.Client, name: str) -> None:
     async with sdk.lock(name):
         waiting = api.locks("Acquire", pb.AcquireRequest(name=name, wait=seconds(60)))
         while not (await sdk.get(name)).waiters:
@@ -85,7 +85,7 @@ async def test_a_cancelled_wait_and_a_deadline_leave_nothing_behind(api: Api, sd
                 pass
 
 
-async def test_shared_holders_and_permits(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_shared_and_permits_modes_are_supported(api: Api, sdk: holdfast.Client, name: str) -> None:
     shared = [await api.acquire(name, mode=LOCK_MODE_SHARED) for _ in range(2)]
     assert (await sdk.get(name)).holder_count == 2
     for grant in shared:
@@ -96,13 +96,13 @@ async def test_shared_holders_and_permits(api: Api, sdk: holdfast.Client, name: 
     assert (await sdk.get(name)).capacity == 3
 
 
-async def test_an_acquire_sent_again_finds_its_own_grant(api: Api, name: str) -> None:
+async def test_retried_acquire_gets_the_same_grant(api: Api, name: str) -> None:
     first = await api.acquire(name, request_id="deploy 7")
     assert (await api.acquire(name, request_id="deploy 7")).token == first.token
     assert (await refused(api.acquire(name, request_id="deploy 8"))).reason == "LOCK_TIMEOUT"
 
 
-async def test_a_holder_is_told_and_the_next_gets_the_lock(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_force_release_and_steal_take_lock_from_holder(api: Api, sdk: holdfast.Client, name: str) -> None:
     lock = await sdk.lock(name).acquire()
     await api.locks("ForceRelease", pb.ForceReleaseRequest(name=name, reason="maintenance", now=True))
     lost = await lock.lost
@@ -115,7 +115,7 @@ async def test_a_holder_is_told_and_the_next_gets_the_lock(api: Api, sdk: holdfa
     assert nobody.reason == "NOT_HELD"
 
 
-async def test_lists_come_page_by_page(api: Api) -> None:
+async def test_lock_list_is_paginated(api: Api) -> None:
     prefix = f"list/{secrets.token_hex(4)}/"
     names = {f"{prefix}{number}" for number in range(7)}
     for name in names:
@@ -133,7 +133,7 @@ async def test_lists_come_page_by_page(api: Api) -> None:
     assert wrong.status == grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_watch_shows_the_lock_now_and_after_every_change(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_watch_streams_current_state_and_every_change(api: Api, sdk: holdfast.Client, name: str) -> None:
     watch = api.locks("Watch", pb.WatchRequest(name=name))
     await until_shows(watch, held=False)
     async with sdk.lock(name) as lock:
@@ -157,7 +157,7 @@ async def test_each_operation_of_a_batch_succeeds_or_fails_on_its_own(api: Api, 
         pb.BatchOperation(release=pb.ReleaseRequest(grant=GrantRef(name=name + "x", token=1))),
     ]
     wrong = await refused(api.locks("Batch", pb.BatchRequest(operations=operations)))
-    assert wrong.status == grpc.StatusCode.INVALID_ARGUMENT  # it cannot be read: nothing of it is done
+    assert wrong.status == grpc.StatusCode.INVALID_ARGUMENT  # A malformed batch is rejected as a whole.
     del operations[1]
     results = (await api.locks("Batch", pb.BatchRequest(operations=operations))).results
     assert [result.WhichOneof("result") for result in results] == ["acquire", "check", "error"]
@@ -177,7 +177,7 @@ async def test_each_operation_of_a_batch_succeeds_or_fails_on_its_own(api: Api, 
         assert answer.status == grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_an_acquire_of_a_batch_that_is_sent_again_finds_its_own_grant(api: Api, name: str) -> None:
+async def test_retried_acquire_in_batch_gets_the_same_grant(api: Api, name: str) -> None:
     asked = [
         pb.BatchOperation(acquire=pb.AcquireRequest(name=f"{name}/{at}", request_id=f"{name}/{at}")) for at in range(2)
     ]
@@ -189,7 +189,7 @@ async def test_an_acquire_of_a_batch_that_is_sent_again_finds_its_own_grant(api:
     assert (held.error.reason, held.error.definite) == ("LOCK_TIMEOUT", True)
 
 
-async def test_a_session_holds_and_ends(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_session_reports_held_and_lost_locks_until_ended(api: Api, sdk: holdfast.Client, name: str) -> None:
     created = await api.sessions("Create", spb.CreateRequest(ttl=seconds(20), metadata="worker"))
     grant = await api.acquire(name, session=created.session)
     assert (await sdk.get(name)).holders[0].session == created.id
@@ -215,7 +215,7 @@ async def test_a_session_holds_and_ends(api: Api, sdk: holdfast.Client, name: st
 
 
 @pytest.mark.parametrize("batch", [False, True])
-async def test_a_lock_is_broken_once_under_one_id(api: Api, name: str, *, batch: bool) -> None:
+async def test_force_release_is_applied_once_per_request_id(api: Api, name: str, *, batch: bool) -> None:
     asked = pb.ForceReleaseRequest(name=name, now=True, request_id=name)
     many = pb.BatchRequest(operations=[pb.BatchOperation(force_release=asked)])
     rpc, message = ("Batch", many) if batch else ("ForceRelease", asked)
@@ -226,7 +226,7 @@ async def test_a_lock_is_broken_once_under_one_id(api: Api, name: str, *, batch:
     assert [await api.held(grant) for grant in grants] == [False, True]
 
 
-async def test_a_session_that_is_asked_for_again_is_the_same(api: Api, name: str) -> None:
+async def test_retried_session_create_returns_the_same_session(api: Api, name: str) -> None:
     asked = [spb.CreateRequest(request_id=f"{name}/{number}") for number in (1, 1, 2)]
     first, again, other = [await api.sessions("Create", each) for each in asked]
     assert (again.id, again.session) == (first.id, first.session)
@@ -235,8 +235,8 @@ async def test_a_session_that_is_asked_for_again_is_the_same(api: Api, name: str
     assert (await api.sessions("Create", asked[0])).id == first.id
 
 
-async def test_a_late_copy_brings_no_session_back(api, name):
-    """Or its owner would go on relying on locks that others have by now."""
+async def test_late_retry_does_not_revive_ended_session(api, name):
+    """Otherwise the owner would keep relying on locks that other clients now hold."""
     asked = spb.CreateRequest(request_id=name)
     first = await api.sessions("Create", asked)
     await api.acquire(name, session=first.session)
@@ -248,7 +248,7 @@ async def test_a_late_copy_brings_no_session_back(api, name):
     await api.sessions("KeepAlive", spb.KeepAliveRequest(session=second.session, seen=second.seen))
 
 
-async def test_the_text_of_an_ended_session_does_nothing_to_the_next_with_its_id(api, name):
+async def test_handle_of_ended_session_cannot_affect_new_session_with_same_id(api, name):
     asked = spb.CreateRequest(request_id=name)
     first = await api.sessions("Create", asked)
     await api.sessions("End", spb.EndRequest(session=first.session))
@@ -275,13 +275,13 @@ async def test_keepalive_reports_more_lost_when_another_keepalive_has_acknowledg
     assert (len(late.lost), late.more_lost) == (0, True)
 
 
-async def test_copy_of_a_released_acquire_gets_no_second_token(api, name):
+async def test_retry_of_released_acquire_gets_no_second_token(api, name):
     await api.release(await api.acquire(name, request_id=name))
     assert (await refused(api.acquire(name, request_id=name))).reason == "NOT_HELD"
 
 
 @pytest.mark.parametrize(("request_id", "definite"), [("", "true"), ("deploy-7", "false")])
-async def test_refusal_of_a_steal_is_definite_only_without_a_request_id(channel, api, name, request_id, definite):
+async def test_rejected_steal_is_definite_only_without_request_id(channel, api, name, request_id, definite):
     stranger = Api(channel, "hf_unknown")
     for call in (
         stranger.acquire(name, steal=True, request_id=request_id),
@@ -292,13 +292,13 @@ async def test_refusal_of_a_steal_is_definite_only_without_a_request_id(channel,
         assert (await refused(call)).details["ErrorInfo"].metadata["definite"] == definite
 
 
-async def test_an_attached_session_lives_as_long_as_its_stream(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_attached_session_lives_as_long_as_its_stream(api: Api, sdk: holdfast.Client, name: str) -> None:
     stream = api.attach()
     await stream.write(spb.AttachRequest(ttl=seconds(0.9), number=1))
     first = await stream.read()
     assert first.number == 1
     grant = await api.acquire(name, session=first.session)
-    # Longer than its lease, without a word from the caller: renewals come, and count from what it said last.
+    # Stay silent for longer than the TTL. Renewals keep arriving, and they count from the last message.
     left = [(await stream.read()).expires_in for _ in range(6)]
     assert [duration.ToMilliseconds() for duration in left] == sorted(duration.ToMilliseconds() for duration in left)
     assert left[-1].ToMilliseconds() > 900
@@ -313,7 +313,7 @@ async def test_an_attached_session_lives_as_long_as_its_stream(api: Api, sdk: ho
             pass
 
 
-async def test_a_session_is_attached_again_and_ended_through_its_stream(
+async def test_existing_session_can_be_attached_and_ended_through_stream(
     api: Api, sdk: holdfast.Client, name: str
 ) -> None:
     created = await api.sessions("Create", spb.CreateRequest())
@@ -341,7 +341,7 @@ async def test_a_session_is_attached_again_and_ended_through_its_stream(
     assert (await refused(silent.read())).status == grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_half_closing_the_stream_keeps_nothing_and_ends_nothing(api: Api, name: str) -> None:
+async def test_half_closing_attach_stream_does_not_end_session(api: Api, name: str) -> None:
     stream = api.attach()
     await stream.write(spb.AttachRequest(ttl=seconds(20)))
     first = await stream.read()
@@ -351,17 +351,16 @@ async def test_half_closing_the_stream_keeps_nothing_and_ends_nothing(api: Api, 
     await api.sessions("End", spb.EndRequest(session=first.session))
 
 
-async def test_another_cluster_member_serves_the_same_grants(
+async def test_grpc_grant_can_be_checked_and_released_through_sdk(
     api: Api, service: LocalCluster, sdk: holdfast.Client, name: str
 ) -> None:
-    """What was taken here is let go through the frame stream, by its LockID."""
     grant = await api.acquire(name)
     assert await sdk.check(grant.lock_id)
     await sdk.release(grant.lock_id)
     assert not await api.held(grant)
 
 
-async def test_what_is_under_way_with_a_key_ends_with_it_and_leaves_nothing(
+async def test_revoking_key_cancels_its_calls_and_releases_undelivered_grants(
     api: Api, channel: Any, sdk: holdfast.Client, name: str
 ) -> None:
     made = await api.admin("CreateKey", apb.CreateKeyRequest(name="short-lived"))
@@ -391,6 +390,6 @@ async def test_what_is_under_way_with_a_key_ends_with_it_and_leaves_nothing(
 
 
 async def read_on(call: Any) -> None:
-    """To its end."""
+    """Read a stream to its end."""
     while await call.read() is not grpc.aio.EOF:
         pass

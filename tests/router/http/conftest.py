@@ -26,7 +26,7 @@ async def router(node: Node) -> AsyncIterator[Router]:
 
 @pytest.fixture
 async def dial(router: Router, node: Node) -> AsyncIterator[Dial]:
-    """Connects to the router, which begins to listen with the first."""
+    """Yield a function that opens a connection to the router. The first call starts the HTTP listener."""
     opened: list[Caller] = []
 
     async def dial() -> Caller:

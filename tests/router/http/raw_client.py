@@ -19,7 +19,7 @@ async def listening(router: Router, **options: Any) -> str:
 
 
 class Caller:
-    """Says over HTTP what no library would."""
+    """A raw HTTP client that can send malformed or incomplete requests."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, key: str) -> None:
         self.reader = reader
@@ -45,14 +45,14 @@ class Caller:
         return int(head[0].split()[1]), fields, json.loads(body)
 
     async def until_closed(self) -> bytes:
-        """What else was said."""
+        """Read and return everything until the router closes the connection."""
         try:
             return await self.reader.read()
         except ConnectionError:
             return b""
 
     async def trickle(self, text: str) -> None:
-        """For ever, until nobody takes it."""
+        """Send ``text`` repeatedly until the connection closes."""
         while not self.writer.is_closing():
             self.say(text)
             await asyncio.sleep(0.02)

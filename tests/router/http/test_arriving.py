@@ -1,4 +1,4 @@
-"""The bound on a tenant's request bodies that are still arriving."""
+"""Tests for the per-tenant limit on request bodies that are still being received."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""First answers of requests that come again: whose they are, how old they are, how many there may be."""
+"""Tests for the Idempotency-Key response cache: isolation, expiry, size limits and abandoned requests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def caller(tenant: int, key: str, arrived_ms: float = 0.0) -> Caller:
 
 
 class Work:
-    """Counts how often it is carried out."""
+    """A fake operation that counts how often it runs."""
 
     def __init__(self, answer: Struct | Exception = ASKED) -> None:
         self.answer = answer
@@ -44,13 +44,13 @@ class Work:
 async def told(
     first_answers: FirstAnswers, who: Caller, operation: str, work: Callable[[], Awaitable[Struct]]
 ) -> First:
-    """The answer, which its caller gets."""
+    """Run a request and report its response as delivered."""
     first = await first_answers.once(who, operation, ASKED, work)
     first.told(True)
     return first
 
 
-def test_what_a_batch_was_granted_expires_for_who_asks_again_as_for_who_asked_first() -> None:
+def test_replayed_batch_grants_keep_their_original_deadline() -> None:
     results = [BatchResult(status=200, result={"token": 7, "expires_in_ms": 30_000}), BatchResult(status=409)]
     again = aged(BatchAnswer(results=results), 20_000.5)
     assert isinstance(again, BatchAnswer)
@@ -60,7 +60,7 @@ def test_what_a_batch_was_granted_expires_for_who_asks_again_as_for_who_asked_fi
     assert late.results[0].result == {"token": 7, "expires_in_ms": 0}
 
 
-async def test_an_answers_age_is_the_time_between_the_arrivals_that_its_times_count_from() -> None:
+async def test_replayed_response_is_aged_by_time_between_arrivals() -> None:
     first_answers, work = FirstAnswers(), Work(Renewed(expires_in_ms=30_000))
     first = await told(first_answers, caller(1, "a", 1000.0), "renew", work)
     assert (first.answer, first.age_ms) == (work.answer, 0.0)
@@ -75,7 +75,7 @@ def steal_in_vain() -> LockTimeout:
 
 
 @pytest.mark.parametrize("error", [Unavailable("later"), OutcomeUnknown("who knows"), LockTimeout("a", 1.0)])
-async def test_answers_are_kept_for_ten_minutes_and_what_changed_nothing_not_at_all(error: HoldfastError) -> None:
+async def test_results_are_cached_for_ten_minutes_and_retryable_errors_are_not(error: HoldfastError) -> None:
     first_answers, work, busy = FirstAnswers(), Work(), Work(error)
     for arrived_ms, times in ((0.0, 1), (599_999.0, 1), (600_000.0, 2)):
         await first_answers.once(caller(1, "a", arrived_ms), "renew", ASKED, work)
@@ -88,7 +88,7 @@ async def test_answers_are_kept_for_ten_minutes_and_what_changed_nothing_not_at_
         assert busy.times == times
 
 
-async def test_a_refusal_that_changed_something_is_an_answer_and_no_lock_is_stolen_twice() -> None:
+async def test_error_with_side_effect_is_cached_so_steal_runs_once() -> None:
     first_answers, work = FirstAnswers(), Work(steal_in_vain())
     for _ in range(2):
         with pytest.raises(LockTimeout):
@@ -99,7 +99,7 @@ async def test_a_refusal_that_changed_something_is_an_answer_and_no_lock_is_stol
 
 
 def large(size: int) -> Work:
-    """Return work whose answer counts as about ``size`` bytes."""
+    """Return an operation whose response counts as about ``size`` bytes."""
     return Work(BatchAnswer(results=[BatchResult(status=200, result={"metadata": "m" * (size // 4 - 400)})]))
 
 
@@ -109,7 +109,7 @@ async def kept(first_answers: FirstAnswers, tenant: int, keys: list[str], size: 
     return [key for key in keys if first_answers.knows(caller(tenant, key))]
 
 
-async def test_large_answers_displace_only_their_tenants_oldest() -> None:
+async def test_large_responses_evict_only_their_own_tenants_oldest() -> None:
     first_answers, size = FirstAnswers(), idempotency.KEPT_BYTES_PER_TENANT_MAX // 5
     assert await kept(first_answers, 2, ["other"], size) == ["other"]
     assert await kept(first_answers, 1, list("abcde"), size) == list("abcde")
@@ -117,14 +117,14 @@ async def test_large_answers_displace_only_their_tenants_oldest() -> None:
     assert first_answers.knows(caller(2, "other"))
 
 
-async def test_answer_above_the_size_limit_is_returned_but_displaces_nothing() -> None:
+async def test_oversized_response_is_returned_but_not_cached() -> None:
     first_answers = FirstAnswers()
     assert await kept(first_answers, 1, ["fits"], idempotency.ANSWER_BYTES_MAX) == ["fits"]
     assert await kept(first_answers, 1, list("abcd"), idempotency.ANSWER_BYTES_MAX + 1000) == []
     assert first_answers.knows(caller(1, "fits"))
 
 
-async def test_full_router_takes_memory_from_the_largest_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_cache_evicts_from_largest_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "KEPT_BYTES_MAX", 600_000)
     first_answers = FirstAnswers()
     assert await kept(first_answers, 1, list("abcdefg"), 100_000) == list("bcdefg")
@@ -132,7 +132,7 @@ async def test_full_router_takes_memory_from_the_largest_tenant(monkeypatch: pyt
     assert [key for key in "abcdefg" if first_answers.knows(caller(1, key))] == list("efg")
 
 
-async def test_kept_error_does_not_keep_its_requests_in_memory() -> None:
+async def test_cached_error_does_not_keep_requests_in_memory() -> None:
     first_answers, requests = FirstAnswers(), weakref.WeakSet[Work]()
 
     async def send() -> None:
@@ -150,14 +150,14 @@ async def test_kept_error_does_not_keep_its_requests_in_memory() -> None:
 
 
 class Granting:
-    """An acquire: waits until it is granted, and notes what becomes of that."""
+    """A fake acquire that waits for ``granted`` and counts its cancellations and undone grants."""
 
     def __init__(self, first: Caller) -> None:
         self.first = first
         self.granted = asyncio.Event()
         self.times = 0
         self.left = 0
-        """How often the queue was left."""
+        """The number of times that the acquire was cancelled."""
         self.given_back = 0
 
     def _give_back(self) -> None:
@@ -180,7 +180,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_what_waits_is_given_up_some_time_after_the_last_of_its_callers_went(
+async def test_waiting_request_is_cancelled_after_its_last_client_disconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency, "ABANDONED_S", 0.02)
@@ -190,15 +190,15 @@ async def test_what_waits_is_given_up_some_time_after_the_last_of_its_callers_we
     await until(lambda: work.times)
     copies[0].cancel()
     await asyncio.sleep(0.05)
-    assert not work.left, "another copy listens"
+    assert not work.left, "another copy is still waiting"
     copies[1].cancel()
     await until(lambda: work.left)
     await until(lambda: not first_answers.knows(first))
     work.granted.set()
-    assert (await first_answers.once(first, "acquire", ASKED, work)).age_ms == 0, "asked anew"
+    assert (await first_answers.once(first, "acquire", ASKED, work)).age_ms == 0, "the request ran again"
 
 
-async def test_a_grant_that_nobody_was_told_of_is_given_back_and_one_that_somebody_was_is_not(
+async def test_grant_is_undone_only_if_no_client_received_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency, "ABANDONED_S", 0.02)
@@ -209,7 +209,7 @@ async def test_a_grant_that_nobody_was_told_of_is_given_back_and_one_that_somebo
     (await first_answers.once(first, "acquire", ASKED, work)).told(False)
     again = await first_answers.once(caller(1, "a"), "acquire", ASKED, work)
     await asyncio.sleep(0.05)
-    assert not work.given_back, "it waits for whoever is being told"
+    assert not work.given_back, "another response is still being sent"
     again.told(False)
     await until(lambda: work.given_back)
     assert not first_answers.knows(first)
@@ -222,7 +222,7 @@ async def test_a_grant_that_nobody_was_told_of_is_given_back_and_one_that_somebo
     assert first_answers.knows(first)
 
 
-async def test_one_tenants_answers_make_room_for_its_own_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tenant_flood_does_not_evict_other_tenants_responses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "KEPT_PER_TENANT_MAX", 3)
     monkeypatch.setattr(idempotency, "KEPT_MAX", 4)
     first_answers, quiet, loud = FirstAnswers(), Work(), Work()
@@ -230,14 +230,14 @@ async def test_one_tenants_answers_make_room_for_its_own_alone(monkeypatch: pyte
     for number in range(10):
         await first_answers.once(caller(2, str(number)), "renew", ASKED, loud)
     await first_answers.once(caller(1, "a"), "renew", ASKED, quiet)
-    assert quiet.times == 1, "another's flood made it be forgotten"
+    assert quiet.times == 1, "another tenant's flood evicted the response"
     await first_answers.once(caller(2, "9"), "renew", ASKED, loud)
     assert loud.times == 10
     await first_answers.once(caller(2, "0"), "renew", ASKED, loud)
-    assert loud.times == 11, "its own oldest has made room"
+    assert loud.times == 11, "the tenant's own oldest response was evicted"
 
 
-async def test_what_goes_on_without_its_caller_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_abandoned_requests_are_limited_per_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "UNDER_WAY_PER_TENANT_MAX", 2)
     first_answers, ends = FirstAnswers(), asyncio.Event()
 
@@ -258,7 +258,7 @@ async def test_what_goes_on_without_its_caller_is_bounded(monkeypatch: pytest.Mo
     assert (await first_answers.once(caller(1, "c"), "acquire", ASKED, work)).answer == ASKED
 
 
-async def test_another_request_under_the_same_key_is_refused_and_not_carried_out() -> None:
+async def test_different_request_with_same_idempotency_key_is_rejected() -> None:
     first_answers, work = FirstAnswers(), Work()
     await first_answers.once(caller(1, "a"), "renew", Renewed(expires_in_ms=1), work)
     for operation, asked in (("renew", Renewed(expires_in_ms=2)), ("release", Renewed(expires_in_ms=1))):
@@ -267,7 +267,7 @@ async def test_another_request_under_the_same_key_is_refused_and_not_carried_out
     assert work.times == 1
 
 
-def test_nobody_elses_key_makes_the_same_request() -> None:
+def test_request_id_differs_by_tenant_api_key_and_idempotency_key() -> None:
     ids = {
         idempotency.request_id(Principal(tenant, api_key, KeyRole.LOCKS), key)
         for tenant in (1, 2)
@@ -275,4 +275,4 @@ def test_nobody_elses_key_makes_the_same_request() -> None:
         for key in ("a", "b")
     }
     assert len(ids) == 8
-    assert idempotency.request_id(Principal(1, "one", KeyRole.ADMIN), "a") in ids, "whatever else is known of who asks"
+    assert idempotency.request_id(Principal(1, "one", KeyRole.ADMIN), "a") in ids, "the role does not affect the id"

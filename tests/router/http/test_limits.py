@@ -1,4 +1,4 @@
-"""What callers of HTTP may cost: slow ones, silent ones, large ones, many of them; and who may come from where."""
+"""Tests for the HTTP limits on slow clients, request sizes and concurrency, and for CORS."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from holdfast_router.process import Router
 from tests.router.http.raw_client import Dial, listening, waiters
 from tests.router.routers import OTHER, Node
 
-# Slow ones.
+# Slow clients.
 
 
-async def test_who_says_nothing_or_too_little_at_first_is_closed(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_without_complete_first_request_is_closed(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "FIRST_REQUEST_S", 0.2)
     silent, slow = await dial(), await dial()
     slow.say("GET /healthz HTTP/1.1\r\n")
@@ -30,7 +30,7 @@ async def test_who_says_nothing_or_too_little_at_first_is_closed(dial: Dial, mon
     trickling.cancel()
 
 
-async def test_a_later_head_that_is_begun_has_to_end(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_headers_of_later_request_time_out(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "UNFINISHED_S", 0.2)
     caller = await dial()
     caller.say(caller.head("GET", "/healthz"))
@@ -41,9 +41,7 @@ async def test_a_later_head_that_is_begun_has_to_end(dial: Dial, monkeypatch: py
     trickling.cancel()
 
 
-async def test_a_body_has_to_come_in_time_and_its_rest_is_not_waited_for(
-    dial: Dial, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_body_gets_408_and_connection_is_closed(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request, "BODY_S", 0.2)
     monkeypatch.setattr(connection, "UNFINISHED_S", 0.5)
     caller = await dial()
@@ -55,7 +53,7 @@ async def test_a_body_has_to_come_in_time_and_its_rest_is_not_waited_for(
     trickling.cancel()
 
 
-async def test_a_body_that_nobody_reads_keeps_no_connection(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unread_body_does_not_keep_connection_open(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "UNFINISHED_S", 0.3)
     caller = await dial()
     caller.say(caller.head("GET", "/healthz", Content_Length="1000000000"))
@@ -65,7 +63,7 @@ async def test_a_body_that_nobody_reads_keeps_no_connection(dial: Dial, monkeypa
     trickling.cancel()
 
 
-async def test_an_idle_connection_is_closed(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_is_closed(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "IDLE_S", 0.2)
     caller = await dial()
     for _ in range(2):
@@ -74,19 +72,21 @@ async def test_an_idle_connection_is_closed(dial: Dial, monkeypatch: pytest.Monk
     assert await caller.until_closed() == b""
 
 
-async def test_who_takes_nothing_of_the_answers_is_disconnected(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_stops_reading_is_disconnected(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "STALLED_S", 0.2)
     caller = await dial()
     caller.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     caller.writer.transport.pause_reading()
-    for _ in range(300):  # of a document of tens of kilobytes
+    for _ in range(300):  # Each response has tens of kilobytes.
         caller.say(caller.head("GET", "/openapi.json"))
     while not caller.writer.is_closing():
         caller.say(" " * 1000)
         await asyncio.sleep(0.02)
 
 
-async def test_a_request_behind_one_that_waits_is_not_late(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pipelined_request_does_not_time_out_behind_waiting_acquire(
+    dial: Dial, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection, "UNFINISHED_S", 0.1)
     caller = await dial()
     caller.say(caller.post("/v1/acquire", b'{"name": "behind"}'))
@@ -98,8 +98,8 @@ async def test_a_request_behind_one_that_waits_is_not_late(dial: Dial, monkeypat
     assert (await caller.answer())[0] == 200
 
 
-async def test_what_stands_behind_one_that_waits_is_answered_after_it_or_not_at_all(dial: Dial) -> None:
-    """An answer that comes before its turn would be taken for that to a request which may have been carried out."""
+async def test_pipelined_requests_get_responses_in_order_or_not_at_all(dial: Dial) -> None:
+    """The client would mistake an early error for the response to a request that may have taken effect."""
     holder = await dial()
     holder.say(holder.post("/v1/acquire", b'{"name": "in turn"}'))
     assert (await holder.answer())[0] == 200
@@ -115,9 +115,7 @@ async def test_what_stands_behind_one_that_waits_is_answered_after_it_or_not_at_
         assert await caller.until_closed() == b""
 
 
-async def test_who_hangs_up_is_missed_also_when_more_stands_behind_what_he_waits_for(
-    router: Router, dial: Dial, node: Node
-) -> None:
+async def test_hang_up_removes_waiter_despite_pipelined_request(router: Router, dial: Dial, node: Node) -> None:
     holder, waiting = await dial(), await dial()
     holder.say(holder.post("/v1/acquire", b'{"name": "missed"}'))
     assert (await holder.answer())[0] == 200
@@ -128,7 +126,7 @@ async def test_who_hangs_up_is_missed_also_when_more_stands_behind_what_he_waits
     await waiters(router, node, "missed", 0)
 
 
-async def test_who_has_hung_up_when_its_request_is_begun_waits_for_nothing() -> None:
+async def test_disconnect_callback_runs_immediately_if_client_has_already_hung_up() -> None:
     loop = asyncio.get_running_loop()
     called: list[str] = []
     over = loop.create_future()
@@ -153,7 +151,7 @@ async def test_who_has_hung_up_when_its_request_is_begun_waits_for_nothing() -> 
     transport.abort()
 
 
-async def test_who_is_cancelled_while_its_answer_is_not_taken_has_a_last_word() -> None:
+async def test_cancelled_handler_can_send_final_chunk_while_write_buffer_is_full() -> None:
     loop = asyncio.get_running_loop()
 
     async def application(scope: Any, receive: Any, send: Any) -> None:
@@ -183,10 +181,10 @@ async def test_who_is_cancelled_while_its_answer_is_not_taken_has_a_last_word() 
     theirs.close()
 
 
-# Large ones.
+# Large requests.
 
 
-async def test_a_head_has_its_limit(dial: Dial) -> None:
+async def test_oversized_headers_get_431(dial: Dial) -> None:
     caller = await dial()
     caller.say(caller.head("GET", "/healthz", X_Much="x" * (connection.HEADER_BYTES_MAX - 1000)))
     assert (await caller.answer())[0] == 200
@@ -195,14 +193,14 @@ async def test_a_head_has_its_limit(dial: Dial) -> None:
         caller.say(long)
         status, _, problem = await caller.answer()
         assert (status, problem["code"]) == (431, "head-too-large")
-    caller.say(long[:-2] + "X-More: x" + "x" * connection.HEADER_BYTES_MAX)  # and no end of it
+    caller.say(long[:-2] + "X-More: x" + "x" * connection.HEADER_BYTES_MAX)  # The headers never end.
     status, fields, problem = await caller.answer()
     assert (status, fields["connection"], problem["code"]) == (431, "close", "head-too-large")
     assert await caller.until_closed() == b""
 
 
 @pytest.mark.parametrize("nonsense", [b"\x16\x03\x01\x02\x00\x01", b"\0" * 20_000, b"GET\r\n\r\n"])
-async def test_what_is_no_http_is_refused_and_closed(dial: Dial, nonsense: bytes) -> None:
+async def test_non_http_input_is_rejected_and_connection_is_closed(dial: Dial, nonsense: bytes) -> None:
     caller = await dial()
     caller.say(nonsense)
     said = await caller.until_closed()
@@ -210,7 +208,7 @@ async def test_what_is_no_http_is_refused_and_closed(dial: Dial, nonsense: bytes
     assert b'{"type":"urn:holdfast:error:' in said
 
 
-async def test_a_body_has_its_limit_whether_its_length_is_said_or_not(dial: Dial) -> None:
+async def test_body_size_limit_applies_to_fixed_length_and_chunked_bodies(dial: Dial) -> None:
     most = b'{"name": "a"}'.ljust(request.BODY_BYTES_MAX)
     caller = await dial()
     caller.say(caller.post("/v1/get", most))
@@ -226,7 +224,7 @@ async def test_a_body_has_its_limit_whether_its_length_is_said_or_not(dial: Dial
 
 
 @pytest.mark.parametrize("coding", ["gzip", "deflate", "br", "zstd", "x-gzip", "gzip, identity"])
-async def test_nothing_is_unpacked(dial: Dial, coding: str) -> None:
+async def test_compressed_body_is_rejected(dial: Dial, coding: str) -> None:
     caller = await dial()
     caller.say(caller.post("/v1/get", b'{"name": "a"}', Content_Encoding=coding))
     status, _, problem = await caller.answer()
@@ -238,17 +236,19 @@ async def test_nothing_is_unpacked(dial: Dial, coding: str) -> None:
     assert (status, problem["code"]) == (400, "bad-request")
 
 
-# Many of them.
+# Concurrency limits.
 
 
-async def test_so_many_connections_of_one_address_and_room_again_when_one_leaves(
+async def test_per_address_connection_limit_rejects_until_a_connection_closes(
     dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 2)
     await full_at_two(dial)
 
 
-async def test_so_many_connections_in_all(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_total_connection_limit_rejects_until_a_connection_closes(
+    dial: Dial, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
     await full_at_two(dial)
 
@@ -270,7 +270,9 @@ async def full_at_two(dial: Dial) -> None:
             return
 
 
-async def test_so_many_requests_in_flight(router: Router, dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_in_flight_limit_rejects_requests_but_not_health_checks(
+    router: Router, dial: Dial, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(application, "REQUESTS_MAX", 1)
     holder, waiting, third = [await dial() for _ in range(3)]
     holder.say(holder.post("/v1/acquire", b'{"name": "many"}'))
@@ -285,10 +287,10 @@ async def test_so_many_requests_in_flight(router: Router, dial: Dial, monkeypatc
     third.say(third.head("GET", "/v1/watch?name=many"))
     assert (await third.answer())[2]["code"] == "overloaded"
     third.say(third.head("GET", "/healthz"))
-    assert (await third.answer())[0] == 200, "who watches over the router is still told"
+    assert (await third.answer())[0] == 200, "health checks still work"
 
 
-async def test_so_many_requests_of_one_tenant_and_those_of_another_beside_them(
+async def test_tenant_at_in_flight_limit_does_not_block_other_tenants(
     router: Router, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(application, "REQUESTS_MAX", 2)
@@ -307,7 +309,7 @@ async def test_so_many_requests_of_one_tenant_and_those_of_another_beside_them(
         waiting.cancel()
 
 
-async def test_holders_keep_and_let_go_of_what_they_have_when_all_else_is_full(
+async def test_holders_can_renew_and_release_at_in_flight_limit(
     router: Router, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(application, "REQUESTS_MAX", RESERVE_PART)
@@ -317,7 +319,8 @@ async def test_holders_keep_and_let_go_of_what_they_have_when_all_else_is_full(
         session = (await http.post("/v1/sessions", json={})).json()["session"]
         grant = (await http.post("/v1/acquire", json={"name": "kept"})).json()
         waits = {"name": "kept", "wait_ms": 60_000}
-        waiting = [asyncio.create_task(http.post("/v1/acquire", json=waits)) for _ in range(4)]  # half of seven, up
+        # Half of the seven unreserved slots, rounded up.
+        waiting = [asyncio.create_task(http.post("/v1/acquire", json=waits)) for _ in range(4)]
         await waiters(router, node, "kept", len(waiting))
         assert (await http.post("/v1/acquire", json={"name": "more"})).status_code == 503
         held = {"name": "kept", "token": grant["token"]}
@@ -330,10 +333,10 @@ async def test_holders_keep_and_let_go_of_what_they_have_when_all_else_is_full(
             each.cancel()
 
 
-# Pages of other origins.
+# CORS.
 
 
-async def test_pages_of_named_origins_may_use_it_and_no_others(router: Router, node: Node) -> None:
+async def test_cors_allows_only_configured_origins(router: Router, node: Node) -> None:
     address = await listening(router, cors_origins=["https://console.example"])
     asked = {"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": "authorization,content-type"}
     async with httpx.AsyncClient(base_url=f"http://{address}") as http:
@@ -355,7 +358,7 @@ async def test_pages_of_named_origins_may_use_it_and_no_others(router: Router, n
             assert "access-control-allow-origin" not in got.headers
 
 
-async def test_the_log_names_a_request_that_failed_unforeseen(
+async def test_unexpected_exception_is_logged_with_request_id_and_tenant(
     router: Router, node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:

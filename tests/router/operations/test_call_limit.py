@@ -1,4 +1,4 @@
-"""How many calls a tenant has in flight at an interface, beside others."""
+"""Tests for how tenants share the limit on concurrent calls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OPEN = TOTAL - RESERVED
 
 
 def enter(call_limit: CallLimit, there: ExitStack, tenant: int, *, priority: bool = False) -> int:
-    """As many as there is room for."""
+    """Take as many slots as the tenant may have, and return their number."""
     count = 0
     while True:
         try:
@@ -25,13 +25,13 @@ def enter(call_limit: CallLimit, there: ExitStack, tenant: int, *, priority: boo
         count += 1
 
 
-def test_one_tenant_has_half_and_each_that_comes_finds_room() -> None:
+def test_each_tenant_can_take_half_of_the_free_slots() -> None:
     call_limit = CallLimit(TOTAL)
     with ExitStack() as there:
         assert [enter(call_limit, there, tenant) for tenant in (1, 2, 3)] == [OPEN // 2, OPEN // 4, OPEN // 8]
 
 
-def test_what_holders_need_finds_room_in_the_reserve_and_nothing_else_does() -> None:
+def test_only_priority_calls_can_use_the_reserve() -> None:
     call_limit = CallLimit(TOTAL)
     with ExitStack() as there:
         for tenant in range(1, OPEN):
@@ -42,7 +42,7 @@ def test_what_holders_need_finds_room_in_the_reserve_and_nothing_else_does() -> 
         assert enter(call_limit, there, OPEN, priority=True) == RESERVED // 4
 
 
-def test_there_is_room_again_when_calls_end() -> None:
+def test_slots_are_freed_when_calls_end() -> None:
     call_limit = CallLimit(TOTAL)
     for priority, places in (False, OPEN // 2), (True, OPEN // 2 + RESERVED // 2), (False, OPEN // 2):
         with ExitStack() as there:

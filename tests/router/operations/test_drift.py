@@ -1,6 +1,6 @@
-"""What a caller believes by its own clock, after a wait during which the clocks ran apart as far as they may.
+"""Tests that a caller's lease stays safe after a long wait with the maximum clock drift.
 
-The router's clock runs 0.4 % fast, the caller's 0.4 % slow, the group's is right.
+The router's clock runs 0.4 % fast, the caller's clock runs 0.4 % slow, and the group's clock is exact.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from tests.sdk.world import Peer, World, held
 DRIFT = 0.004
 WAIT_MS = 150_000
 TURNS = 10
-"""Of the loop, within which a task that was told something has gone on."""
+"""The number of event loop iterations that are enough for a woken task to continue."""
 
 T = TypeVar("T")
 
 
 class Router(Peer):
-    """The router as a client of its own service."""
+    """A simulated router that acts as a client of its own service."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world, 1, 5000.0)
@@ -53,7 +53,7 @@ class Router(Peer):
         return Caller(Principal(TENANT, "key", KeyRole.LOCKS), self.clock())
 
     async def step(self, ms: float) -> None:
-        """As ``World.pass_time``, with this one's timers by its own clock."""
+        """Advance time like ``World.pass_time``, but run this router's timers on its own fast clock."""
         world = self.world
         world.now_ms += ms
         for group in world.leaders:
@@ -81,7 +81,7 @@ def world() -> World:
 
 @pytest.mark.parametrize("ttl_ms", [1_000, 30_000])
 @pytest.mark.parametrize("in_session", [False, True])
-async def test_who_waited_long_believes_for_nearly_its_ttl_and_never_longer_than_it_holds(
+async def test_grant_after_long_wait_reports_nearly_full_ttl_and_never_outlasts_the_lease(
     world: World, ttl_ms: int, in_session: bool
 ) -> None:
     router = Router(world)
@@ -110,7 +110,7 @@ async def test_who_waited_long_believes_for_nearly_its_ttl_and_never_longer_than
     assert believed_until_ms <= world.now_ms
 
 
-async def test_who_did_not_wait_long_pays_no_further_round_trip(world: World) -> None:
+async def test_grant_after_short_wait_needs_no_extra_renewal(world: World) -> None:
     router = Router(world)
     world.log.clear()
     await router.answer(router.locks_of.acquire(router.caller(), Acquire(name="a", wait_ms=1_000)))

@@ -1,4 +1,4 @@
-"""Requests whose callers go away: nothing that was granted stays behind, and nothing that somebody was told of goes."""
+"""Tests for abandoned requests. Undelivered grants must be released, and delivered grants must be kept."""
 
 from __future__ import annotations
 
@@ -83,11 +83,11 @@ async def until(node: Node, router: Router, name: str, *, held: bool = False, wa
             await asyncio.sleep(0.01)
 
 
-# Copies of one request, through two routers.
+# Copies of one request that go through two routers.
 
 
 @pytest.mark.parametrize("in_session", [False, True])
-async def test_the_first_copy_is_given_up_after_the_second_was_told(
+async def test_abandoning_first_copy_keeps_grant_delivered_to_second_copy(
     node: Node, one: Router, two: Router, in_session: bool
 ) -> None:
     name = f"copies/{in_session}"
@@ -97,17 +97,17 @@ async def test_the_first_copy_is_given_up_after_the_second_was_told(
     second = await two.operations.acquire(node.caller(two, request=REQUEST), asked)
     assert second.token == first.token
     gone.told(False)
-    with pytest.raises(LockTimeout):  # and what went before it to the same group is done by then
+    with pytest.raises(LockTimeout):  # This also waits for earlier operations on the same group.
         await one.operations.acquire(node.caller(one), Acquire(name=name))
     assert (await two.operations.check(node.caller(two), Check(lock_id=second.lock_id))).held
     await one.operations.release(node.caller(one), Release(lock_id=second.lock_id))
     await one.operations.acquire(node.caller(one), Acquire(name=name))
 
 
-async def test_a_group_that_forgets_whom_it_told_is_not_asked_to_take_anything_back(
+async def test_undelivered_grant_with_request_id_is_not_released_at_level_1(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of level 1, while a cluster is upgraded."""
+    """A level 1 group does not track which copies of a request received a grant."""
     monkeypatch.setattr(locks, "is_lifted", lambda token: False)
     gone = node.caller(one, request=REQUEST)
     grant = await one.operations.acquire(gone, Acquire(name="level 1"))
@@ -117,7 +117,7 @@ async def test_a_group_that_forgets_whom_it_told_is_not_asked_to_take_anything_b
     assert (await one.operations.check(node.caller(one), Check(lock_id=grant.lock_id))).held
 
 
-# Every way in which an acquire can be given up.
+# The different ways in which an acquire can be abandoned.
 
 
 async def _untold(node: Node, router: Router, asked: Acquire, request: bytes) -> None:
@@ -168,9 +168,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("request_id", [b"", REQUEST], ids=["plain", "once"])
-async def test_what_a_session_was_granted_for_nobody_is_free_again(
-    node: Node, one: Router, way: str, request_id: bytes
-) -> None:
+async def test_abandoned_session_acquire_is_released(node: Node, one: Router, way: str, request_id: bytes) -> None:
     asked = Acquire(name=f"{way}/{len(request_id)}", session=await session_of(node, one, wanted=True))
     await WAYS[way](node, one, asked, request_id)
     await until(node, one, asked.name)
@@ -179,7 +177,7 @@ async def test_what_a_session_was_granted_for_nobody_is_free_again(
         await one.operations.acquire(node.caller(one), asked)
 
 
-async def test_a_session_that_was_opened_in_some_groups_alone_has_changed_something(
+async def test_error_of_partly_opened_session_is_not_definite(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for cut_off, definite in ((1, 2), True), ((2,), False):
@@ -197,7 +195,7 @@ async def test_a_session_that_was_opened_in_some_groups_alone_has_changed_someth
         assert raised.value.definite is definite
 
 
-async def test_a_keepalive_that_reached_some_groups_alone_has_changed_something(
+async def test_error_of_partly_applied_keepalive_is_not_definite(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = await session_of(node, one, wanted=True)
@@ -217,9 +215,7 @@ async def test_a_keepalive_that_reached_some_groups_alone_has_changed_something(
         assert raised.value.definite is definite
 
 
-async def test_a_lock_is_free_at_once_when_another_router_releases_it_and_an_sdks_when_that_was_told(
-    node: Node, one: Router, two: Router
-) -> None:
+async def test_release_through_another_router_frees_plain_and_sdk_locks(node: Node, one: Router, two: Router) -> None:
     front = await one.operations.acquire(node.caller(one), Acquire(name="released"))
     await two.operations.release(node.caller(two), Release(name="released", token=front.token))
     await one.operations.acquire(node.caller(one), Acquire(name="released"))
@@ -231,14 +227,14 @@ async def test_a_lock_is_free_at_once_when_another_router_releases_it_and_an_sdk
         assert not lock.held
 
 
-async def test_what_was_granted_when_the_deadline_of_a_call_had_passed_is_free_again(
+async def test_lock_granted_after_grpc_deadline_is_released(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     acquire = locks.LockOperations.acquire
 
     async def late(*given: Any) -> Grant:
         grant = await acquire(*given)
-        time.sleep(0.4)  # noqa: ASYNC251 - the router hears of nothing meanwhile
+        time.sleep(0.4)  # noqa: ASYNC251 - blocks the router's event loop on purpose
         return grant
 
     await one.listen_grpc("127.0.0.1", 0, None)
@@ -254,7 +250,7 @@ async def test_what_was_granted_when_the_deadline_of_a_call_had_passed_is_free_a
 # HTTP.
 
 
-async def test_what_was_granted_when_its_connection_had_ended_is_free_again(
+async def test_lock_granted_after_http_disconnect_is_released(
     node: Node, one: Router, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     acquire = locks.LockOperations.acquire
@@ -263,7 +259,7 @@ async def test_what_was_granted_when_its_connection_had_ended_is_free_again(
 
     async def late(*given: Any) -> Grant:
         grant = await acquire(*given)
-        caller.close()  # the router has had no time to hear of it
+        caller.close()  # The router has not noticed the disconnect yet.
         return grant
 
     monkeypatch.setattr(locks.LockOperations, "acquire", late)
@@ -275,7 +271,7 @@ async def test_what_was_granted_when_its_connection_had_ended_is_free_again(
     await until(node, one, "late")
 
 
-async def test_a_request_whose_callers_are_all_gone_leaves_the_queue(
+async def test_idempotent_request_leaves_queue_after_all_clients_disconnect(
     node: Node, one: Router, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idempotency, "ABANDONED_S", 0.1)
@@ -289,11 +285,11 @@ async def test_a_request_whose_callers_are_all_gone_leaves_the_queue(
     await until(node, one, "queue", held=True, waiters=1)
     await http.post("/v1/release", json={"lock_id": first["lock_id"]})
     granted = await again
-    assert (granted.status_code, granted.headers.get("idempotent-replayed")) == (200, None), "asked anew"
+    assert (granted.status_code, granted.headers.get("idempotent-replayed")) == (200, None), "it ran again"
     await until(node, one, "queue", held=True)
 
 
-async def test_a_grant_that_came_when_its_caller_was_gone_is_another_copys_or_nobodys(
+async def test_grant_after_disconnect_goes_to_retry_or_is_released(
     node: Node, one: Router, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idempotency, "ABANDONED_S", 1.0)
@@ -314,7 +310,7 @@ async def test_a_grant_that_came_when_its_caller_was_gone_is_another_copys_or_no
     await until(node, one, "mine", held=True)
 
 
-async def test_a_router_that_stops_leaves_no_grant_behind_that_nobody_was_told_of(
+async def test_stopping_router_releases_undelivered_grants(
     node: Node, one: Router, two: Router, http: httpx.AsyncClient
 ) -> None:
     first = (await http.post("/v1/acquire", json={"name": "stops"})).json()
@@ -327,7 +323,7 @@ async def test_a_router_that_stops_leaves_no_grant_behind_that_nobody_was_told_o
     await until(node, two, "stops")
 
 
-async def test_a_request_given_up_at_one_router_takes_nothing_from_its_copy_at_another(
+async def test_request_abandoned_on_one_router_keeps_grant_of_retry_on_another(
     node: Node, one: Router, two: Router, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idempotency, "ABANDONED_S", 0.5)
@@ -341,13 +337,13 @@ async def test_a_request_given_up_at_one_router_takes_nothing_from_its_copy_at_a
     await http.post("/v1/release", json={"lock_id": first["lock_id"]})
     await until(node, one, "copies", held=True)
     granted = (await http.post(f"{other}/v1/acquire", json=asked, headers=key)).json()
-    await asyncio.sleep(2 * idempotency.ABANDONED_S)  # its timer is of this loop
+    await asyncio.sleep(2 * idempotency.ABANDONED_S)  # The router's timer runs in this event loop.
     assert (await http.post("/v1/acquire", json={"name": "copies"})).status_code == 409
     held = await http.post("/v1/check", json={"lock_id": granted["lock_id"]})
     assert held.json() == {"held": True}
 
 
-async def test_a_steal_in_vain_is_not_definite_and_not_done_twice(
+async def test_timed_out_steal_is_not_definite_and_is_not_repeated(
     node: Node, one: Router, http: httpx.AsyncClient
 ) -> None:
     key = {"Idempotency-Key": "steal"}
@@ -363,7 +359,9 @@ async def test_a_steal_in_vain_is_not_definite_and_not_done_twice(
     assert (stolen.headers.get("idempotent-replayed"), again.headers["idempotent-replayed"]) == (None, "true")
 
 
-async def test_what_was_refused_is_tried_anew_under_its_key(node: Node, one: Router, http: httpx.AsyncClient) -> None:
+async def test_rejected_request_runs_again_with_same_idempotency_key(
+    node: Node, one: Router, http: httpx.AsyncClient
+) -> None:
     key = {"Idempotency-Key": "anew"}
     first = (await http.post("/v1/acquire", json={"name": "anew"})).json()
     refused = await http.post("/v1/acquire", json={"name": "anew", "ttl_ms": 9_000}, headers=key)

@@ -1,4 +1,4 @@
-"""What the router does for callers of its other interfaces, with two routers that share nothing."""
+"""Tests for the operations behind HTTP and gRPC, using two routers that share no state."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def two(node: Node) -> AsyncIterator[Router]:
     await router.close()
 
 
-async def test_a_lock_had_through_one_router_is_renewed_checked_and_released_through_another(
+async def test_lock_from_one_router_can_be_renewed_checked_and_released_on_another(
     node: Node, one: Router, two: Router
 ) -> None:
     grant = await one.operations.acquire(node.caller(one), Acquire(name="a", ttl_ms=20_000, metadata="me"))
@@ -102,30 +102,28 @@ async def test_a_lock_had_through_one_router_is_renewed_checked_and_released_thr
         await one.operations.release(node.caller(one), Release(lock_id=grant.lock_id))
 
 
-async def test_the_router_gives_back_nothing_that_it_told_of(node: Node, one: Router) -> None:
+async def test_closing_router_keeps_delivered_grants(node: Node, one: Router) -> None:
     router = await node.router()
     grant = await router.operations.acquire(node.caller(router), Acquire(name="kept"))
     await router.close()
     assert (await one.operations.check(node.caller(one), Check(lock_id=grant.lock_id))).held
 
 
-async def test_who_waits_is_answered_when_its_turn_comes_and_kept_alive_meanwhile(
-    node: Node, one: Router, two: Router
-) -> None:
+async def test_waiter_is_kept_alive_until_granted(node: Node, one: Router, two: Router) -> None:
     first = await one.operations.acquire(node.caller(one), Acquire(name="b"))
     asked = Acquire(name="b", ttl_ms=300, wait_ms=10_000)
     waiting = asyncio.create_task(two.operations.acquire(node.caller(two), asked))
     await _awaited(node, one, "b")
     began = asyncio.get_running_loop().time()
-    while asyncio.get_running_loop().time() < began + 0.7:  # longer than the waiter's lease would last by itself
+    while asyncio.get_running_loop().time() < began + 0.7:  # Wait for longer than the waiter's TTL.
         await asyncio.sleep(0.05)
     await one.operations.release(node.caller(one), Release(lock_id=first.lock_id))
     second = await waiting
     assert second.token > first.token
-    assert 700 < second.expires_in_ms < 1200, "counted from the arrival of the request, however long it waited"
+    assert 700 < second.expires_in_ms < 1200, "expires_in_ms counts from the arrival of the request"
 
 
-async def test_who_gives_up_waiting_leaves_the_queue(node: Node, one: Router) -> None:
+async def test_cancelled_waiter_leaves_the_queue(node: Node, one: Router) -> None:
     await one.operations.acquire(node.caller(one), Acquire(name="c"))
     waiting = asyncio.create_task(one.operations.acquire(node.caller(one), Acquire(name="c", wait_ms=60_000)))
     await _awaited(node, one, "c")
@@ -135,7 +133,7 @@ async def test_who_gives_up_waiting_leaves_the_queue(node: Node, one: Router) ->
             await asyncio.sleep(0.01)
 
 
-async def test_a_closing_router_takes_back_what_waits(node: Node, one: Router) -> None:
+async def test_closing_router_cancels_its_waiters(node: Node, one: Router) -> None:
     await one.operations.acquire(node.caller(one), Acquire(name="d"))
     router = await node.router()
     waiting = asyncio.create_task(router.operations.acquire(node.caller(router), Acquire(name="d", wait_ms=60_000)))
@@ -144,13 +142,11 @@ async def test_a_closing_router_takes_back_what_waits(node: Node, one: Router) -
     with pytest.raises(HoldfastError, match="closed"):
         await waiting
     assert (await one.operations.get(node.caller(one), Get(name="d"))).waiters == 0
-    with pytest.raises(
-        Unavailable, match="stopping"
-    ):  # what comes while the interfaces still listen begins nothing new
+    with pytest.raises(Unavailable, match="stopping"):  # A request that arrives during shutdown starts nothing.
         await router.operations.acquire(node.caller(router), Acquire(name="d"))
 
 
-async def test_a_break_that_nobody_can_ask_about_ends_with_its_call(node: Node, one: Router) -> None:
+async def test_break_without_request_id_is_cancelled_with_its_call(node: Node, one: Router) -> None:
     for name in ("given up", "meanwhile"):
         await one.operations.acquire(node.caller(one), Acquire(name=name))
     breaking = asyncio.create_task(one.operations.break_lock(node.caller(one), Break(name="given up", now=True)))
@@ -162,7 +158,7 @@ async def test_a_break_that_nobody_can_ask_about_ends_with_its_call(node: Node, 
     assert (await one.operations.get(node.caller(one), Get(name="given up"))).held
 
 
-async def test_of_a_tenant_that_was_deleted_the_router_keeps_nothing(node: Node, one: Router) -> None:
+async def test_router_drops_internal_client_of_deleted_tenant(node: Node, one: Router) -> None:
     operations, operator = one.operations, node.caller(one, node.operator_key)
     await operations.get(node.caller(one), Get(name="kept"))
     before = len(one._listener._own)
@@ -188,9 +184,7 @@ async def _one_after_the_other(operations: Operations, caller: Caller) -> None:
     await operations.acquire(caller, Acquire(name="a", wait_ms=60_000))
 
 
-async def test_a_request_repeated_through_another_router_finds_its_own_grant(
-    node: Node, one: Router, two: Router
-) -> None:
+async def test_retry_through_another_router_gets_same_grant_and_session(node: Node, one: Router, two: Router) -> None:
     asked = Acquire(name="e")
     first = await one.operations.acquire(node.caller(one, request=REQUEST), asked)
     again = await two.operations.acquire(node.caller(two, request=REQUEST), asked)
@@ -201,7 +195,7 @@ async def test_a_request_repeated_through_another_router_finds_its_own_grant(
 
 
 async def _refused_by_the_second(core: ClientCore, kind: Kind, *args: Any, group: GroupClient, **named: Any) -> Answer:
-    """In the place of ``ask``: one group has no room for sessions."""
+    """Replace ``ask`` so that group 2 rejects new sessions with a quota error."""
     if kind == Kind.OPEN and group.number == 2:
         return Answer(Status.QUOTA_SESSIONS, 0, 0.0, 7)
     return await ask(core, kind, *args, group=group, **named)
@@ -212,7 +206,7 @@ async def _parts(node: Node, router: Router, number: bytes) -> int:
     return sum(part.id == number.hex() for part in found.sessions)
 
 
-async def test_of_a_session_that_a_group_refuses_nothing_stays_and_the_same_request_is_made_later(
+async def test_session_rejected_by_one_group_expires_and_can_be_retried(
     node: Node, one: Router, two: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     number, asked = b"refused at first", CreateSession(ttl_ms=60_000)
@@ -229,7 +223,7 @@ async def test_of_a_session_that_a_group_refuses_nothing_stays_and_the_same_requ
             await one.operations.create_session(node.caller(one, request=number), asked)
     made = None
     while made is None:
-        # What the one group opened for the refused request may run out in the midst of this one.
+        # The part that group 1 opened for the rejected request may expire during this attempt.
         with contextlib.suppress(Unavailable):
             made = await two.operations.create_session(node.caller(two, request=number), asked)
     assert made.id == number.hex()
@@ -238,9 +232,7 @@ async def test_of_a_session_that_a_group_refuses_nothing_stays_and_the_same_requ
     assert 55_000 < kept.expires_in_ms < 60_000
 
 
-async def test_a_lock_is_broken_once_however_often_and_by_whatever_router_it_is_asked(
-    node: Node, one: Router, two: Router
-) -> None:
+async def test_break_with_request_id_is_applied_once_across_routers(node: Node, one: Router, two: Router) -> None:
     asked, names = Break(name="broken", now=True), ("first break", "second break")
     first, second = (name.encode().ljust(16) for name in names)
     await one.operations.acquire(node.caller(one), Acquire(name="broken"))
@@ -258,7 +250,7 @@ async def test_a_lock_is_broken_once_however_often_and_by_whatever_router_it_is_
         await one.operations.break_lock(node.caller(one, request=first), Break(name=""))
 
 
-async def test_a_session_that_is_used_already_is_made_once_too(node: Node, one: Router, two: Router) -> None:
+async def test_retried_session_create_keeps_the_sessions_locks(node: Node, one: Router, two: Router) -> None:
     number, asked = b"used when copied", CreateSession()
     made = await one.operations.create_session(node.caller(one, request=number), asked)
     await one.operations.acquire(node.caller(one), Acquire(name="used", session=made.session))
@@ -267,7 +259,7 @@ async def test_a_session_that_is_used_already_is_made_once_too(node: Node, one: 
     assert (await one.operations.get(node.caller(one), Get(name="used"))).held
 
 
-async def test_a_session_that_is_over_before_every_group_has_it_is_asked_for_again(
+async def test_session_that_expires_while_opening_can_be_retried(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     number = b"slowly opened..."
@@ -287,7 +279,7 @@ async def test_a_session_that_is_over_before_every_group_has_it_is_asked_for_aga
     assert (await one.operations.create_session(node.caller(one, request=number), CreateSession())).id == number.hex()
 
 
-async def test_a_session_asked_for_longer_than_its_tenant_may_is_refused_however_it_is_asked(
+async def test_session_ttl_above_quota_is_rejected_with_request_id(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     quotas = one.directory.quotas[1]
@@ -299,10 +291,10 @@ async def test_a_session_asked_for_longer_than_its_tenant_may_is_refused_however
 
 
 @pytest.mark.parametrize("in_session", [True, False])
-async def test_a_copy_that_is_given_up_lets_go_of_nothing_that_the_first_was_told_of(
+async def test_cancelled_copy_keeps_grant_delivered_to_first_copy(
     node: Node, one: Router, two: Router, monkeypatch: pytest.MonkeyPatch, in_session: bool
 ) -> None:
-    """Hedged calls: two copies through two routers, and the one that is answered later is cancelled."""
+    """This is a hedged call: two copies go through two routers, and the slower one is cancelled."""
     name = f"hedged/{in_session}"
     session = (await one.operations.create_session(node.caller(one), CreateSession())).session if in_session else ""
     asked = Acquire(name=name, session=session)
@@ -315,13 +307,13 @@ async def test_a_copy_that_is_given_up_lets_go_of_nothing_that_the_first_was_tol
         patch.setattr(locks, "ask" if in_session else "_had", no_answer if in_session else _given_up)
         with pytest.raises(asyncio.CancelledError):
             await two.operations.acquire(node.caller(two, request=REQUEST), asked)
-    with pytest.raises(LockTimeout):  # and what went before it to the same group is done by then
+    with pytest.raises(LockTimeout):  # This also waits for earlier operations on the same group.
         await two.operations.acquire(node.caller(two), Acquire(name=name))
     assert (await one.operations.check(node.caller(one), Check(lock_id=grant.lock_id))).held
 
 
 async def _given_up(hold: Hold) -> None:
-    """Cancelled in the very turn in which it was had."""
+    """Simulate a cancellation in the same event loop iteration as the grant."""
     waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     hold.acquire(waiter, None)
     await waiter
@@ -358,8 +350,8 @@ async def test_sessions_are_served_by_any_router(node: Node, one: Router, two: R
         await one.operations.end_session(node.caller(one), EndSession(session=made.session))
 
 
-async def test_a_keepalive_says_what_the_session_still_holds(node: Node, one: Router, two: Router) -> None:
-    """Else whoever keeps it alive would believe in a lock that was stolen, for as long as it does so."""
+async def test_keepalive_lists_locks_that_session_still_holds(node: Node, one: Router, two: Router) -> None:
+    """Without this list, the owner would rely on a stolen lock for as long as it keeps the session alive."""
     made = await one.operations.create_session(node.caller(one), CreateSession(ttl_ms=20_000))
     grants = {
         name: await router.operations.acquire(node.caller(router), Acquire(name=name, session=made.session))
@@ -391,8 +383,8 @@ async def test_a_keepalive_says_what_the_session_still_holds(node: Node, one: Ro
             await kept(one, wrong)
 
 
-async def test_a_keepalive_names_what_was_lost_until_its_owner_knows(node: Node, one: Router, two: Router) -> None:
-    """What is missing from the list may have been granted while it was made: it says nothing."""
+async def test_keepalive_reports_lost_locks_until_acknowledged(node: Node, one: Router, two: Router) -> None:
+    """Losses must be explicit, because a lock that is missing from ``locks`` may have been granted meanwhile."""
     made = await one.operations.create_session(node.caller(one), CreateSession(ttl_ms=20_000))
     names = ("lost/1", "lost/2", "mine/3", "mine/4")
     tokens = {}
@@ -413,25 +405,25 @@ async def test_a_keepalive_names_what_was_lost_until_its_owner_knows(node: Node,
     assert (await lost(two, seen))[1:] == (both, False)
     partly, mine, _ = await lost(one, seen, PREFIXED)
     assert mine == {("mine/3", tokens["mine/3"], "released")}
-    assert ("lost/1", tokens["lost/1"], "forced") in (await lost(one, partly))[1], "that key was not told of it"
+    assert ("lost/1", tokens["lost/1"], "forced") in (await lost(one, partly))[1], "hidden from that key"
     later, again, _ = await lost(one, seen)
-    assert again >= both - mine, "the answer before may not have come"
+    assert again >= both - mine, "the previous response may have been lost"
     assert (await lost(one, later))[1:] == (set(), False)
-    assert (await lost(one, ""))[1:] == (set(), True), "it may have been told to somebody else"
+    assert (await lost(one, ""))[1:] == (set(), True), "another client may have acknowledged losses"
     await two.operations.break_lock(node.caller(two), Break(name="lost/2"))
     assert (await lost(one, later))[1:] == ({("lost/2", tokens["lost/2"], "forced")}, False)
     assert (await lost(one, seen))[1:] == ({("lost/2", tokens["lost/2"], "forced")}, True), "two were acknowledged"
 
 
-async def test_what_is_being_taken_away_is_said_to_be_lost(node: Node, one: Router) -> None:
+async def test_renewing_a_revoked_lock_raises_lock_lost(node: Node, one: Router) -> None:
     grant = await one.operations.acquire(node.caller(one), Acquire(name="f"))
     await one.operations.break_lock(node.caller(one), Break(name="f", reason="deploy"))
     with pytest.raises(LockLost, match="deploy") as raised:
         await one.operations.renew(node.caller(one), Renew(lock_id=grant.lock_id))
-    assert raised.value.definite, "it was another who changed something"
+    assert raised.value.definite, "the renewal itself changed nothing"
 
 
-async def test_a_list_goes_through_all_groups_page_by_page(node: Node, one: Router) -> None:
+async def test_list_pages_through_all_groups(node: Node, one: Router) -> None:
     names = {f"list/{number}" for number in range(25)}
     for name in names:
         await one.operations.acquire(node.caller(one), Acquire(name=name))
@@ -451,10 +443,10 @@ async def test_a_list_goes_through_all_groups_page_by_page(node: Node, one: Rout
         )
 
 
-async def test_a_page_is_one_read_of_each_group_however_little_it_finds(
+async def test_list_page_reads_each_group_at_most_once(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is charged as one."""
+    """The limit exists because a page is charged as a single read."""
     asked: list[int] = []
 
     async def short(
@@ -470,7 +462,7 @@ async def test_a_page_is_one_read_of_each_group_however_little_it_finds(
     assert asked == [1, 1, 2]
 
 
-async def test_a_watch_for_which_there_is_no_room_says_so(
+async def test_watch_above_tenant_limit_raises_overloaded(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watches, "WATCHES_PER_TENANT_MAX", 1)
@@ -482,7 +474,7 @@ async def test_a_watch_for_which_there_is_no_room_says_so(
     await first.aclose()
 
 
-async def test_what_is_shown_to_those_who_watch_is_charged(
+async def test_each_watch_event_is_charged_to_the_tenant(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     charged: list[tuple[int, int]] = []
@@ -498,7 +490,7 @@ async def test_what_is_shown_to_those_who_watch_is_charged(
     await one.operations.release(caller, Release(lock_id=grant.lock_id))
 
 
-async def test_sessions_cursors_and_lock_ids_of_others_are_refused(node: Node, one: Router) -> None:
+async def test_sessions_cursors_and_lock_ids_of_other_tenants_are_rejected(node: Node, one: Router) -> None:
     made = await one.operations.create_session(node.caller(one), CreateSession())
     cursor = await _cursor(node, one, "list of one/")
     grant = await one.operations.acquire(node.caller(one), Acquire(name="g"))
@@ -515,7 +507,7 @@ async def test_sessions_cursors_and_lock_ids_of_others_are_refused(node: Node, o
             await one.operations.keep_session(node.caller(one), KeepSession(session=damaged))
 
 
-async def test_keys_do_what_their_role_and_prefix_allow(node: Node, one: Router) -> None:
+async def test_api_key_role_and_prefix_are_enforced(node: Node, one: Router) -> None:
     operations = one.operations
     reader, locker, prefixed = (node.caller(one, key) for key in (READER, LOCKER, PREFIXED))
     await operations.get(reader, Get(name="h"))
@@ -539,7 +531,7 @@ async def test_keys_do_what_their_role_and_prefix_allow(node: Node, one: Router)
         node.caller(one, OTHER[:-1] + "x")
 
 
-async def test_a_batch_answers_each_operation_for_itself(node: Node, one: Router) -> None:
+async def test_batch_returns_separate_result_for_each_operation(node: Node, one: Router) -> None:
     held = await one.operations.acquire(node.caller(one), Acquire(name="i"))
     asked = Batch(
         operations=[
@@ -558,7 +550,7 @@ async def test_a_batch_answers_each_operation_for_itself(node: Node, one: Router
     assert not isinstance(results[4], HoldfastError)
 
 
-async def test_wrong_combinations_are_refused_in_words(node: Node, one: Router) -> None:
+async def test_invalid_argument_combinations_are_rejected(node: Node, one: Router) -> None:
     for asked in (
         Acquire(name="j", permits=2),
         Acquire(name="j", mode="permits", permits=3, capacity=2),

@@ -1,4 +1,4 @@
-"""Admission of the other interfaces: what counts as in flight, and for how long."""
+"""Tests for the admission of HTTP and gRPC requests: which operations count as in flight, and for how long."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from holdfast_router.operations.requests import Acquire, AcquireOne, Batch, Rele
 
 
 class RateLimiter:
-    """Admits everything."""
+    """A fake rate limiter that admits every request."""
 
     def __init__(self) -> None:
         self.in_flight = 0
@@ -34,7 +34,7 @@ class RateLimiter:
         return RateLimitStatus(1, 1, 1, 0)
 
 
-async def test_what_is_carried_out_is_in_flight_until_it_ends_however_that_is() -> None:
+async def test_failed_operation_stops_counting_as_in_flight() -> None:
     limiter = RateLimiter()
     guard = AdmissionGuard(cast(Any, limiter))
 
@@ -48,7 +48,9 @@ async def test_what_is_carried_out_is_in_flight_until_it_ends_however_that_is() 
     guard.close()
 
 
-async def test_who_waits_counts_for_a_while_and_is_ended_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_operation_stops_counting_as_in_flight_once_after_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(request_limits, "IN_FLIGHT_S", 0.05)
     limiter = RateLimiter()
     guard = AdmissionGuard(cast(Any, limiter))
@@ -63,7 +65,7 @@ async def test_who_waits_counts_for_a_while_and_is_ended_once(monkeypatch: pytes
     async with asyncio.timeout(10):
         while limiter.in_flight:
             await asyncio.sleep(0.001)
-    assert min(limiter.took_s) >= 0.05, "neither before its time, the later one included"
+    assert min(limiter.took_s) >= 0.05, "neither request may end early"
     over.set()
     assert await first
     assert await later
@@ -71,7 +73,7 @@ async def test_who_waits_counts_for_a_while_and_is_ended_once(monkeypatch: pytes
     guard.close()
 
 
-def test_a_batch_is_charged_as_what_it_has() -> None:
+def test_batch_is_charged_per_operation() -> None:
     acquire, release = AcquireOne(name="a"), ReleaseOne(name="a", token=1)
     assert charge_of(Acquire(name="a")) == (1, False)
     assert charge_of(Release(name="a", token=1)) == (1, True)
