@@ -20,7 +20,7 @@ _ABUSE = Selection(("tests/router/sdk/test_client_limits.py",))
 _TLS = Selection(("tests/protocol/test_tls.py",))
 _CERTIFICATES = Selection(
     (
-        "tests/system/integration/test_certificates.py::test_a_certificate_for_another_name_is_refused_whatever_else_its_owner_knows",
+        "tests/system/integration/test_certificates.py::test_certificate_for_wrong_name_is_rejected_despite_correct_secret",
     ),
     children=True,
 )

@@ -83,6 +83,6 @@ MUTANTS = (
     Mutant(
         "the shell client releases without its secret", Promise.NOTHING_LEFT,
         _in_shell_client("${secret:+,", "${nothing:+,"),
-        _shell_test("test_a_command_keeps_its_input_and_its_exit_code_and_the_next_has_the_lock_at_once"),
+        _shell_test("test_wrapper_preserves_stdin_and_exit_code_and_releases_immediately"),
     ),
 )  # fmt: skip

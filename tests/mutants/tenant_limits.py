@@ -24,7 +24,7 @@ MUTANTS = (
     Mutant(
         "priority operations have no budget", Promise.IN_TURN,
         patch(PriorityBudgets, "admit_unseen", lambda *_: True),
-        (_processes("test_renewals_that_no_lease_needs_are_delayed"),),
+        (_processes("test_unnecessary_renewals_are_delayed"),),
     ),
     Mutant(
         "priority operations over HTTP have no budget", Promise.IN_TURN,

@@ -1,4 +1,4 @@
-"""What administrators ask comes to the same through the frame stream, HTTP and gRPC."""
+"""Administration requests have the same results through the frame stream, HTTP and gRPC."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def refused(who: Administrator, do: str, **given: Any) -> str:
     return str(caught.value)
 
 
-async def test_a_tenant_from_its_beginning_to_its_end(office: Office) -> None:
+async def test_operator_manages_tenant_from_creation_to_deletion(office: Office) -> None:
     operator = await office.of(office.cluster.operator_key)
     name = office.tenant
     given = {"id": name, "display": "A shop", "plan": "free", "quotas": {"rate": 777, "ttl_ms": 60_000}}
@@ -100,7 +100,7 @@ async def test_a_tenant_from_its_beginning_to_its_end(office: Office) -> None:
     assert all(record["actor"][0] == "operator" for record in records)
 
 
-async def test_records_of_the_audit_log_are_chosen(office: Office) -> None:
+async def test_audit_log_can_be_filtered(office: Office) -> None:
     before_ms = int(time.time() * 1000)
     operator, owner, key = await owned(office, "audit")
     tenant, mine = f"{office.tenant}-audit", key.split("_")[1]
@@ -136,7 +136,7 @@ async def owned(office: Office, name: str) -> tuple[Administrator, Administrator
     return operator, await office.of(key), key
 
 
-async def test_keys_are_made_rotated_and_revoked_by_their_tenant(office: Office) -> None:
+async def test_tenant_admin_creates_rotates_and_revokes_keys(office: Office) -> None:
     _, owner, _ = await owned(office, "keys")
     made = await owner.ask("key.create", {"name": "worker", "role": "read", "prefix": "jobs/"})
     assert (made["name"], made["role"], made["prefix"]) == ("worker", "read", "jobs/")
@@ -156,8 +156,8 @@ async def test_keys_are_made_rotated_and_revoked_by_their_tenant(office: Office)
     assert await listed(reader, "lock.list", "locks", prefix="jobs/") == []
 
 
-async def test_who_takes_away_his_own_key_is_told_what_came_of_it(office: Office) -> None:
-    """Else the new key would be known to nobody."""
+async def test_caller_that_rotates_or_revokes_own_key_receives_response(office: Office) -> None:
+    """Without the response, the caller would never learn its new key."""
     _, owner, key = await owned(office, "own-key")
     rotated = await owner.ask("key.rotate", {"key": key.split("_")[1]})
     again = await office.of(rotated["api_key"])
@@ -167,7 +167,7 @@ async def test_who_takes_away_his_own_key_is_told_what_came_of_it(office: Office
         await again.ask("tenant.show", {})
 
 
-async def test_a_tenant_rules_itself_and_sees_no_other(office: Office) -> None:
+async def test_tenant_admin_manages_own_tenant_and_sees_no_other(office: Office) -> None:
     _, owner, _ = await owned(office, "alone")
     own = f"{office.tenant}-alone"
     assert (await owner.ask("tenant.list", {}))["tenants"] == [own]
@@ -195,7 +195,7 @@ async def listed(who: Administrator, do: str, what: str, **given: Any) -> list[A
             return found
 
 
-async def test_locks_and_sessions_of_a_tenant_are_seen_broken_and_ended(office: Office) -> None:
+async def test_admin_can_inspect_and_break_locks_and_end_sessions(office: Office) -> None:
     operator, owner, key = await owned(office, "locks")
     tenant = f"{office.tenant}-locks"
     async with client_of(office.cluster, key) as http:
@@ -223,10 +223,10 @@ async def test_locks_and_sessions_of_a_tenant_are_seen_broken_and_ended(office: 
         assert kept.json()["code"] == "session-lost"
 
 
-async def test_only_so_many_requests_of_a_tenants_administrators_whichever_way_they_come(
+async def test_admin_rate_limit_is_shared_by_all_interfaces(
     cluster: LocalCluster,
 ) -> None:
-    """Twenty at once, and then one in a second: the fronts share one pace."""
+    """The limit is a burst of twenty requests and then one per second, counted across all interfaces."""
     ways = [Office(cluster, front) for front in FRONTS]
     operator = await ways[0].of(cluster.operator_key)
     made = await operator.ask("tenant.create", {"id": "paced", "quotas": {"rate": 1, "burst": 1}})

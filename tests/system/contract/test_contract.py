@@ -1,4 +1,4 @@
-"""Every case of the table, through every front."""
+"""Run every case in ``cases.py`` through every interface."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def front(request: pytest.FixtureRequest, cluster: LocalCluster) -> AsyncI
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
-async def test_every_front_keeps_the_contract(front: tuple[str, Front], case: Case) -> None:
+async def test_every_interface_returns_expected_results(front: tuple[str, Front], case: Case) -> None:
     through, player = front
     prefix = f"{through}/{case.id}/"
     found: list[object] = []

@@ -1,4 +1,4 @@
-"""What HTTP adds of its own: keys of idempotency, entity tags, limits, refusals in the words of HTTP, its documents."""
+"""Behavior specific to HTTP: idempotency keys, entity tags, limits, error responses and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def waiters(http: httpx.AsyncClient, name: str, count: int) -> None:
 # Idempotency.
 
 
-async def test_a_request_that_comes_again_gets_its_first_answer(http: httpx.AsyncClient) -> None:
+async def test_repeated_idempotency_key_replays_first_response(http: httpx.AsyncClient) -> None:
     asked = {"name": "idempotent", "ttl_ms": 20_000}
     first, again = [await http.post("/v1/acquire", json=asked, headers={"Idempotency-Key": "one"}) for _ in range(2)]
     assert (first.status_code, again.status_code, again.json()["token"]) == (200, 200, first.json()["token"])
@@ -56,7 +56,7 @@ async def test_a_request_that_comes_again_gets_its_first_answer(http: httpx.Asyn
     assert quoted.status_code == 200
 
 
-async def test_what_was_granted_and_is_held_no_more_is_not_told_again_as_held(http: httpx.AsyncClient) -> None:
+async def test_replayed_acquire_of_released_lock_returns_not_held(http: httpx.AsyncClient) -> None:
     key = {"Idempotency-Key": "gone"}
     grant = (await http.post("/v1/acquire", json={"name": "gone"}, headers=key)).json()
     many = {"operations": [{"op": "acquire", "name": f"gone/{at}"} for at in range(2)]}
@@ -71,8 +71,8 @@ async def test_what_was_granted_and_is_held_no_more_is_not_told_again_as_held(ht
     assert results[1]["problem"]["code"] == "not-held"
 
 
-async def test_a_session_that_is_ended_again_was_ended(http: httpx.AsyncClient) -> None:
-    """Whoever did not hear the first answer must not take it that he lost the session before."""
+async def test_retried_session_delete_replays_success(http: httpx.AsyncClient) -> None:
+    """A client that missed the first response must not conclude that its session had been lost earlier."""
     session = (await http.post("/v1/sessions", json={})).json()["session"]
     key = {"Idempotency-Key": "ended"}
     first, again = [await http.delete(f"/v1/sessions/{session}", headers=key) for _ in range(2)]
@@ -82,7 +82,7 @@ async def test_a_session_that_is_ended_again_was_ended(http: httpx.AsyncClient) 
     assert (another.status_code, another.json()["code"]) == (404, "session-lost")
 
 
-async def test_every_method_that_changes_something_takes_a_key_of_idempotency(http: httpx.AsyncClient) -> None:
+async def test_every_mutating_operation_accepts_idempotency_key(http: httpx.AsyncClient) -> None:
     paths = (await http.get("/openapi.json")).json()["paths"]
     heeds = {
         operation["operationId"]
@@ -93,7 +93,7 @@ async def test_every_method_that_changes_something_takes_a_key_of_idempotency(ht
     assert {each.id for each in ENDPOINTS if each.method != "GET"} - heeds == {"get", "check", "resumeHold"}
 
 
-async def test_a_copy_joins_the_first_while_that_waits(http: httpx.AsyncClient) -> None:
+async def test_duplicate_request_joins_waiting_original(http: httpx.AsyncClient) -> None:
     held = await acquired(http, "joined")
     asked, key = {"name": "joined", "wait_ms": 10_000}, {"Idempotency-Key": "two"}
     copies = [asyncio.create_task(http.post("/v1/acquire", json=asked, headers=key)) for _ in range(3)]
@@ -106,7 +106,7 @@ async def test_a_copy_joins_the_first_while_that_waits(http: httpx.AsyncClient) 
 # Waiting.
 
 
-async def test_whoever_hangs_up_leaves_the_queue(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
+async def test_client_that_disconnects_leaves_queue(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
     await acquired(http, "hung up")
     async with client_of(cluster, cluster.api_key) as other:
         waiting = asyncio.create_task(other.post("/v1/acquire", json={"name": "hung up", "wait_ms": 60_000}))
@@ -130,7 +130,7 @@ async def revoke(http: httpx.AsyncClient, key: str) -> None:
 
 
 @pytest.mark.parametrize("headers", [{}, {"Idempotency-Key": "waits"}], ids=["plain", "once"])
-async def test_a_revoked_key_ends_what_waits_under_it_and_is_refused(
+async def test_key_revocation_ends_waiting_requests_and_rejects_new_ones(
     http: httpx.AsyncClient, cluster: LocalCluster, headers: dict[str, str]
 ) -> None:
     held, (number, key) = await acquired(http, "revoked"), await short_lived(http)
@@ -151,7 +151,7 @@ async def test_a_revoked_key_ends_what_waits_under_it_and_is_refused(
 
 
 @pytest.mark.parametrize("headers", [{}, {"Idempotency-Key": "batch"}], ids=["plain", "once"])
-async def test_what_a_batch_had_already_is_given_back_when_its_key_ends(
+async def test_key_revocation_releases_locks_of_unfinished_batch(
     http: httpx.AsyncClient, cluster: LocalCluster, headers: dict[str, str]
 ) -> None:
     held = await acquired(http, "in the way", ttl_ms=60_000)
@@ -170,7 +170,7 @@ async def test_what_a_batch_had_already_is_given_back_when_its_key_ends(
 
 
 @pytest.mark.parametrize("headers", [{}, {"Idempotency-Key": "suspended"}], ids=["plain", "once"])
-async def test_a_request_that_its_tenants_suspension_cuts_off_is_definite_only_if_nothing_is_left_of_it(
+async def test_request_aborted_by_suspension_is_definite_only_if_fully_undone(
     cluster: LocalCluster, headers: dict[str, str]
 ) -> None:
     tenant = f"cut-off-{len(headers)}"
@@ -216,7 +216,7 @@ async def test_a_request_that_its_tenants_suspension_cuts_off_is_definite_only_i
         ("administer", RevokeKey("a"), False),
     ],
 )
-def test_what_is_cut_off_is_definite_only_if_nothing_is_left_of_it(
+def test_endpoints_report_whether_aborted_request_is_fully_undone(
     endpoint: str, asked: Struct | None, *, taken_back: bool
 ) -> None:
     (found,) = [each for each in ENDPOINTS if each.id == endpoint]
@@ -229,7 +229,7 @@ async def until_held(http: httpx.AsyncClient, name: str, *, held: bool) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_watch_says_that_its_key_has_ended_and_ends(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
+async def test_watch_ends_with_error_when_key_is_revoked(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
     number, key = await short_lived(http)
     async with (
         client_of(cluster, key) as other,
@@ -267,7 +267,7 @@ async def test_a_watch_says_that_its_key_has_ended_and_ends(http: httpx.AsyncCli
         ("POST", "/v1/admin", {"json": {"type": "lock.break", "name": "a", "token": -1}}, 400, "invalid-argument"),
     ],
 )
-async def test_what_cannot_be_is_refused_in_the_words_of_http(
+async def test_invalid_request_gets_matching_status_and_problem_document(
     http: httpx.AsyncClient, method: str, path: str, given: dict[str, Any], status: int, code: str
 ) -> None:
     answer = await http.request(method, path, **given)
@@ -278,7 +278,9 @@ async def test_what_cannot_be_is_refused_in_the_words_of_http(
 
 
 @pytest.mark.parametrize("given", [{}, {"Authorization": "Bearer hf_x"}, {"Authorization": "Basic aGY6eA=="}])
-async def test_without_a_key_there_is_nothing(cluster: LocalCluster, given: dict[str, str]) -> None:
+async def test_missing_or_invalid_key_gets_401_except_on_public_paths(
+    cluster: LocalCluster, given: dict[str, str]
+) -> None:
     async with httpx.AsyncClient(base_url=cluster.http_url) as http:
         answer = await http.get("/v1/locks", headers=given)
         assert (answer.status_code, answer.json()["code"]) == (401, "unauthenticated")
@@ -289,7 +291,7 @@ async def test_without_a_key_there_is_nothing(cluster: LocalCluster, given: dict
             assert (await http.get(path)).status_code == 200
 
 
-async def test_no_operation_of_the_document_is_done_without_a_key(cluster: LocalCluster) -> None:
+async def test_every_documented_v1_operation_requires_key(cluster: LocalCluster) -> None:
     async with httpx.AsyncClient(base_url=cluster.http_url) as http:
         paths = (await http.get("/openapi.json")).json()["paths"]
         asked = [(method, path) for path, methods in paths.items() if path.startswith("/v1/") for method in methods]
@@ -299,7 +301,7 @@ async def test_no_operation_of_the_document_is_done_without_a_key(cluster: Local
             assert (answer.status_code, answer.json()["code"]) == (401, "unauthenticated"), (method, path)
 
 
-async def test_a_used_up_rate_says_when_to_come_again(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
+async def test_throttled_response_says_when_to_retry(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
     async with client_of(cluster, cluster.operator_key) as operator:
         asked = {"type": "tenant.create", "id": "slow", "quotas": {"rate": 5, "burst": 5}}
         made = await operator.post("/v1/admin", json=asked)
@@ -318,7 +320,7 @@ async def test_a_used_up_rate_says_when_to_come_again(http: httpx.AsyncClient, c
         assert re.fullmatch(r'"rate";r=0;t=\d+', refused[0].headers["ratelimit"])
 
 
-async def test_no_other_origins_page_may_use_it_by_default(http: httpx.AsyncClient) -> None:
+async def test_cross_origin_requests_are_not_allowed_by_default(http: httpx.AsyncClient) -> None:
     given = {"Origin": "https://example.org", "Access-Control-Request-Method": "POST"}
     assert (await http.options("/v1/acquire", headers=given)).status_code == 405
     answer = await http.get("/v1/locks", headers=given)
@@ -328,7 +330,7 @@ async def test_no_other_origins_page_may_use_it_by_default(http: httpx.AsyncClie
 # Reading.
 
 
-async def test_an_entity_tag_changes_with_what_lasts(http: httpx.AsyncClient) -> None:
+async def test_etag_matches_until_lock_state_changes(http: httpx.AsyncClient) -> None:
     grant = await acquired(http, "tagged")
     tag = (await http.get("/v1/locks/tagged")).headers["etag"]
     for known in (tag, tag.removeprefix("W/"), f'"other", {tag}', "*"):
@@ -339,8 +341,8 @@ async def test_an_entity_tag_changes_with_what_lasts(http: httpx.AsyncClient) ->
     assert (changed.status_code, changed.json()["held"]) == (200, False)
 
 
-async def test_a_whole_number_may_be_written_with_a_fraction_of_nothing(http: httpx.AsyncClient) -> None:
-    """As JSON Schema has it; some programs know no other numbers."""
+async def test_integer_field_accepts_number_with_zero_fraction(http: httpx.AsyncClient) -> None:
+    """JSON Schema counts such numbers as integers, and some languages have only floating-point numbers."""
     asked = {"operations": [{"op": "acquire", "name": "whole", "ttl_ms": 30_000.0, "wait_ms": 0.0}]}
     granted = (await http.post("/v1/batch", json=asked)).json()["results"][0]
     assert granted["status"] == 200
@@ -349,7 +351,7 @@ async def test_a_whole_number_may_be_written_with_a_fraction_of_nothing(http: ht
         assert (answer.status_code, answer.json()["code"]) == (400, "invalid-argument"), token
 
 
-async def test_a_batch_tells_of_each_operation(http: httpx.AsyncClient) -> None:
+async def test_batch_returns_result_for_each_operation(http: httpx.AsyncClient) -> None:
     other = 1 << 50  # a tenant's tokens begin at 1 in each group
     operations = [{"op": "acquire", "name": "in a batch"}, {"op": "check", "name": "in a batch", "token": other}]
     wrong = {"op": "release", "name": "in a batch", "token": other}
@@ -362,7 +364,7 @@ async def test_a_batch_tells_of_each_operation(http: httpx.AsyncClient) -> None:
 # Documents.
 
 
-async def test_the_document_is_of_openapi_and_its_examples_are_what_is_served(http: httpx.AsyncClient) -> None:
+async def test_openapi_examples_match_their_schemas(http: httpx.AsyncClient) -> None:
     document = (await http.get("/openapi.json")).json()
     assert document["openapi"].startswith("3.1")
     assert not re.findall(r"``|:\w+:`", json.dumps(document)), "descriptions are CommonMark"
@@ -374,7 +376,7 @@ async def test_the_document_is_of_openapi_and_its_examples_are_what_is_served(ht
                     jsonschema_rs.Draft202012Validator(schema).validate(media["example"])
 
 
-async def test_types_of_the_document_have_short_names_and_those_of_administration_their_answers(
+async def test_openapi_schemas_have_short_names_and_include_admin_responses(
     http: httpx.AsyncClient,
 ) -> None:
     types = (await http.get("/openapi.json")).json()["components"]["schemas"]
@@ -384,7 +386,7 @@ async def test_types_of_the_document_have_short_names_and_those_of_administratio
     assert named <= types.keys()
 
 
-async def test_every_body_of_the_document_has_an_example(http: httpx.AsyncClient) -> None:
+async def test_every_openapi_body_has_example(http: httpx.AsyncClient) -> None:
     paths = (await http.get("/openapi.json")).json()["paths"]
     asked = {name: part for methods in paths.values() for part in methods.values() if (name := part["operationId"])}
     without = {
@@ -397,7 +399,7 @@ async def test_every_body_of_the_document_has_an_example(http: httpx.AsyncClient
     assert not without
 
 
-async def test_a_name_that_cannot_be_is_refused_in_words(http: httpx.AsyncClient) -> None:
+async def test_invalid_lock_name_gets_readable_error(http: httpx.AsyncClient) -> None:
     in_path, in_body = await http.get("/v1/locks/a%0Ab"), await http.post("/v1/acquire", json={"name": "a\nb"})
     for answer in (in_path, in_body):
         assert (answer.status_code, answer.json()["code"]) == (400, "invalid-argument")
@@ -424,7 +426,7 @@ async def test_a_name_that_cannot_be_is_refused_in_words(http: httpx.AsyncClient
         ("admin", {"type": "key.create", "role": "god"}, "`$.role`; valid choices: read, locks, admin"),
     ],
 )
-async def test_a_field_that_cannot_be_is_told_what_can(
+async def test_invalid_field_error_states_allowed_values(
     http: httpx.AsyncClient, path: str, asked: dict[str, Any], said: str
 ) -> None:
     answer = await http.post(f"/v1/{path}", json=asked)
@@ -433,7 +435,7 @@ async def test_a_field_that_cannot_be_is_told_what_can(
 
 
 @pytest.mark.parametrize(("method", "path", "place"), [("POST", "release", "body"), ("GET", "check", "query")])
-async def test_a_field_that_is_missing_is_told_where_it_belongs(
+async def test_missing_field_error_says_where_field_belongs(
     http: httpx.AsyncClient, method: str, path: str, place: str
 ) -> None:
     answer = await http.request(method, f"/v1/locks/a/{path}")
@@ -441,7 +443,7 @@ async def test_a_field_that_is_missing_is_told_where_it_belongs(
     assert answer.json()["detail"] == f"Object missing required field `token`; it belongs in the {place}"
 
 
-async def test_null_stands_for_a_field_that_was_not_set_and_for_no_other(http: httpx.AsyncClient) -> None:
+async def test_null_is_accepted_only_for_known_optional_fields(http: httpx.AsyncClient) -> None:
     one = {"op": "acquire", "name": "null", "ttl_ms": None}
     assert (await http.post("/v1/get", json={"name": "null"})).status_code == 200
     assert (await http.post("/v1/acquire", json={"name": "null", "ttl_ms": None})).status_code == 200
@@ -453,13 +455,13 @@ async def test_null_stands_for_a_field_that_was_not_set_and_for_no_other(http: h
     assert (answer.status_code, answer.json()["code"]) == (400, "invalid-argument")
 
 
-async def test_a_body_may_be_a_file_that_windows_saved(http: httpx.AsyncClient) -> None:
+async def test_body_with_byte_order_mark_is_accepted(http: httpx.AsyncClient) -> None:
     body = '{"name": "saved"}\r\n'.encode("utf-8-sig")
     answer = await http.post("/v1/acquire", content=body, headers={"Content-Type": "application/json"})
     assert answer.status_code == 200
 
 
-async def test_what_would_be_ignored_in_a_query_is_refused(http: httpx.AsyncClient) -> None:
+async def test_body_field_in_query_string_is_rejected(http: httpx.AsyncClient) -> None:
     answer = await http.post("/v1/acquire?ttl_ms=60000", json={"name": "a query"})
     assert (answer.status_code, answer.json()["code"]) == (400, "invalid-argument")
     assert answer.json()["detail"].startswith("'ttl_ms' belongs in the body, as JSON")
@@ -476,7 +478,7 @@ async def test_what_would_be_ignored_in_a_query_is_refused(http: httpx.AsyncClie
         ("application/json", "{'ttl_ms': 30000}", 400, 'send JSON such as {"ttl_ms": 30000}'),
     ],
 )
-async def test_a_body_that_is_no_json_is_told_how_to_send_it(
+async def test_non_json_body_error_explains_how_to_send_json(
     http: httpx.AsyncClient, media: str, body: str, status: int, said: str
 ) -> None:
     answer = await http.post("/v1/locks/a/acquire", content=body, headers={"Content-Type": media})
@@ -489,7 +491,7 @@ def _media(operation: dict[str, Any]) -> list[dict[str, Any]]:
     return [media for part in parts for media in part.get("content", {}).values()]
 
 
-async def test_the_page_for_people_needs_no_network_and_shows_every_operation(http: httpx.AsyncClient) -> None:
+async def test_docs_page_is_self_contained_and_lists_every_operation(http: httpx.AsyncClient) -> None:
     page = (await http.get("/docs")).text
     assert not re.findall(r"(?:src|href)=\"(?!/openapi\.json|#)", page)
     for path in (await http.get("/openapi.json")).json()["paths"]:
@@ -499,7 +501,7 @@ async def test_the_page_for_people_needs_no_network_and_shows_every_operation(ht
     assert "<code>ttl_ms</code> integer, from 100, to 86400000, default <code>30000</code>" in page
 
 
-async def test_the_page_names_the_router_as_its_caller_does(http: httpx.AsyncClient) -> None:
+async def test_docs_page_shows_sanitized_host_from_request(http: httpx.AsyncClient) -> None:
     async def named(**fields: str) -> str:
         page = (await http.get("/docs", headers=fields)).text
         return page.partition("HOLDFAST_HTTP_URL='")[2].partition("'")[0]
@@ -516,16 +518,16 @@ SETTINGS = Path(__file__).with_name("schemathesis.toml")
 @pytest.mark.parametrize(
     "examples", [pytest.param(3, marks=pytest.mark.long), pytest.param(EXAMPLES_AT_LENGTH, marks=LONG)]
 )
-async def test_nothing_that_schemathesis_makes_up_breaks_the_service_or_its_document(
+async def test_schemathesis_finds_no_server_error_or_schema_violation(
     cluster: LocalCluster, tmp_path: Path, examples: int
 ) -> None:
-    """As the administrator of a tenant of its own, which has as many keys in the end as it may.
+    """Schemathesis runs as the administrator of its own tenant, and ends up creating as many keys as are allowed.
 
-    Left out: ``watch`` and ``hold``, whose answers have no end (tests/router/grpc/test_event_stream.py,
-    tests/router/http/test_hold.py). ``ignored_auth``: an address that shows thirty wrong keys is told so instead of 401
-    (tests/system/isolation/test_fronts.py); that nothing is done without a key is shown above. Checks of what is left
-    after a DELETE: no session is made by the id that it is deleted by. The coverage phase is as long as the document:
-    by ``make api`` alone.
+    ``watch`` and ``hold`` are excluded because their responses never end (see tests/router/grpc/test_event_stream.py
+    and tests/router/http/test_hold.py). The ``ignored_auth`` check is off because an address that sends thirty wrong
+    keys is throttled instead of getting 401 (see tests/system/isolation/test_fronts.py); a test above shows that every
+    operation requires a key. The checks of a resource after DELETE are off because a session is not created under the
+    id that deletes it. The coverage phase grows with the document, so only ``make api`` runs it.
     """
     at_length = examples == EXAMPLES_AT_LENGTH
     async with client_of(cluster, cluster.operator_key) as operator:

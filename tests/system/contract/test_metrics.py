@@ -1,4 +1,4 @@
-"""Metrics: what the router counted, for the operator's eyes alone."""
+"""Router metrics have the right values, and only the operator can read them."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_operations_are_counted_by_tenant_and_outcome(cluster: LocalCluste
     assert after["holdfast_meta_fresh", frozenset()] == 1
 
 
-async def test_how_much_a_tenant_uses_of_its_quotas(cluster: LocalCluster) -> None:
+async def test_quota_usage_and_limit_are_reported_per_tenant(cluster: LocalCluster) -> None:
     labels = {"tenant": "default", "quota": "held"}
     held = frozenset(labels.items())
     async with client_of(cluster, cluster.api_key) as tenant:
@@ -59,7 +59,7 @@ async def test_how_much_a_tenant_uses_of_its_quotas(cluster: LocalCluster) -> No
         await tenant.delete(f"/v1/sessions/{session}")
 
 
-async def test_the_router_watches_its_nodes_and_itself(cluster: LocalCluster) -> None:
+async def test_router_reports_node_health_and_own_health(cluster: LocalCluster) -> None:
     async with asyncio.timeout(10):
         while not (found := await metrics(cluster))["holdfast_event_loop_late_seconds_count", frozenset()]:
             await asyncio.sleep(0.05)
@@ -67,14 +67,14 @@ async def test_the_router_watches_its_nodes_and_itself(cluster: LocalCluster) ->
     assert ("holdfast_clock_steps_total", frozenset()) in found
 
 
-async def test_a_tenant_sees_no_metrics(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
+async def test_tenant_cannot_read_metrics(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
     answer = await http.get("/metrics")
     assert (answer.status_code, answer.json()["code"]) == (403, "forbidden")
     async with httpx.AsyncClient(base_url=cluster.http_url) as nobody:
         assert (await nobody.get("/metrics")).status_code == 401
 
 
-async def test_of_a_deleted_tenant_the_totals_alone_remain(cluster: LocalCluster) -> None:
+async def test_deleted_tenant_remains_only_in_totals(cluster: LocalCluster) -> None:
     async with client_of(cluster, cluster.operator_key) as operator:
         made = (await operator.post("/v1/admin", json={"type": "tenant.create", "id": "passing"})).json()["result"]
         async with client_of(cluster, made["api_key"]) as passing, asyncio.timeout(10):

@@ -1,4 +1,4 @@
-"""The table in ``docs/guide/guarantees.md`` and the list of exemptions say what the suite runs."""
+"""The table in ``docs/guide/guarantees.md`` and the list of exemptions match what the suite runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .ways import CLIENTS, ROOT, WAYS
 PAGE = ROOT / "docs" / "guide" / "guarantees.md"
 
 
-def test_page_has_the_table_of_what_the_suite_runs() -> None:
+def test_guarantees_page_contains_generated_table() -> None:
     assert f"\n\n{table()}\n" in PAGE.read_text(), "replace it with the output of: python -m tests.system.holders.page"
 
 
@@ -23,7 +23,7 @@ def test_table_has_a_column_for_each_guarantee() -> None:
     assert len(numbered) == len(GUARANTEES)
 
 
-def test_every_guarantee_is_checked_for_every_way_that_gives_it() -> None:
+def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> None:
     unchecked = [
         (row, GUARANTEES[column])
         for row, counts in scenario_counts().items()
@@ -33,11 +33,11 @@ def test_every_guarantee_is_checked_for_every_way_that_gives_it() -> None:
     assert unchecked == [("`/v1/hold`, hang up to release", "once")]
 
 
-def test_every_one_file_client_is_a_way() -> None:
+def test_every_single_file_client_is_in_matrix() -> None:
     assert {folder.name for folder in CLIENTS.iterdir() if folder.is_dir()} <= {way.id for way in WAYS}
 
 
 @pytest.mark.parametrize("exemption", EXEMPTIONS, ids=lambda exemption: exemption.scenarios[0])
-def test_exemption_names_real_scenarios_and_covers_some_ways(exemption) -> None:
+def test_exemption_names_existing_scenarios_and_covers_some_but_not_all_holder_types(exemption) -> None:
     assert set(exemption.scenarios) <= {scenario.id for scenario in SCENARIOS}
     assert 0 < sum(map(exemption.covers, WAYS)) < len(WAYS)

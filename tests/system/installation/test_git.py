@@ -1,4 +1,4 @@
-"""The sources alone: installed from a git URL, where no C compiler is, with the oldest dependencies allowed."""
+"""Pure Python installation: from a git URL, without a C compiler, and with the oldest allowed dependencies."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ EVERYWHERE = (
     "tests/sdk/fencing/test_postgresql.py::test_repeated_and_concurrent_installs_keep_tokens",
     *(
         f"tests/system/integration/test_commands.py::test_{name}"
-        for name in ("the_second_token_is_larger", "inspection")
+        for name in ("token_increases_between_lock_commands", "get_list_and_check_report_lock_state")
     ),
-    "tests/system/integration/test_certificates.py::test_up_with_tls_needs_nothing_more",
+    "tests/system/integration/test_certificates.py::test_up_with_tls_needs_no_other_setup",
 )
 S3_SERVER = ("moto[s3]", "flask-cors")
 
@@ -37,7 +37,7 @@ def lowest() -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_who_wants_the_sources_alone_gets_a_wheel_for_every_machine(tmp_path: Path) -> None:
+def test_pure_python_build_produces_platform_independent_wheel(tmp_path: Path) -> None:
     fresh = Fresh(tmp_path)
     fresh.run(fresh.bin / "pip", "wheel", "-q", "--no-deps", "-w", tmp_path, ROOT, HOLDFAST_PURE_PYTHON="1")
     (wheel,) = tmp_path.glob("*.whl")
@@ -46,7 +46,7 @@ def test_who_wants_the_sources_alone_gets_a_wheel_for_every_machine(tmp_path: Pa
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_the_sources_run_with_the_oldest_of_all_that_they_need(tmp_path: Path) -> None:
+def test_git_install_without_compiler_works_with_oldest_dependencies(tmp_path: Path) -> None:
     fresh = Fresh(tmp_path)
     (tmp_path / "lowest.txt").write_text("\n".join(lowest()))
     url = f"git+file://localhost{ROOT}"  # as of a server: older releases of pip want its name

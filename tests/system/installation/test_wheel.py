@@ -1,4 +1,4 @@
-"""A wheel made where a C compiler is: hot modules are compiled, and do what their sources do."""
+"""A wheel built with a C compiler has its hot modules compiled, and they behave like their sources."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ method, for these are compiled in."""
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_a_wheel_is_compiled_and_passes_the_tests_of_the_sources(tmp_path: Path) -> None:
+def test_wheel_is_compiled_and_passes_same_tests_as_sources(tmp_path: Path) -> None:
     fresh = Fresh(tmp_path)
     said = fresh.run(fresh.bin / "pip", "wheel", "-v", "--no-deps", "-w", tmp_path, ROOT)
     assert "not compiled" not in said, said[-8000:]
@@ -48,8 +48,8 @@ def test_a_wheel_is_compiled_and_passes_the_tests_of_the_sources(tmp_path: Path)
     fresh.test("-k", "not mutant", *ALIKE)
 
 
-def test_the_checkout_runs_its_sources() -> None:
-    """``make`` installs it editable, which compiles nothing: what was edited is what runs."""
+def test_editable_install_runs_uncompiled_sources() -> None:
+    """``make`` installs the checkout in editable mode, which compiles nothing, so edits take effect at once."""
     for module in (channel, group, lock_table):
         assert Path(str(module.__file__)).is_relative_to(ROOT)
         assert Path(str(module.__file__)).suffix == ".py"

@@ -1,4 +1,4 @@
-"""A deployment by hand, as ``docs/operations/deploy.md`` has it: form, run, route; and a lost disk, as in
+"""Manual deployment as described in ``docs/operations/deploy.md``, and replacement of a lost disk as described in
 ``recovery.md``."""
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def start(deployment: Deployment, directories: list[Path], formation: Path) -> s
     return deployment.run("router", "router", "--formation", str(formation), "--listen", "127.0.0.1:0")
 
 
-def test_form_run_lose_a_disk_and_replace_it(deployment: Deployment, tmp_path: Path) -> None:
+def test_manually_deployed_cluster_recovers_from_lost_disk(deployment: Deployment, tmp_path: Path) -> None:
     out = tmp_path / "cluster"
     addresses = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))
     formed = json.loads(holdfast("node", "form", "--nodes", addresses, "--groups", "1", "--out", str(out)).stdout)
@@ -95,7 +95,7 @@ def test_form_run_lose_a_disk_and_replace_it(deployment: Deployment, tmp_path: P
     assert deployment.stop() == [0, 0, 0, 0]
 
 
-def test_a_formed_directory_is_not_formed_again(tmp_path: Path) -> None:
+def test_node_form_rejects_non_empty_directory(tmp_path: Path) -> None:
     arguments = ["node", "form", "--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", str(tmp_path)]
     assert holdfast(*arguments).returncode == 0
     again = holdfast(*arguments)
@@ -103,7 +103,7 @@ def test_a_formed_directory_is_not_formed_again(tmp_path: Path) -> None:
     assert "not empty" in again.stderr
 
 
-def test_a_taken_port(tmp_path: Path) -> None:
+def test_servers_exit_with_code_5_when_port_is_in_use(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         holdfast("node", "form", "--nodes", address, "--replicas", "1", "--out", str(tmp_path))
@@ -121,7 +121,7 @@ def test_a_taken_port(tmp_path: Path) -> None:
         assert plain == f"holdfast {server}: {last['why']}"
 
 
-def test_the_commands_end_with_the_codes_of_the_servers(tmp_path: Path) -> None:
+def test_server_commands_pass_on_server_exit_codes(tmp_path: Path) -> None:
     holdfast("node", "form", "--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", str(tmp_path))
     data, formation = str(tmp_path / "node-1"), str(tmp_path / "formation.json")
     for listen in ("127.0.0.1:99999", "no.such.host.invalid:1", ""):

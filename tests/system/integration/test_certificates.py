@@ -1,4 +1,4 @@
-"""A cluster under TLS: who may connect to whom, what strangers get, and new certificates while it runs."""
+"""A cluster with TLS: which peers may connect, how others are rejected, and certificate reloads at run time."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def log_of(cluster: LocalCluster, server: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.startswith("{")]
 
 
-async def test_everything_works_under_tls(secured: LocalCluster) -> None:
+async def test_sdk_and_cli_work_over_tls(secured: LocalCluster) -> None:
     assert secured.url.startswith("holdfasts://")
     trust = ssl.create_default_context(cafile=secured.authority)
     async with holdfast.connect(secured.url, secured.api_key, tls=trust) as client, client.lock("a") as lock:
@@ -100,7 +100,7 @@ async def test_everything_works_under_tls(secured: LocalCluster) -> None:
     assert (wrong.returncode, "holdfast: HOLDFAST_CA" in wrong.stderr) == (64, True), wrong.stderr
 
 
-def test_a_server_of_the_cluster_is_welcomed_by_its_name(secured: LocalCluster) -> None:
+def test_node_accepts_certificates_of_routers_and_member_nodes(secured: LocalCluster) -> None:
     certificates = secured.directory / "tls"
     assert secured.authority is not None
     router = dialling(certificates, "router", secured.authority)
@@ -114,7 +114,7 @@ def test_a_server_of_the_cluster_is_welcomed_by_its_name(secured: LocalCluster) 
     ("name", "role", "node"),
     [("client", Role.ROUTER, 0), ("router", Role.NODE, 2), ("node-3", Role.NODE, 2), ("client", Role.ADMIN, 0)],
 )
-def test_a_certificate_for_another_name_is_refused_whatever_else_its_owner_knows(
+def test_certificate_for_wrong_name_is_rejected_despite_correct_secret(
     secured: LocalCluster, name: str, role: Role, node: int
 ) -> None:
     assert secured.authority is not None
@@ -124,8 +124,8 @@ def test_a_certificate_for_another_name_is_refused_whatever_else_its_owner_knows
     assert f"is not valid for a {role}" in told.message
 
 
-def test_a_node_that_is_no_member_is_refused(secured: LocalCluster, tmp_path: Path) -> None:
-    """Its certificate is good, but the meta group does not know it."""
+def test_node_that_is_not_cluster_member_is_rejected(secured: LocalCluster, tmp_path: Path) -> None:
+    """The node's certificate is valid, but the meta group does not know the node."""
     for file in ("authority.pem", "authority-key.pem"):
         (tmp_path / file).write_bytes((secured.directory / "tls" / file).read_bytes())
     make_certificates(tmp_path, formation(secured)["cluster"], [9])
@@ -133,8 +133,11 @@ def test_a_node_that_is_no_member_is_refused(secured: LocalCluster, tmp_path: Pa
     assert "node-9" in refusal(first_answer(secured, 1, context, hello(secured))).message
 
 
-async def test_a_stranger_is_refused_and_logged_once_and_harms_nobody(secured: LocalCluster, tmp_path: Path) -> None:
-    """It has the names, the cluster's secret and a node's identity, but certificates of an authority of its own."""
+async def test_peer_from_other_ca_is_rejected_and_logged_once_without_disruption(
+    secured: LocalCluster, tmp_path: Path
+) -> None:
+    """The peer has the right names, the cluster secret and a node's identity, but its certificates come from another
+    CA."""
     make_certificates(tmp_path, formation(secured)["cluster"], [1, 2, 3])
     assert secured.authority is not None
     before = secured.status()
@@ -173,7 +176,7 @@ def _serial(cluster: LocalCluster, trust: ssl.SSLContext) -> str:
         return str(shown["serialNumber"])
 
 
-async def test_new_certificates_are_taken_while_connections_stay(tmp_path: Path) -> None:
+async def test_certificate_reload_keeps_existing_connections(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, shape=Shape(3, 1, 3), tls=True) as cluster:
         assert cluster.authority is not None
         trust = ssl.create_default_context(cafile=cluster.authority)
@@ -206,7 +209,7 @@ def _read_again(cluster: LocalCluster, server: str) -> bool:
     return any(line["event"] == "certificates were read again" for line in log_of(cluster, server))
 
 
-def test_up_with_tls_needs_nothing_more(tmp_path: Path) -> None:
+def test_up_with_tls_needs_no_other_setup(tmp_path: Path) -> None:
     script = f"{command.__globals__['HOLDFAST']} lock a -- sh -c 'echo $HOLDFAST_URL'"
     done = command(
         "up", "--tls", "--listen", "127.0.0.1:0", "--", "sh", "-c", script, environment=environment_in(tmp_path)
@@ -214,7 +217,7 @@ def test_up_with_tls_needs_nothing_more(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout.startswith("holdfasts://")) == (0, True), done.stderr
 
 
-def test_certs_makes_what_servers_take(tmp_path: Path) -> None:
+def test_certs_command_creates_certificates_that_servers_accept(tmp_path: Path) -> None:
     out, made = tmp_path / "cluster", tmp_path / "tls"
     address = f"127.0.0.1:{free_ports(1)[0]}"
     assert command("node", "form", "--nodes", address, "--replicas", "1", "--out", str(out)).returncode == 0
@@ -234,7 +237,7 @@ def test_certs_makes_what_servers_take(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:0", "[::]:0"])
-def test_plaintext_beyond_this_machine_has_to_be_asked_for(tmp_path: Path, listen: str) -> None:
+def test_non_loopback_listener_without_tls_requires_plaintext_option(tmp_path: Path, listen: str) -> None:
     out = tmp_path / "cluster"
     assert command("node", "form", "--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", str(out)).returncode == 0
     data, formed = str(out / "node-1"), str(out / "formation.json")
@@ -244,7 +247,7 @@ def test_plaintext_beyond_this_machine_has_to_be_asked_for(tmp_path: Path, liste
         assert (done.returncode, "--plaintext" in done.stderr) == (2, True), done.stderr
 
 
-def test_a_router_does_not_say_the_secret_to_far_nodes_in_the_clear(tmp_path: Path) -> None:
+def test_router_refuses_to_send_secret_to_remote_nodes_in_plaintext(tmp_path: Path) -> None:
     assert (
         command("node", "form", "--nodes", "192.0.2.1:7001", "--replicas", "1", "--out", str(tmp_path)).returncode == 0
     )
@@ -252,7 +255,7 @@ def test_a_router_does_not_say_the_secret_to_far_nodes_in_the_clear(tmp_path: Pa
     assert (router.returncode, "192.0.2.1:7001" in router.stderr) == (2, True), router.stderr
 
 
-def test_http_asks_for_certificates_where_sdks_have_to_show_them(secured: LocalCluster) -> None:
+def test_http_requires_client_certificate_when_client_ca_is_set(secured: LocalCluster) -> None:
     files, deployment = secured.directory / "tls", Deployment()
     assert secured.authority is not None
     named = {"--tls-cert": "router.pem", "--tls-key": "router-key.pem"}

@@ -1,4 +1,4 @@
-"""The commands as a user types them: what they print, and their exit codes (``docs/guide/cli.md``)."""
+"""The output and exit codes of the commands, run as a user runs them (``docs/guide/cli.md``)."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def started(command: list[str], settings: dict[str, str]) -> subprocess.Popen[st
 # lock
 
 
-def test_the_second_token_is_larger(settings: dict[str, str], name: str) -> None:
+def test_token_increases_between_lock_commands(settings: dict[str, str], name: str) -> None:
     first, second = (
         holdfast("lock", name, "--", "sh", "-c", "echo $HOLDFAST_LOCK_TOKEN", environment=settings) for _ in range(2)
     )
@@ -51,13 +51,13 @@ def test_the_second_token_is_larger(settings: dict[str, str], name: str) -> None
     assert int(first.stdout) < int(second.stdout)
 
 
-def test_the_command_knows_its_lock_and_its_code_is_passed_on(settings: dict[str, str], name: str) -> None:
+def test_command_receives_lock_variables_and_exit_code_is_passed_on(settings: dict[str, str], name: str) -> None:
     script = f'echo $HOLDFAST_LOCK_NAME; {HOLDFAST} check "$HOLDFAST_LOCK_ID" && exit 7'
     done = holdfast("lock", name, "--", "sh", "-c", script, environment=settings)
     assert (done.returncode, done.stdout) == (7, f"{name}\n"), done.stderr
 
 
-async def test_a_lock_that_is_not_had_in_time(settings: dict[str, str], name: str, client: sdk.Client) -> None:
+async def test_lock_wait_timeout_exits_with_75(settings: dict[str, str], name: str, client: sdk.Client) -> None:
     async with client.lock(name):
         began = time.monotonic()
         done = await run("lock", name, "--wait", "200ms", "--", "echo", "ran", settings=settings)
@@ -67,7 +67,7 @@ async def test_a_lock_that_is_not_had_in_time(settings: dict[str, str], name: st
         assert (await client.get(name)).waiters == 0
 
 
-async def test_who_waits_long_is_told_once_for_whom(settings: dict[str, str], name: str, client: sdk.Client) -> None:
+async def test_long_wait_prints_current_holder_once(settings: dict[str, str], name: str, client: sdk.Client) -> None:
     async with client.lock(name, metadata="ada\a"):
         done = await run("lock", name, "--wait", "2500ms", "--", "true", settings=settings)
         told, end = done.stderr.splitlines()
@@ -84,7 +84,7 @@ async def test_shared_locks_are_held_together(settings: dict[str, str], name: st
         assert (await run("lock", name, "--wait", "0", "--", "true", settings=settings)).returncode == 75
 
 
-async def test_a_lock_taken_away_stops_the_command(settings: dict[str, str], name: str, client: sdk.Client) -> None:
+async def test_force_release_stops_command(settings: dict[str, str], name: str, client: sdk.Client) -> None:
     running = asyncio.create_task(run("lock", name, "--", "sleep", "60", settings=settings))
     while not (await client.get(name)).held:
         await asyncio.sleep(0.02)
@@ -94,7 +94,9 @@ async def test_a_lock_taken_away_stops_the_command(settings: dict[str, str], nam
     assert "forced" in done.stderr
 
 
-def test_term_reaches_the_command_and_the_lock_is_free(settings: dict[str, str], name: str, tmp_path: Path) -> None:
+def test_sigterm_is_forwarded_to_command_and_lock_is_released(
+    settings: dict[str, str], name: str, tmp_path: Path
+) -> None:
     ready = tmp_path / "ready"
     script = f"trap 'exit 9' TERM; touch {ready}; while :; do sleep 0.02; done"
     with started(["lock", name, "--", "sh", "-c", script], settings) as process:
@@ -105,7 +107,7 @@ def test_term_reaches_the_command_and_the_lock_is_free(settings: dict[str, str],
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1])
-async def test_a_signal_while_waiting_gives_up_the_place(
+async def test_signal_while_waiting_leaves_queue(
     settings: dict[str, str], name: str, client: sdk.Client, number: int
 ) -> None:
     async with client.lock(name):
@@ -132,12 +134,12 @@ def test_daily_window_follows_its_options(settings: dict[str, str], name: str, o
     assert before - 86_400 < int(done.stdout) - early_s <= time.time()
 
 
-def test_a_warning_is_one_line(settings: dict[str, str], name: str) -> None:
+def test_warning_is_printed_as_one_line(settings: dict[str, str], name: str) -> None:
     done = holdfast("get", name, environment={**settings, "HOLDFAST_TLL": "3"})
     assert (done.returncode, done.stderr) == (0, "holdfast: Holdfast has no variable HOLDFAST_TLL\n")
 
 
-def test_ctrl_c_while_starting_is_no_error(tmp_path: Path) -> None:
+def test_ctrl_c_during_startup_prints_no_error(tmp_path: Path) -> None:
     (tmp_path / "rich.py").write_text("raise KeyboardInterrupt")
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     done = holdfast("status", environment={**environment_in(tmp_path), "PYTHONPATH": path})
@@ -145,10 +147,10 @@ def test_ctrl_c_while_starting_is_no_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-async def test_the_command_is_dead_before_another_has_the_lock(
+async def test_command_is_killed_before_next_holder_acquires_lock(
     settings: dict[str, str], name: str, client: sdk.Client, tmp_path: Path, number: int
 ) -> None:
-    """Killed or stopped, the holder cannot renew; what it ran must be gone when the lease ends."""
+    """A killed or stopped holder cannot renew, so its command must have ended when the lease expires."""
     pids = tmp_path / "pid"
     script = f"echo $$ > {pids}.part; mv {pids}.part {pids}; trap '' TERM; while :; do sleep 0.02; done"
     with started(["lock", name, "--ttl", "2s", "--", "sh", "-c", script], settings) as process:
@@ -159,8 +161,8 @@ async def test_the_command_is_dead_before_another_has_the_lock(
         process.kill()
 
 
-def test_a_command_outlives_a_router_that_comes_back(name: str, tmp_path: Path) -> None:
-    """Nothing but the network is lost, and for less than a lease: the command does not notice."""
+def test_command_survives_router_restart(name: str, tmp_path: Path) -> None:
+    """The connection is down for less than the TTL, so the command is not affected."""
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
         settings = {**os.environ, **cluster.environment}
         ready = tmp_path / "ready"
@@ -173,7 +175,7 @@ def test_a_command_outlives_a_router_that_comes_back(name: str, tmp_path: Path) 
             assert process.wait(20) == 5
 
 
-def test_a_lock_that_cannot_be_renewed_stops_the_command_in_time(name: str, tmp_path: Path) -> None:
+def test_command_is_stopped_before_unrenewed_lease_expires(name: str, tmp_path: Path) -> None:
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
         settings = {**os.environ, **cluster.environment}
         ready = tmp_path / "ready"
@@ -192,7 +194,7 @@ def test_a_lock_that_cannot_be_renewed_stops_the_command_in_time(name: str, tmp_
 # get, list, check, steal, break
 
 
-async def test_inspection(settings: dict[str, str], name: str, client: sdk.Client) -> None:
+async def test_get_list_and_check_report_lock_state(settings: dict[str, str], name: str, client: sdk.Client) -> None:
     async with client.lock(f"{name}/a", metadata="me") as lock, client.lock(f"{name}/b", shared=True):
         (shown,) = json.loads((await run("get", f"{name}/a", "--json", settings=settings)).stdout)
         assert (shown["name"], shown["waiters"]) == (f"{name}/a", 0)
@@ -206,9 +208,7 @@ async def test_inspection(settings: dict[str, str], name: str, client: sdk.Clien
     assert (await run("check", f"{name}/a", "1", settings=settings)).returncode == 1
 
 
-async def test_an_administrator_sees_locks_of_a_tenant_as_it_does(
-    settings: dict[str, str], name: str, client: sdk.Client
-) -> None:
+async def test_admin_view_of_locks_matches_tenant_view(settings: dict[str, str], name: str, client: sdk.Client) -> None:
     async def shown(*command: str) -> Any:
         done = await run(*command, "--json", settings=settings)
         assert done.returncode == 0, done.stderr
@@ -247,7 +247,7 @@ async def test_steal_runs_a_command_once_the_holder_has_stopped(
     assert int(done.stdout) > token
 
 
-async def test_break_passes_the_lock_on(settings: dict[str, str], name: str, client: sdk.Client) -> None:
+async def test_break_frees_lock_for_next_holder(settings: dict[str, str], name: str, client: sdk.Client) -> None:
     lock = await client.lock(name).acquire()
     wrong = await run("break", name, "--token", str(lock.token + 1), settings=settings)
     assert wrong.returncode == 1
@@ -286,17 +286,17 @@ async def test_break_passes_the_lock_on(settings: dict[str, str], name: str, cli
         (["nonsense"], "nonsense"),
     ],
 )
-def test_wrong_arguments(settings: dict[str, str], arguments: list[str], says: str) -> None:
+def test_invalid_arguments_exit_with_64(settings: dict[str, str], arguments: list[str], says: str) -> None:
     done = holdfast(*arguments, environment=settings)
     assert done.returncode == 64, done.stderr
     assert says in done.stderr
 
 
-def test_a_command_without_options_needs_no_dashes(settings: dict[str, str], name: str) -> None:
+def test_command_without_options_needs_no_double_dash(settings: dict[str, str], name: str) -> None:
     assert holdfast("lock", name, "--ttl", "5s", "echo", "ran", environment=settings).stdout == "ran\n"
 
 
-def test_the_version() -> None:
+def test_version_option_prints_version() -> None:
     done = holdfast("--version")
     assert (done.returncode, done.stdout) == (0, f"holdfast {sdk.__version__}\n")
 
@@ -311,7 +311,9 @@ def test_the_version() -> None:
         ("pysyncobj", "server", ["router", "--formation", "none"]),
     ],
 )
-def test_a_missing_extra_is_named(tmp_path: Path, package: str, extra: str, command: list[str]) -> None:
+def test_missing_extra_error_shows_install_command(
+    tmp_path: Path, package: str, extra: str, command: list[str]
+) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         f"""
 from importlib.machinery import PathFinder
@@ -325,7 +327,9 @@ PathFinder.find_spec = lambda name, *others: None if name == {package!r} else fi
     assert f"pip install 'holdfast-locks[{extra}]'" in done.stderr
 
 
-async def test_a_terminal_without_unicode(settings: dict[str, str], name: str, client: sdk.Client) -> None:
+async def test_non_ascii_output_is_escaped_on_ascii_terminal(
+    settings: dict[str, str], name: str, client: sdk.Client
+) -> None:
     settings = {**settings, "PYTHONIOENCODING": "ascii"}
     async with client.lock(f"{name}/é☃", metadata="Zoë"):
         listed = await run("list", name, settings=settings)
@@ -338,20 +342,24 @@ async def test_a_terminal_without_unicode(settings: dict[str, str], name: str, c
 
 
 @pytest.mark.parametrize("command", [["tenant", "create", "acme"], ["upgrade", "--yes"]])
-def test_what_is_the_operators_names_the_key_that_it_needs(settings: dict[str, str], command: list[str]) -> None:
+def test_operator_command_without_operator_key_names_variable_to_set(
+    settings: dict[str, str], command: list[str]
+) -> None:
     done = holdfast(*command, environment={**settings, "HOLDFAST_OPERATOR_KEY": ""})
     assert (done.returncode, "set HOLDFAST_OPERATOR_KEY" in done.stderr) == (77, True), done.stderr
     keyless = holdfast(*command, environment={**settings, "HOLDFAST_OPERATOR_KEY": "", "HOLDFAST_API_KEY": ""})
     assert (keyless.returncode, "set HOLDFAST_OPERATOR_KEY" in keyless.stderr) == (78, True), keyless.stderr
 
 
-def test_a_command_that_cannot_be_run_gives_the_lock_back(settings: dict[str, str], name: str) -> None:
+def test_lock_is_released_when_command_is_not_found(settings: dict[str, str], name: str) -> None:
     assert holdfast("lock", name, "--", "no-such-command", environment=settings).returncode == 127
     assert holdfast("lock", name, "--wait", "0", "--", "true", environment=settings).returncode == 0
 
 
 @pytest.mark.parametrize("command", [["status"], ["get", "a"], ["lock", "a", "--", "true"], ["bench"]])
-def test_a_wrong_key_no_router_and_no_settings(settings: dict[str, str], tmp_path: Path, command: list[str]) -> None:
+def test_wrong_key_unreachable_router_and_missing_settings_have_distinct_exit_codes(
+    settings: dict[str, str], tmp_path: Path, command: list[str]
+) -> None:
     denied = holdfast(*command, environment={**settings, "HOLDFAST_API_KEY": "hf_wrong", "HOLDFAST_OPERATOR_KEY": ""})
     assert (denied.returncode, "API key" in denied.stderr) == (77, True), denied.stderr
     nobody = holdfast(*command, environment={**settings, "HOLDFAST_URL": "holdfast://127.0.0.1:1"})
@@ -375,7 +383,7 @@ def replicated() -> Iterator[dict[str, str]]:
 @pytest.mark.parametrize(
     ("mode", "processes"), [("cycle", "1"), ("cycle", "2"), ("contended", "1"), ("contended", "2")]
 )
-def test_bench_prints_figures(replicated: dict[str, str], mode: str, processes: str) -> None:
+def test_bench_prints_consistent_json_results(replicated: dict[str, str], mode: str, processes: str) -> None:
     options = ["--seconds", "0.5", "--concurrency", "8", "--mode", mode, "--processes", processes, "--json"]
     done = holdfast("bench", *options, environment=replicated)
     assert done.returncode == 0, done.stderr
@@ -398,7 +406,7 @@ def test_bench_prints_figures(replicated: dict[str, str], mode: str, processes: 
     assert (report["nodes"], report["groups"]) == (3, 2)
 
 
-def test_bench_can_be_read(settings: dict[str, str]) -> None:
+def test_bench_prints_human_readable_results(settings: dict[str, str]) -> None:
     done = holdfast("bench", "--seconds", "0.3", "--concurrency", "4", environment=settings)
     assert done.returncode == 0, done.stderr
     for word in ("cycles", "acquire", "CPU", "machine", "version"):

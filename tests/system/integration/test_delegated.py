@@ -1,4 +1,4 @@
-"""A delegated hold among real servers, as everybody else sees it."""
+"""A delegated hold on real servers, as other clients see it."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def agent(service: LocalCluster, request: pytest.FixtureRequest) -> AsyncI
         yield await Agent(client, f"delegated/{request.node.name}").acquire()
 
 
-async def test_others_are_told_who_uses_it(agent: Agent, client: holdfast.Client) -> None:
+async def test_get_shows_current_user_of_delegated_hold(agent: Agent, client: holdfast.Client) -> None:
     agent.hold.metadata = b"job 7"
     token = agent.hold.grant_next()
     seen = await client.get(agent.hold.name)
@@ -63,13 +63,13 @@ async def test_others_are_told_who_uses_it(agent: Agent, client: holdfast.Client
         await client.lock(agent.hold.name, wait=0).acquire()
 
 
-async def test_what_nobody_uses_is_free_for_all(agent: Agent, client: holdfast.Client) -> None:
+async def test_unused_delegated_hold_can_be_acquired_without_waiting(agent: Agent, client: holdfast.Client) -> None:
     agent.is_used = False
     async with client.lock(agent.hold.name, wait=0) as lock:
         assert lock.token > agent.hold.token
 
 
-async def test_a_token_that_was_used_before_holds_nothing(agent: Agent, client: holdfast.Client) -> None:
+async def test_earlier_token_of_delegated_hold_is_not_valid(agent: Agent, client: holdfast.Client) -> None:
     before, token = agent.hold.token, agent.hold.grant_next()
     assert not await client.check(agent.hold.name, before)
     assert await client.check(agent.hold.name, token)
@@ -77,7 +77,7 @@ async def test_a_token_that_was_used_before_holds_nothing(agent: Agent, client: 
         await client.force_release(agent.hold.name, token=before)
 
 
-async def test_a_silent_agent_keeps_nobody_for_long(
+async def test_unresponsive_agent_delays_other_clients_only_briefly(
     agent: Agent, client: holdfast.Client, service: LocalCluster, settings: dict[str, str]
 ) -> None:
     agent.is_silent = True
@@ -97,7 +97,7 @@ async def test_a_silent_agent_keeps_nobody_for_long(
         assert agent.losses == [Reason.FORCED]
 
 
-async def test_an_administrator_breaks_what_somebody_uses(agent: Agent, service: LocalCluster) -> None:
+async def test_admin_can_break_delegated_hold_in_use(agent: Agent, service: LocalCluster) -> None:
     token = agent.hold.grant_next()
     async with holdfast.admin.connect(service.url, service.operator_key) as admin:
         await admin.break_lock(agent.hold.name, "default", reason="stuck")

@@ -1,4 +1,5 @@
-"""A node whose disk fills up: it says so and ends with code 4, the others serve on, and with room it comes back."""
+"""A node with a full disk logs the cause and exits with code 4. The other nodes keep serving, and the node restarts
+once there is space."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ from tests.cli.processes import wait_until
 
 @needs(Need.MOUNT)
 @pytest.mark.long
-async def test_a_full_disk_ends_its_node_and_nothing_else(tmp_path: Path) -> None:
+async def test_full_disk_stops_only_affected_node(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with LocalCluster(data, shape=Shape(3, 1, 3)):
         pass

@@ -1,4 +1,4 @@
-"""The walk-through of a router's page ``/docs``: its commands, pasted into a shell, do what it says."""
+"""The commands in the walkthrough on the router's ``/docs`` page work when pasted into a shell."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def shell(cluster: LocalCluster) -> Iterator[subprocess.Popen[str]]:
 
 
 @needs("bash", "curl")
-def test_a_lock_is_taken_renewed_released_and_held_by_a_connection(
+def test_walkthrough_commands_acquire_renew_release_and_hold_lock(
     cluster: LocalCluster, shell: subprocess.Popen[str]
 ) -> None:
     trust = ssl.create_default_context(cafile=cluster.authority) if cluster.authority is not None else None

@@ -1,4 +1,4 @@
-"""What docs/guide/fencing.md shows runs as it stands there, on a local cluster and real stores."""
+"""The examples in docs/guide/fencing.md run as written, against a local cluster and real stores."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def python(section: str) -> str:
 
 @needs_postgresql
 @pytest.mark.long
-def test_postgresql_refuses_who_is_late(settings: dict[str, str]) -> None:
+def test_postgresql_example_rejects_stale_token(settings: dict[str, str]) -> None:
     (script,) = blocks(FENCING, "sh")
     server = PostgreSQLServer()
     try:
@@ -49,7 +49,7 @@ def test_postgresql_refuses_who_is_late(settings: dict[str, str]) -> None:
 
 @needs_redis
 @pytest.mark.long
-def test_redis_refuses_who_is_late(settings: dict[str, str], tmp_path: Path) -> None:
+def test_redis_example_writes_under_lock(settings: dict[str, str], tmp_path: Path) -> None:
     server = RedisServer(tmp_path)
     try:
         for _ in range(2):
@@ -61,7 +61,7 @@ def test_redis_refuses_who_is_late(settings: dict[str, str], tmp_path: Path) -> 
 
 
 @pytest.mark.long
-def test_s3_refuses_who_is_late(settings: dict[str, str]) -> None:
+def test_s3_example_rejects_stale_token(settings: dict[str, str]) -> None:
     with s3_server() as url:
         account = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "x", "AWS_DEFAULT_REGION": "us-east-1"}
         for _ in range(2):
@@ -75,7 +75,7 @@ def test_s3_refuses_who_is_late(settings: dict[str, str]) -> None:
         store.close()
 
 
-def test_files_refuse_who_is_late(settings: dict[str, str], tmp_path: Path) -> None:
+def test_file_example_rejects_stale_token(settings: dict[str, str], tmp_path: Path) -> None:
     for _ in range(2):
         subprocess.run([sys.executable, "-c", python("Files")], env=settings, cwd=tmp_path, check=True, timeout=50)
     assert (tmp_path / "total").read_text() == "2"
@@ -83,7 +83,7 @@ def test_files_refuse_who_is_late(settings: dict[str, str], tmp_path: Path) -> N
         files.write(tmp_path / "total", "late", 1)
 
 
-def test_a_service_is_told_the_token(settings: dict[str, str], tmp_path: Path) -> None:
+def test_service_example_sends_token(settings: dict[str, str], tmp_path: Path) -> None:
     command = [sys.executable, "-c", python("Services")]
     said = subprocess.run(command, env=settings, cwd=tmp_path, stdout=subprocess.PIPE, check=True, timeout=50)
     assert said.stdout == b"200 done\n"
@@ -122,13 +122,13 @@ class Balance:
             raise TokenTooOld("7", token, self.store.execute("SELECT fence FROM accounts").fetchone()[0])
 
 
-def test_a_paused_holder_corrupts_only_what_was_not_claimed(store: sqlite3.Connection) -> None:
+def test_paused_holder_corrupts_only_unclaimed_rows(store: sqlite3.Connection) -> None:
     assert wrong_totals(Balance(store, claims=True)) == 0
     store.execute("UPDATE accounts SET fence = 0")
     assert wrong_totals(Balance(store, claims=False)) == RUNS // 2  # unless the next holder writes first
 
 
-def test_the_sql_for_several_rows_refuses_who_was_paused(store: sqlite3.Connection) -> None:
+def test_multi_row_sql_example_rejects_stale_token(store: sqlite3.Connection) -> None:
     claim, still_mine = blocks(FENCING, "sql")[-2:]
     for statement, token, rows in [
         *((claim, 1, 1), (still_mine, 1, 1)),
@@ -137,5 +137,5 @@ def test_the_sql_for_several_rows_refuses_who_was_paused(store: sqlite3.Connecti
         assert store.execute(statement, {"name": "accounts", "token": token}).rowcount == rows
 
 
-def test_who_still_holds_the_lock_may_act(settings: dict[str, str]) -> None:
+def test_example_for_store_without_fencing_acts_while_lock_is_held(settings: dict[str, str]) -> None:
     assert run([sys.executable, "-c", python("Stores that cannot compare")], settings) == "sent\n"

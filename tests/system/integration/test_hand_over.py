@@ -1,4 +1,4 @@
-"""A program acquires with ``renew=False``, passes the LockID on and ends. Another one releases by that id."""
+"""A program acquires with ``renew=False``, passes the LockID on and exits. Another program releases by that id."""
 
 import os
 import subprocess

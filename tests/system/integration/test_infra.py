@@ -1,4 +1,4 @@
-"""What the files in ``infra/`` run under systemd, compose and Kubernetes runs here, as processes of this machine."""
+"""The commands that the systemd, Compose and Kubernetes files in ``infra/`` specify work as local processes."""
 
 from __future__ import annotations
 
@@ -82,7 +82,9 @@ def replaced(text: str, changes: dict[str, str]) -> str:
     return text
 
 
-def test_units_of_systemd(deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_systemd_unit_commands_start_working_cluster(
+    deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     out, settings = tmp_path / "cluster", tmp_path / "holdfast.toml"
 
     def command_of(unit: str) -> list[str]:
@@ -107,7 +109,7 @@ def test_units_of_systemd(deployment: Deployment, tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.long
-def test_services_of_compose(
+def test_compose_service_commands_start_working_cluster(
     deployment: Deployment, absent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "keys").mkdir()
@@ -140,7 +142,9 @@ def test_services_of_compose(
 
 
 @pytest.mark.long
-def test_pods_of_kubernetes(deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubernetes_pod_commands_start_working_cluster(
+    deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     base = INFRA / "kubernetes" / "base"
     *node_ports, node_metrics, agent_metrics = free_ports(5)
     ports = {f"holdfast-node-{number}": str(port) for number, port in enumerate(node_ports)}

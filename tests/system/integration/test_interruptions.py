@@ -1,4 +1,4 @@
-"""Programs that are interrupted, share a lock object, or find the time frozen: nothing stays held, nothing hangs."""
+"""Programs that are interrupted, share a lock object or run with a frozen clock leak no locks and never hang."""
 
 from __future__ import annotations
 
@@ -65,11 +65,11 @@ with holdfast.sync.connect() as client:
 
 
 @pytest.mark.parametrize("where", ["pass", "signal.setitimer(signal.ITIMER_REAL, chance.uniform(0.0001, 0.002))"])
-def test_a_call_interrupted_at_any_moment_leaves_nothing_held(cluster: LocalCluster, where: str) -> None:
+def test_call_interrupted_at_any_point_leaks_no_lock(cluster: LocalCluster, where: str) -> None:
     assert output_of(cluster, INTERRUPTED.replace("WHERE", where)) == "[]"
 
 
-def test_a_signal_handler_may_call_the_client_in_the_middle_of_a_call(cluster: LocalCluster) -> None:
+def test_signal_handler_can_use_client_during_another_call(cluster: LocalCluster) -> None:
     program = """
 import random, signal
 import holdfast.sync
@@ -92,8 +92,8 @@ print("done")
     assert output_of(cluster, program) == "done"
 
 
-def test_a_time_limit_that_breaks_in_on_any_thread_leaves_nothing_held(cluster: LocalCluster) -> None:
-    """As Dramatiq's do: they raise at any step, and no signal is blocked against them."""
+def test_async_exception_in_worker_thread_leaks_no_lock(cluster: LocalCluster) -> None:
+    """Dramatiq's time limits work this way: they raise at any instruction, and blocking signals does not stop them."""
     program = """
 import ctypes, random, threading, time
 import holdfast.sync
@@ -127,7 +127,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "[]"
 
 
-def test_who_only_asks_has_no_thread_and_who_holds_has_one(cluster: LocalCluster) -> None:
+def test_background_thread_starts_only_when_lock_is_held(cluster: LocalCluster) -> None:
     program = """
 import threading, time
 import holdfast.sync
@@ -145,7 +145,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "1 2 True"
 
 
-def test_threads_share_a_lock_object_as_they_would_one_of_threading(cluster: LocalCluster) -> None:
+def test_lock_object_shared_by_threads_is_mutually_exclusive(cluster: LocalCluster) -> None:
     program = """
 import threading, time
 import holdfast.sync
@@ -173,7 +173,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "1 False False"
 
 
-def test_threads_share_a_lock_object_though_one_is_interrupted_at_any_moment(cluster: LocalCluster) -> None:
+def test_lock_object_shared_by_threads_stays_exclusive_under_interruption(cluster: LocalCluster) -> None:
     program = """
 import random, signal, threading, time
 import holdfast.sync
@@ -220,7 +220,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program.replace("ROUNDS", str(ROUNDS))) == "0 []"
 
 
-async def test_tasks_share_a_lock_object_though_some_are_cancelled_at_any_moment(cluster: LocalCluster) -> None:
+async def test_lock_object_shared_by_tasks_stays_exclusive_under_cancellation(cluster: LocalCluster) -> None:
     chance = random.Random(7)
     latest = together = 0
 
@@ -245,7 +245,7 @@ async def test_tasks_share_a_lock_object_though_some_are_cancelled_at_any_moment
     assert together == 0
 
 
-def test_a_client_works_while_the_time_is_frozen(cluster: LocalCluster) -> None:
+def test_client_works_while_monotonic_clock_is_frozen(cluster: LocalCluster) -> None:
     program = """
 import time
 import holdfast.sync
@@ -261,7 +261,7 @@ print("closed")
     assert output_of(cluster, program) == "closed"
 
 
-def test_a_callback_that_calls_exit_takes_nothing_else_with_it(cluster: LocalCluster) -> None:
+def test_sys_exit_in_callback_does_not_affect_other_locks(cluster: LocalCluster) -> None:
     program = """
 import sys
 import holdfast.sync
@@ -276,7 +276,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as operator:
     assert output_of(cluster, program) == "True True"
 
 
-def test_a_program_that_ends_lets_go_of_what_was_kept_alive_for_it(cluster: LocalCluster) -> None:
+def test_exit_releases_auto_renewed_locks(cluster: LocalCluster) -> None:
     program = """
 import holdfast.sync
 
@@ -290,7 +290,7 @@ client.lock("exit/left", renew=False).acquire()
         assert [info.name for info in client.list("exit/") if info.held] == ["exit/left"]
 
 
-def test_an_asyncio_program_that_closes_nothing_lets_go_as_well(cluster: LocalCluster) -> None:
+def test_exit_of_asyncio_program_releases_auto_renewed_locks_without_close(cluster: LocalCluster) -> None:
     program = """
 import asyncio
 import holdfast
@@ -309,7 +309,7 @@ asyncio.run(main())
         assert [info.name for info in client.list("aio/") if info.held] == ["aio/left"]
 
 
-def test_a_lock_that_nobody_can_release_any_more_is_let_go(cluster: LocalCluster) -> None:
+def test_unreachable_lock_of_finished_thread_is_released(cluster: LocalCluster) -> None:
     program = """
 import gc, threading, time, warnings
 import holdfast.sync
@@ -334,7 +334,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "['left/named', 'left/running']"
 
 
-def test_a_program_ends_though_a_callback_keeps_the_clients_thread(cluster: LocalCluster) -> None:
+def test_program_exits_while_callback_is_blocked(cluster: LocalCluster) -> None:
     program = """
 import threading
 import holdfast.sync

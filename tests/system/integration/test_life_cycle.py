@@ -1,4 +1,4 @@
-"""Clients for threads, directly and through an agent: interrupted blocks, and clients that the program forgets."""
+"""Synchronous clients, direct and through an agent: interrupted ``with`` blocks and clients that are never closed."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ LOCKS = {
 
 
 @pytest.mark.parametrize("depth", [1, pytest.param(3, marks=pytest.mark.long)])
-async def test_block_that_a_signal_handler_ends_at_any_step_holds_nothing(run: Run, depth: int) -> None:
+async def test_with_block_interrupted_at_any_step_leaks_no_lock(run: Run, depth: int) -> None:
     program = "".join(
         f"assert interrupt_each_step(lambda name: ({lock}, int), {depth}) > 3\n" for lock in LOCKS.values()
     )
@@ -109,7 +109,7 @@ async def test_block_that_a_signal_handler_ends_at_any_step_holds_nothing(run: R
 
 
 @pytest.mark.long
-async def test_session_and_client_that_a_signal_handler_leaves_hold_nothing(run: Run) -> None:
+async def test_interrupted_exit_of_session_or_client_leaks_no_lock(run: Run) -> None:
     program = """
 def holding(manager, name, **ttl):
     return manager, lambda: kept.append(manager.lock(name, **ttl).acquire())
@@ -121,7 +121,7 @@ assert interrupt_each_step(lambda name: holding(holdfast.sync.connect(), name, t
     await run(INTERRUPTING + program)
 
 
-async def test_lock_is_acquired_anew_right_after_an_interrupted_block(run: Run) -> None:
+async def test_lock_can_be_reacquired_right_after_interrupted_block(run: Run) -> None:
     program = """
 lock = client.lock(next(names))
 for step in range(6):

@@ -1,4 +1,4 @@
-"""Links are cut, both ways or one way: no broken promise, another leader soon, and a router that is back soon."""
+"""Network partitions in one or both directions: guarantees hold, and leaders and routers recover quickly."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MENDED_MAX_S = 6.0
 
 @needs(Need.NETWORK)
 @pytest.mark.parametrize("fault", sorted(CUTS))
-async def test_a_leader_whose_links_are_cut_is_replaced(fault: str) -> None:
+async def test_partitioned_leader_is_replaced(fault: str) -> None:
     with ChaosCluster(links=Network(3)) as cluster:
         report = await run(cluster, CUTS[fault], rounds=1, clients=8, names=25, pause_s=0.1)
         assert report.violations() == []
@@ -34,7 +34,7 @@ async def test_a_leader_whose_links_are_cut_is_replaced(fault: str) -> None:
 
 
 @needs(Need.NETWORK)
-async def test_a_router_serves_again_soon_after_its_links_to_the_nodes_are_mended() -> None:
+async def test_router_recovers_quickly_after_partition_heals() -> None:
     network = Network(3)
     with ChaosCluster(links=network) as cluster:
         async with holdfast.connect(cluster.url, cluster.api_key, timeout=1.0) as client:

@@ -1,4 +1,4 @@
-"""The meta group is down: nobody new gets in, and nobody loses what they hold."""
+"""While the meta group is down, new clients are rejected and existing holders keep their locks."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def in_group(formation: Path, group: int) -> Iterator[str]:
             yield f"name/{at}"
 
 
-async def test_holders_keep_and_let_go_while_nobody_new_gets_in(cluster: LocalCluster) -> None:
+async def test_holders_can_renew_and_release_while_meta_group_is_down(cluster: LocalCluster) -> None:
     names = in_group(cluster.formation, 4)
     with router(cluster.formation) as url:
         async with holdfast.connect(url, cluster.api_key, timeout=1.0) as client:

@@ -1,5 +1,5 @@
-"""Servers that may open no more files: they say so, refuse who comes or keep him waiting, and go on when there is
-room."""
+"""A server at its open file limit logs the cause, rejects or delays new connections, and recovers when descriptors are
+available again."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def said(caller: socket.socket) -> bytes | None:
         return b""
 
 
-def test_who_comes_waits_or_is_refused_and_is_served_when_there_is_room(listener: Listener) -> None:
+def test_server_at_file_limit_delays_or_rejects_connections_and_recovers(listener: Listener) -> None:
     listener.limit(3)
     with listener.calling() as (caller,):
         caller.sendall(ASKED)

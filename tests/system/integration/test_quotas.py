@@ -1,4 +1,4 @@
-"""A tenant's totals over real processes: all of it can be had wherever it is wanted, and never more."""
+"""Tenant-wide quotas on real processes: a tenant can use its whole quota in any group, and never more."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def connected(cluster: LocalCluster, key: str) -> holdfast.Client:
             await asyncio.sleep(0.05)
 
 
-async def test_all_of_a_total_can_be_had_in_whichever_group_and_no_more(cluster: LocalCluster) -> None:
+async def test_whole_quota_is_usable_in_any_group_and_never_exceeded(cluster: LocalCluster) -> None:
     async with tenant_of(cluster, "acme") as tenant:
         for groups in ((1,), (2,), (1, 2)):
             names = [name for group in groups for name in tenant.names(group, TOTAL + 1, f"g{group}-")]
@@ -121,7 +121,7 @@ async def test_all_of_a_total_can_be_had_in_whichever_group_and_no_more(cluster:
                 await lock.release()
 
 
-async def test_a_lowered_total_takes_nothing_and_lets_nothing_new_in_until_it_fits(cluster: LocalCluster) -> None:
+async def test_lowered_quota_keeps_held_locks_and_rejects_new_ones_until_usage_fits(cluster: LocalCluster) -> None:
     async with tenant_of(cluster, "lower") as tenant:
         names = tenant.names(1, TOTAL // 2, "a") + tenant.names(2, TOTAL // 2, "b")
         locks = [await tenant.take(name) for name in names]
@@ -137,8 +137,8 @@ async def test_a_lowered_total_takes_nothing_and_lets_nothing_new_in_until_it_fi
         assert tenant.held() == 4
 
 
-async def test_leaders_die_and_the_total_is_kept(cluster: LocalCluster) -> None:
-    """By the tenant's own belief, which is never more than what is held."""
+async def test_held_quota_is_enforced_across_failover(cluster: LocalCluster) -> None:
+    """The test counts the locks that the clients rely on, which are never more than the servers count as held."""
     async with tenant_of(cluster, "stormy") as tenant:
         names = [name for group in (1, 2) for name in tenant.names(group, 12, f"s{group}-")]
         crowd = Crowd(tenant)

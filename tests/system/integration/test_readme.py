@@ -1,4 +1,4 @@
-"""What the README and docs/guide/sdk.md show runs as it stands there, on a local cluster."""
+"""The examples in the README and docs/guide/sdk.md run as written, against a local cluster."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines(
 @pytest.mark.long
 @needs("make")
 @pytest.mark.parametrize("line", [line for block in blocks(TESTING, "") for line in block.splitlines()])
-def test_what_the_page_on_testing_says_to_type_is_there(line: str) -> None:
-    """Long runs are asked only what they would do."""
+def test_commands_on_testing_page_exist(line: str) -> None:
+    """Long-running commands are only run with ``make -n`` or ``--help``."""
     command = line.partition("#")[0].replace(".venv/bin/python", sys.executable).strip()
     if command.startswith("make "):
         command = command.replace("make ", "make -n ", 1)
@@ -54,20 +54,20 @@ def _typed(command: str) -> list[str]:
     return ["sh", "-c", command]
 
 
-def test_the_commands_run(settings: dict[str, str]) -> None:
+def test_readme_commands_succeed(settings: dict[str, str]) -> None:
     assert len(COMMANDS) >= 4
     said = "".join(run(_typed(command), settings) for command in COMMANDS if not command.startswith("curl "))
     assert len(re.findall(r"^token \d+$", said, re.MULTILINE)) == 1
 
 
 @needs("curl")
-def test_the_examples_of_http_answer(settings: dict[str, str]) -> None:
+def test_readme_curl_examples_acquire_and_show_lock(settings: dict[str, str]) -> None:
     asked = [command for command in COMMANDS if command.startswith("curl ")]
     answers = [json.loads(run(["sh", "-c", command.replace("invoices/7", "curl")], settings)) for command in asked]
     assert (answers[0]["name"], answers[1]["holders"][0]["token"]) == ("curl", answers[0]["token"])
 
 
-def test_the_program_runs(settings: dict[str, str]) -> None:
+def test_readme_program_prints_token(settings: dict[str, str]) -> None:
     (program,) = blocks(README, "python")
     assert re.fullmatch(r"token \d+\nstill held: True\n", run([sys.executable, "-c", program], settings))
 
@@ -88,7 +88,7 @@ SAID = [
 
 
 @pytest.mark.parametrize(("number", "said"), list(enumerate(SAID)))
-def test_the_programs_of_the_sdks_page_say_what_they_should(settings: dict[str, str], number: int, said: str) -> None:
+def test_sdk_guide_programs_print_expected_output(settings: dict[str, str], number: int, said: str) -> None:
     programs = blocks(SDK, "python")
     assert len(programs) == len(SAID)
     assert re.fullmatch(said, run([sys.executable, "-c", programs[number]], settings))

@@ -1,4 +1,4 @@
-"""A tenant of the free plan sends priority operations that none of its locks needs, or reads a lot."""
+"""Limits on a free-plan tenant that sends unnecessary priority operations or reads large amounts of data."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def check_bounded(service: LocalCluster, flood: Flood) -> None:
         await lock.renew()
 
 
-async def test_renewals_that_no_lease_needs_are_delayed(service: LocalCluster, flooder: holdfast.Client) -> None:
+async def test_unnecessary_renewals_are_delayed(service: LocalCluster, flooder: holdfast.Client) -> None:
     async with flooder.lock_all(NAMES, ttl=600) as locks:
         await check_bounded(service, locks.renew)
 

@@ -58,9 +58,7 @@ async def records(admin: holdfast.admin.Admin, action: str) -> list[dict[str, An
     return [record async for record in admin.audit() if record["action"] == action]
 
 
-async def test_two_tenants_have_locks_of_the_same_name_and_do_not_see_each_other(
-    cluster: LocalCluster, admin: holdfast.admin.Admin
-) -> None:
+async def test_tenants_have_separate_lock_namespaces(cluster: LocalCluster, admin: holdfast.admin.Admin) -> None:
     made = await admin.create_tenant("apart", held=50)
     assert (made.tenant.quotas["held"], made.tenant.plan) == (50, "standard")
     async with (
@@ -87,7 +85,7 @@ async def known_to(url: str, key: str) -> holdfast.Client:
                 await asyncio.sleep(0.01)
 
 
-async def test_a_revoked_key_is_refused_by_every_router_within_a_second_and_its_connections_end(
+async def test_revoked_key_is_rejected_and_disconnected_by_every_router_within_one_second(
     cluster: LocalCluster, second_router: str, admin: holdfast.admin.Admin
 ) -> None:
     made = await admin.create_key("default", name="short-lived")
@@ -131,7 +129,7 @@ async def test_a_revoked_key_is_refused_by_every_router_within_a_second_and_its_
         await client.close()
 
 
-async def test_a_change_is_in_force_on_the_other_router_within_a_second(
+async def test_tenant_change_reaches_other_router_within_one_second(
     cluster: LocalCluster, second_router: str, admin: holdfast.admin.Admin
 ) -> None:
     await admin.create_tenant("watched")
@@ -148,7 +146,7 @@ async def test_a_change_is_in_force_on_the_other_router_within_a_second(
     assert max(took) < IN_FORCE_S
 
 
-async def test_a_suspended_tenants_clients_are_shut_out_and_come_back(
+async def test_suspended_tenant_is_rejected_until_resumed(
     cluster: LocalCluster, admin: holdfast.admin.Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast._transport.base.RETRY_REFUSED_S", 1.0)
@@ -178,7 +176,7 @@ async def test_a_suspended_tenants_clients_are_shut_out_and_come_back(
         await admin.tenant("moody")
 
 
-async def test_roles_and_prefixes_hold_in_practice(cluster: LocalCluster, admin: holdfast.admin.Admin) -> None:
+async def test_key_roles_and_prefixes_are_enforced(cluster: LocalCluster, admin: holdfast.admin.Admin) -> None:
     reader = (await admin.create_key("default", role="read")).api_key
     worker = (await admin.create_key("default", role="locks", prefix="jobs/")).api_key
     async with holdfast.connect(cluster.url, worker) as client:
@@ -199,7 +197,7 @@ async def test_roles_and_prefixes_hold_in_practice(cluster: LocalCluster, admin:
             await operator.lock("jobs/1").acquire()
 
 
-async def test_a_tenants_admin_sees_and_rules_its_own_and_nothing_else(
+async def test_tenant_admin_can_see_and_manage_only_own_tenant(
     cluster: LocalCluster, admin: holdfast.admin.Admin
 ) -> None:
     made = await admin.create_tenant("owner")
@@ -218,7 +216,7 @@ async def test_a_tenants_admin_sees_and_rules_its_own_and_nothing_else(
         assert [record["address"] == "" for record in seen] == [False, False, True]
 
 
-async def test_locks_are_broken_and_sessions_ended_with_a_note_before_and_after(
+async def test_lock_break_and_session_end_are_audited_before_and_after(
     cluster: LocalCluster, admin: holdfast.admin.Admin
 ) -> None:
     async with holdfast.connect(cluster.url, cluster.api_key) as client:
@@ -256,7 +254,7 @@ async def test_locks_are_broken_and_sessions_ended_with_a_note_before_and_after(
             assert "done" in str(second["after"])
 
 
-async def test_what_an_admin_takes_by_stream_is_noted_too(cluster: LocalCluster, admin: holdfast.admin.Admin) -> None:
+async def test_force_release_over_frame_stream_is_audited(cluster: LocalCluster, admin: holdfast.admin.Admin) -> None:
     async with holdfast.connect(cluster.url, cluster.api_key) as client:
         await client.lock("by/stream").acquire()
         await client.force_release("by/stream", reason="test")
@@ -269,7 +267,7 @@ async def test_what_an_admin_takes_by_stream_is_noted_too(cluster: LocalCluster,
     assert [each["actor"]["tenant"] for each in mine] == ["default"] * 2
 
 
-def test_every_meta_node_keeps_the_audit_log_in_a_file(cluster: LocalCluster) -> None:
+def test_every_meta_node_writes_audit_log_to_file(cluster: LocalCluster) -> None:
     async def seqs() -> list[int]:
         async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
             await admin.create_key("default", name="one more")
@@ -285,10 +283,10 @@ def test_every_meta_node_keeps_the_audit_log_in_a_file(cluster: LocalCluster) ->
         assert [json.loads(line)["seq"] for line in kept.splitlines()] == known[::-1]
 
 
-def test_the_commands(
+def test_admin_commands_work_end_to_end(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """In this process: the commands are many, and starting each takes longer than what it does."""
+    """The commands run in this process, because there are many and starting each takes longer than running it."""
     monkeypatch.setenv("HOLDFAST_URL", cluster.url)
 
     def run(*arguments: str, code: int = 0, key: str | None = None) -> str:
@@ -343,7 +341,7 @@ def test_the_commands(
     assert first.split("_", 2)[2] not in run("audit", "--json")
 
 
-async def test_what_is_no_request_is_refused_and_the_connection_goes_on(
+async def test_malformed_admin_request_is_rejected_without_closing_connection(
     cluster: LocalCluster, admin: holdfast.admin.Admin
 ) -> None:
     caller = Caller()

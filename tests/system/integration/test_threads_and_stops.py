@@ -1,4 +1,4 @@
-"""Locks from threads, from forked children, and from processes that are stopped past their lease."""
+"""Locks used from threads, from forked children, and from processes that are paused until their lease expires."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_threads_take_turns(client: holdfast.sync.Client) -> None:
     assert len(tokens) == 160
 
 
-def test_the_calls_of_the_mirror(client: holdfast.sync.Client) -> None:
+def test_sync_client_supports_operations_of_async_client(client: holdfast.sync.Client) -> None:
     with client.session(ttl=10) as session, session.lock("s/1"), session.semaphore("s/2", 3, 2):
         assert {info.name for info in client.list("s/")} == {"s/1", "s/2"}
         assert [info.id for info in client.sessions()][:1] == [session.id]
@@ -68,7 +68,7 @@ def test_the_calls_of_the_mirror(client: holdfast.sync.Client) -> None:
     assert not client.get("plain").holders
 
 
-def test_blocks_of_threads_end_as_those_of_coroutines_do(client: holdfast.sync.Client) -> None:
+def test_sync_with_blocks_exit_like_async_ones(client: holdfast.sync.Client) -> None:
     tried = client.try_lock("block")
     assert tried is not None
     with tried, pytest.raises(AlreadyHeld), tried:
@@ -84,7 +84,7 @@ def test_blocks_of_threads_end_as_those_of_coroutines_do(client: holdfast.sync.C
         assert lock.lost.wait(15)
 
 
-def test_a_lock_has_what_programs_for_other_locks_call(client: holdfast.sync.Client) -> None:
+def test_lock_supports_methods_of_other_lock_libraries(client: holdfast.sync.Client) -> None:
     lock = client.lock("other/locks", ttl=1, renew=False)
     assert lock.acquire(blocking=False) is True
     with pytest.raises(AlreadyHeld):
@@ -106,7 +106,7 @@ def test_a_lock_has_what_programs_for_other_locks_call(client: holdfast.sync.Cli
     assert not another.locked()
 
 
-def test_an_old_loss_is_not_taken_for_one_of_the_next_hold(client: holdfast.sync.Client) -> None:
+def test_reacquired_lock_does_not_report_earlier_loss(client: holdfast.sync.Client) -> None:
     lock = client.lock("again", ttl=0.2, renew=False)
     for _ in range(5):
         lock.acquire()
@@ -117,7 +117,7 @@ def test_an_old_loss_is_not_taken_for_one_of_the_next_hold(client: holdfast.sync
         lock.release()
 
 
-def test_a_callback_may_call_the_client_and_renewals_go_on_meanwhile(client: holdfast.sync.Client) -> None:
+def test_callback_can_use_client_while_renewals_continue(client: holdfast.sync.Client) -> None:
     done, ended = threading.Event(), threading.Event()
 
     def callback(reason: holdfast.Reason) -> None:
@@ -137,7 +137,7 @@ def test_a_callback_may_call_the_client_and_renewals_go_on_meanwhile(client: hol
 
 
 @pytest.mark.parametrize("attempt", range(10))
-def test_calls_that_race_with_close_end(service: LocalCluster, attempt: int) -> None:
+def test_calls_racing_with_close_raise_client_closed(service: LocalCluster, attempt: int) -> None:
     client = holdfast.sync.connect(service.url, service.api_key)
     ended: list[type[BaseException]] = []
 
@@ -158,9 +158,7 @@ def test_calls_that_race_with_close_end(service: LocalCluster, attempt: int) -> 
     assert ended == [ClientClosed] * 4
 
 
-def test_servers_live_through_hup_and_open_as_many_files_as_they_may(
-    service: LocalCluster, client: holdfast.sync.Client
-) -> None:
+def test_servers_survive_sighup_and_raise_open_file_limit(service: LocalCluster, client: holdfast.sync.Client) -> None:
     for server in (service.router, *service.nodes.values()):
         server.signal(signal.SIGHUP)
         soft, hard = resource.prlimit(server.pid, resource.RLIMIT_NOFILE)
@@ -170,7 +168,7 @@ def test_servers_live_through_hup_and_open_as_many_files_as_they_may(
     assert all(server.running() for server in (service.router, *service.nodes.values()))
 
 
-def test_a_forked_child_connects_anew_and_holds_nothing_of_its_parents(client: holdfast.sync.Client) -> None:
+def test_forked_child_reconnects_and_inherits_no_locks(client: holdfast.sync.Client) -> None:
     own, session = client.lock("forked/child"), client.session()
     with client.lock("forked", ttl=10, wait=0.2) as lock, own, session.lock("forked/session"):
         token = own.token
@@ -221,7 +219,7 @@ asyncio.run(main())
 """
 
 
-def test_a_holder_stopped_past_its_lease_wakes_up_to_nothing(
+def test_holder_paused_past_lease_expiry_sees_loss_on_resume(
     service: LocalCluster, client: holdfast.sync.Client
 ) -> None:
     holder = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""TLS from the SDK to the router: a lock is had, and whoever does not fit is told in time that TLS is why."""
+"""TLS between the SDK and the router: locks work, and a misconfigured client promptly gets an error that names TLS."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def refused(url: str, key: str, tls: ssl.SSLContext | None = None) -> str:
     return str(caught.value)
 
 
-async def test_a_lock_is_had_over_tls(service: Service) -> None:
+async def test_lock_is_acquired_over_tls(service: Service) -> None:
     async with holdfast.connect(f"holdfasts://{service.with_tls}", service.key, tls=service.trust) as client:
         async with client.lock("a") as lock:
             first = lock.token
@@ -80,7 +80,7 @@ async def test_a_lock_is_had_over_tls(service: Service) -> None:
             assert lock.token > first
 
 
-def test_a_client_that_was_closed_leaves_no_connection_behind(service: Service) -> None:
+def test_closed_tls_client_leaks_no_connection(service: Service) -> None:
     program = f"""
 import asyncio, ssl, holdfast
 async def main():
@@ -95,7 +95,7 @@ for _ in range(5):
     assert (done.returncode, "unclosed" in done.stderr) == (0, False), done.stderr
 
 
-def test_the_command_line_trusts_what_the_system_trusts(service: Service) -> None:
+def test_cli_uses_system_trust_store(service: Service) -> None:
     settings = {**os.environ, "HOLDFAST_URL": f"holdfasts://{service.with_tls}", "HOLDFAST_API_KEY": service.key}
     trusting = {**settings, "SSL_CERT_FILE": str(service.authority)}
     assert command("lock", "b", "--", "true", environment=trusting).returncode == 0
@@ -105,39 +105,39 @@ def test_the_command_line_trusts_what_the_system_trusts(service: Service) -> Non
     assert (distrusting.returncode, "certificate" in distrusting.stderr) == (69, True), distrusting.stderr
 
 
-async def test_a_certificate_that_is_not_trusted(service: Service) -> None:
+async def test_untrusted_certificate_error_names_cause_and_fix(service: Service) -> None:
     told = await refused(f"holdfasts://{service.with_tls}", service.key)
     assert service.with_tls in told
     assert "TLS: the router's certificate cannot be verified: unable to get local issuer certificate" in told
     assert "tls=" in told
 
 
-async def test_a_certificate_for_another_name(service: Service) -> None:
+async def test_hostname_mismatch_error_names_host(service: Service) -> None:
     port = service.with_tls.rpartition(":")[2]
     told = await refused(f"holdfasts://localhost:{port}", service.key, service.trust)
     assert "TLS: the router's certificate cannot be verified" in told
     assert "'localhost'" in told
 
 
-async def test_a_client_without_tls_at_a_router_with_it(service: Service) -> None:
+async def test_plaintext_client_of_tls_router_gets_url_scheme_hint(service: Service) -> None:
     told = await refused(f"holdfast://{service.with_tls}", service.key)
     assert "if the router uses TLS, the URL must start with holdfasts://" in told
 
 
-async def test_a_client_with_tls_at_a_router_without_it(service: Service) -> None:
+async def test_tls_client_of_plaintext_router_gets_url_scheme_hint(service: Service) -> None:
     told = await refused(f"holdfasts://{service.without}", service.key, service.trust)
     assert "TLS: " in told
     assert "(if the router does not use TLS, the URL must start with holdfast://)" in told
 
 
 @pytest.mark.parametrize(("scheme", "words"), [("holdfast", "no WELCOME in time"), ("holdfasts", "in time, with TLS")])
-async def test_one_who_accepts_and_says_nothing(scheme: str, words: str) -> None:
+async def test_silent_server_causes_descriptive_connect_error(scheme: str, words: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         told = await refused(f"{scheme}://127.0.0.1:{silent.getsockname()[1]}", "hf_any")
     assert words in told
 
 
-async def test_one_who_hangs_up_on_tls() -> None:
+async def test_server_closing_during_handshake_causes_tls_error() -> None:
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with server:
         told = await refused(f"holdfasts://127.0.0.1:{server.sockets[0].getsockname()[1]}", "hf_any")
@@ -145,7 +145,7 @@ async def test_one_who_hangs_up_on_tls() -> None:
     assert "(if the router does not use TLS, the URL must start with holdfast://)" in told
 
 
-async def test_no_caller_without_tls_keeps_others_from_the_router(service: Service) -> None:
+async def test_non_tls_connections_do_not_block_tls_clients(service: Service) -> None:
     host, _, port = service.with_tls.rpartition(":")
     for garbage in (b"", b"GET / HTTP/1.1\r\n\r\n", os.urandom(1000)):
         with socket.create_connection((host, int(port)), 5) as caller:

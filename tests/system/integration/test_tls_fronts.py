@@ -1,4 +1,5 @@
-"""TLS through HTTP and gRPC, as through the frame stream: 1.3 alone, trusted or nothing, changed without a restart."""
+"""HTTP and gRPC use TLS like the frame stream: version 1.3 only, verified certificates, and reloads without a
+restart."""
 
 from __future__ import annotations
 
@@ -49,7 +50,7 @@ def channel_of(cluster: LocalCluster) -> grpc.aio.Channel:
     return grpc.aio.secure_channel(cluster.grpc_address, credentials)
 
 
-async def test_a_lock_is_had_through_http_and_grpc_over_tls(secured: LocalCluster) -> None:
+async def test_lock_is_acquired_through_http_and_grpc_over_tls(secured: LocalCluster) -> None:
     assert secured.http_url.startswith("https://")
     trust = ssl.create_default_context(cafile=authority_of(secured))
     headers = {"Authorization": f"Bearer {secured.api_key}"}
@@ -66,7 +67,7 @@ async def test_a_lock_is_had_through_http_and_grpc_over_tls(secured: LocalCluste
 
 
 @pytest.mark.parametrize("front", FRONTS)
-def test_tls_is_of_version_1_3_alone(secured: LocalCluster, front: str) -> None:
+def test_only_tls_1_3_is_accepted(secured: LocalCluster, front: str) -> None:
     with shake_hands(secured, front, ssl.TLSVersion.TLSv1_3) as stream:
         assert stream.version() == "TLSv1.3"
     with pytest.raises(OSError):  # noqa: PT011 - an alert or an end
@@ -85,7 +86,7 @@ def shake_hands(cluster: LocalCluster, front: str, version: ssl.TLSVersion) -> s
         raise
 
 
-async def test_without_tls_or_trust_nothing_is_had(secured: LocalCluster) -> None:
+async def test_requests_fail_without_tls_or_trusted_ca(secured: LocalCluster) -> None:
     plain_url = secured.http_url.replace("https", "http")
     for url in (plain_url, secured.http_url):
         async with httpx.AsyncClient(base_url=url) as http:
@@ -100,7 +101,7 @@ async def test_without_tls_or_trust_nothing_is_had(secured: LocalCluster) -> Non
             assert answer.status == grpc.StatusCode.UNAVAILABLE
 
 
-def test_new_certificates_are_shown_by_every_front(secured: LocalCluster) -> None:
+def test_reloaded_certificate_is_served_on_every_interface(secured: LocalCluster) -> None:
     def serials() -> list[str]:
         found = []
         for front in FRONTS:
@@ -118,7 +119,7 @@ def test_new_certificates_are_shown_by_every_front(secured: LocalCluster) -> Non
     assert len(set(serials())) == 1
 
 
-async def test_grpc_asks_for_certificates_where_sdks_have_to_show_them(secured: LocalCluster) -> None:
+async def test_grpc_requires_client_certificate_when_client_ca_is_set(secured: LocalCluster) -> None:
     files, deployment = secured.directory / "tls", Deployment()
     named = {"--tls-cert": "router.pem", "--tls-key": "router-key.pem"}
     named |= {"--tls-ca": "authority.pem", "--tls-client-ca": "authority.pem"}

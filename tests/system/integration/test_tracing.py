@@ -107,7 +107,7 @@ def logged(cluster, text):
     return [json.loads(line) for line in lines if text in line]
 
 
-async def test_a_contended_acquire_through_sdk_agent_router_and_leader(cluster, receiver, monkeypatch):
+async def test_contended_acquire_is_traced_through_sdk_agent_router_and_leader(cluster, receiver, monkeypatch):
     provider = TracerProvider(resource=Resource({"service.name": "shop"}), shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter(f"{receiver.url}/v1/traces")))
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", receiver.url)
@@ -127,7 +127,7 @@ async def test_a_contended_acquire_through_sdk_agent_router_and_leader(cluster, 
     provider.shutdown()
 
 
-async def test_over_http_and_the_request_id_leads_to_it(cluster, receiver, http):
+async def test_http_request_is_traced_with_its_request_id(cluster, receiver, http):
     trace_id, root = secrets.token_hex(16), "POST /v1/locks/{name}/acquire"
     http.headers.update({"traceparent": f"00-{trace_id}-{PARENT}-01", "tracestate": "shop=1"})
     answer = await contend(
@@ -143,7 +143,7 @@ async def test_over_http_and_the_request_id_leads_to_it(cluster, receiver, http)
     assert line.keys() >= {"tenant_id", "correlation_id", "latency_ms"}
 
 
-async def test_over_grpc(cluster, receiver):
+async def test_grpc_request_is_traced_with_its_request_id(cluster, receiver):
     trace_id, root = secrets.token_hex(16), "holdfast.v1.LockService/Acquire"
     metadata = (
         ("authorization", f"Bearer {cluster.api_key}"),
@@ -159,7 +159,7 @@ async def test_over_grpc(cluster, receiver):
     assert (line["trace_id"], line["status"]) == (trace_id, "OK")
 
 
-async def test_exemplars_name_spans_and_all_metrics_are_exported(cluster, receiver, http):
+async def test_exemplars_refer_to_spans_and_all_metrics_are_exported(cluster, receiver, http):
     trace_id = secrets.token_hex(16)
     await http.get("/v1/locks/e", headers={"traceparent": f"00-{trace_id}-{PARENT}-01"})
     await until(lambda: "router get" in spans_of(receiver, trace_id))
@@ -181,7 +181,7 @@ async def test_exemplars_name_spans_and_all_metrics_are_exported(cluster, receiv
 
 
 @pytest.mark.long
-async def test_a_collector_that_never_answers_stops_neither_locks_nor_the_exit(monkeypatch):
+async def test_unresponsive_collector_blocks_neither_locks_nor_shutdown(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "3600")
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "10")
     with socket.create_server(("127.0.0.1", 0)) as silent:

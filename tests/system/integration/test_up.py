@@ -1,4 +1,4 @@
-"""``holdfast up``: runs a cluster, says how to use it, and leaves no process behind, however it ends."""
+"""``holdfast up`` runs a cluster, prints how to use it, and leaves no process behind however it ends."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def up(tmp_path: Path) -> Iterator[Up]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_stops_everything(up: Up, number: int) -> None:
+def test_signal_stops_servers_and_removes_temporary_files(up: Up, number: int) -> None:
     up.await_ready()
     servers, temporary = up.server_pids(), up.directory()
     assert len(servers) == 4
@@ -51,7 +51,7 @@ def test_kill_9_leaves_no_process(up: Up) -> None:
         wait_until(lambda pid=pid: gone(pid), "a server to end with what started it")  # type: ignore[misc]
 
 
-def test_another_terminal_needs_no_settings(up: Up) -> None:
+def test_commands_in_another_terminal_find_cluster_without_settings(up: Up) -> None:
     up.await_ready()
     done = holdfast("status", "--json", environment=up.environment)
     assert done.returncode == 0, done.stderr
@@ -60,7 +60,7 @@ def test_another_terminal_needs_no_settings(up: Up) -> None:
     assert {group["group"] for group in status["nodes"][0]["groups"]} == {0, 1, 2}
 
 
-def test_it_says_what_ended_and_goes_on_without_it(up: Up) -> None:
+def test_up_reports_dead_node_and_keeps_running(up: Up) -> None:
     up.await_ready()
     found = up.credentials()
     victim = fetch_status(parse_url(found.url), found.operator_key).nodes[1].pid
@@ -70,7 +70,7 @@ def test_it_says_what_ended_and_goes_on_without_it(up: Up) -> None:
     assert up.process.poll() is None
 
 
-def test_a_command_gets_the_settings_and_its_code_is_passed_on(tmp_path: Path) -> None:
+def test_command_receives_settings_and_exit_code_is_passed_on(tmp_path: Path) -> None:
     told = "$HOLDFAST_URL $HOLDFAST_HTTP_URL $HOLDFAST_GRPC $HOLDFAST_API_KEY $HOLDFAST_OPERATOR_KEY"
     script = f'echo "{told}"; {HOLDFAST} status > /dev/null && exit 7'
     done = holdfast("up", "--listen", "127.0.0.1:0", "--", "sh", "-c", script, environment=environment_in(tmp_path))
@@ -82,7 +82,7 @@ def test_a_command_gets_the_settings_and_its_code_is_passed_on(tmp_path: Path) -
     assert [key[:3] for key in keys] == ["hf_"] * 2
 
 
-def test_settings_of_other_servers_do_not_matter(tmp_path: Path) -> None:
+def test_up_ignores_node_and_router_environment_variables(tmp_path: Path) -> None:
     others = {"HOLDFAST_NODE_LISTEN": "127.0.0.1:0", "HOLDFAST_ROUTER_TLS_CERT": "router.pem"}
     command = ["up", "--nodes", "1", "--listen", "127.0.0.1:0", "--", "true"]
     done = holdfast(*command, environment={**environment_in(tmp_path), **others})
@@ -99,7 +99,7 @@ def why_no_ipv6() -> str:
 
 @pytest.mark.parametrize("options", [[], ["--tls"]])
 @needs("curl", why_no_ipv6)
-def test_it_listens_on_ipv6(tmp_path: Path, options: list[str]) -> None:
+def test_up_listens_on_ipv6(tmp_path: Path, options: list[str]) -> None:
     ask = 'curl -gfsS ${HOLDFAST_CA:+--cacert "$HOLDFAST_CA"} -H "Authorization: Bearer $HOLDFAST_API_KEY"'
     look = f'{ask} "$HOLDFAST_HTTP_URL/v1/locks/a" && echo "$HOLDFAST_GRPC"'
     script = f"{HOLDFAST} get a > /dev/null && {look} && {HOLDFAST} status"
@@ -109,7 +109,7 @@ def test_it_listens_on_ipv6(tmp_path: Path, options: list[str]) -> None:
     assert re.search(r"^\{.*\}\[::1\]:\d+\nrouter \[::1\]:\d+", done.stdout), done.stdout
 
 
-def test_term_reaches_the_command_and_everything_stops(tmp_path: Path) -> None:
+def test_sigterm_stops_command_and_cluster(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     script = f"echo $$ $PPID > {pids}.part; mv {pids}.part {pids}; exec sleep 60"
     command = [HOLDFAST, "up", "--listen", "127.0.0.1:0", "--", "sh", "-c", script]
@@ -120,7 +120,7 @@ def test_term_reaches_the_command_and_everything_stops(tmp_path: Path) -> None:
     assert gone(int(pids.read_text().split()[0]))
 
 
-def test_a_port_that_is_taken(up: Up, tmp_path: Path) -> None:
+def test_port_in_use_exits_with_69(up: Up, tmp_path: Path) -> None:
     up.await_ready()
     listen = up.credentials().url.removeprefix("holdfast://")
     done = holdfast("up", "--listen", listen, "--", "true", environment=environment_in(tmp_path / "other"))
@@ -140,13 +140,13 @@ def test_a_port_that_is_taken(up: Up, tmp_path: Path) -> None:
         (["--data", "/proc/none"], 78, "/proc/none"),
     ],
 )
-def test_what_cannot_be_formed(tmp_path: Path, arguments: list[str], code: int, says: str) -> None:
+def test_invalid_cluster_options_are_rejected(tmp_path: Path, arguments: list[str], code: int, says: str) -> None:
     done = holdfast("up", *arguments, "--", "true", environment=environment_in(tmp_path))
     assert done.returncode == code, done.stderr
     assert says in done.stderr
 
 
-def test_data_is_kept_and_found_again(tmp_path: Path) -> None:
+def test_data_directory_is_reused_after_restart(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with LocalCluster(data, shape=Shape(3, 1, 3)) as first:
         key, before = first.api_key, first.status().nodes[0].groups[0].term
@@ -158,7 +158,7 @@ def test_data_is_kept_and_found_again(tmp_path: Path) -> None:
         LocalCluster(data, shape=Shape(3, 2, 3)).start()
 
 
-def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
+def test_data_directory_in_use_is_rejected(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with LocalCluster(data, shape=Shape(1, 1, 1)), pytest.raises(ClusterError, match="node 1"):
         LocalCluster(data).start()

@@ -1,4 +1,4 @@
-"""Usage, history and the use of keys through restarts, outages and an upgrade."""
+"""Usage, lock history and key usage across restarts, outages and an upgrade."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def work(cluster: LocalCluster, names: str) -> None:
                 await client.get(name)
 
 
-async def test_a_restart_of_all_servers_keeps_everything(tmp_path: Path) -> None:
+async def test_usage_and_history_survive_restart_of_all_servers(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, shape=Shape(1, 2, 1)) as cluster:
         await work(cluster, "abc")
         async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
@@ -54,7 +54,7 @@ class NotUpgraded(LocalCluster):
         return known
 
 
-async def test_below_level_4_the_error_names_the_cure() -> None:
+async def test_usage_requests_below_level_4_suggest_upgrade() -> None:
     with NotUpgraded(shape=Shape(1, 1, 1)) as cluster:
         async with holdfast.admin.connect(cluster.url, cluster.api_key) as admin:
             for asked in (
@@ -92,7 +92,7 @@ class Scraped(LocalCluster):
 
 
 @pytest.mark.long
-async def test_a_node_without_the_meta_group_names_tenants_and_its_loss_gives_no_partial_sum() -> None:
+async def test_non_meta_node_labels_metrics_by_tenant_and_its_loss_fails_usage_query() -> None:
     with Scraped(Shape(2, 2, 1)) as cluster:
         await work(cluster, "abcdefgh")
         wait_until(lambda: 0 < cluster.grants(2) == 8 - cluster.grants(1), "metrics of both nodes", 20)

@@ -1,4 +1,4 @@
-"""Waiters on one name: first come, first served, and one woken by each release."""
+"""Waiters for one lock are granted in arrival order, and each release wakes one of them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.cluster import LocalCluster
 WAITERS = 100
 
 
-async def test_first_come_first_served_and_one_wake_for_each_release(service: LocalCluster) -> None:
+async def test_waiters_are_granted_in_order_one_per_release(service: LocalCluster) -> None:
     name = f"queue/{secrets.token_hex(4)}"
     async with (
         holdfast.connect(service.url, service.api_key) as one,

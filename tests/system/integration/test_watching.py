@@ -1,4 +1,4 @@
-"""Watching a real cluster: what happens while its leader is killed is shown all the same."""
+"""A watch on a real cluster reports changes even if they happen while a leader is killed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.cluster import LocalCluster
 from tests.sdk.test_watch import until_shows
 
 
-async def test_a_watch_outlives_the_leaders_of_every_group() -> None:
+async def test_watch_survives_leader_failure_in_every_group() -> None:
     with LocalCluster() as cluster:
         async with (
             holdfast.connect(cluster.url, cluster.api_key) as client,

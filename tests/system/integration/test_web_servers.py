@@ -92,7 +92,7 @@ def counted(program: Path) -> int:
 
 
 @pytest.mark.long
-def test_requests_to_forked_workers_count_also_when_the_router_dies(cluster: LocalCluster, program: Path) -> None:
+def test_gunicorn_workers_lose_no_update_across_router_restart(cluster: LocalCluster, program: Path) -> None:
     (address,) = free_addresses(1)
 
     def ask(number: int) -> str:
@@ -119,7 +119,7 @@ def test_requests_to_forked_workers_count_also_when_the_router_dies(cluster: Loc
 
 @pytest.mark.long
 @needs_redis
-def test_tasks_of_forked_workers_count_also_when_the_router_dies(cluster: LocalCluster, program: Path) -> None:
+def test_celery_workers_lose_no_update_across_router_restart(cluster: LocalCluster, program: Path) -> None:
     broker = RedisServer(program)
     caller = f"""
 import work

@@ -1,4 +1,4 @@
-"""One tenant tries to observe another through HTTP, gRPC and their watches, and what wrong keys come to there."""
+"""Tenants cannot observe each other through HTTP, gRPC or watches, and wrong keys are rate limited there."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def damaged(text: str) -> str:
     return text[:middle] + ("A" if text[middle] != "A" else "B") + text[middle + 1 :]
 
 
-async def test_what_is_anothers_is_answered_as_what_does_not_exist(pair: Pair) -> None:
+async def test_resources_of_other_tenant_are_indistinguishable_from_missing_ones(pair: Pair) -> None:
     mine, theirs = pair
     session = await mine.session()
     grant = await mine.acquire(HELD, session=session, metadata="secret plan")
@@ -183,7 +183,7 @@ async def test_what_is_anothers_is_answered_as_what_does_not_exist(pair: Pair) -
     await mine.ask("end", session=session)
 
 
-async def test_audit_records_are_numbered_for_each_tenant_by_itself(pair: Pair) -> None:
+async def test_audit_records_are_numbered_per_tenant(pair: Pair) -> None:
     mine, theirs = pair
     for tenant in (theirs, mine, mine, theirs):
         await tenant.ask("break", name=FREE)
@@ -194,7 +194,7 @@ async def test_audit_records_are_numbered_for_each_tenant_by_itself(pair: Pair) 
         assert numbers == list(range(numbers[0], numbers[0] - len(numbers), -1)), "no gap tells of another"
 
 
-async def test_the_same_name_is_another_lock_with_a_queue_of_its_own(pair: Pair) -> None:
+async def test_same_name_in_other_tenant_has_separate_queue(pair: Pair) -> None:
     mine, theirs = pair
     name = f"same/{type(mine).__name__}"
     held = await mine.acquire(name)
@@ -218,7 +218,7 @@ def _waiters(count: int) -> str:
 
 
 @pytest.mark.parametrize("given", [{"name": "seen/a"}, {"prefix": "seen/"}], ids=["name", "prefix"])
-async def test_a_watch_shows_nothing_of_others(pair: Pair, given: dict[str, str]) -> None:
+async def test_watch_shows_no_events_of_other_tenants(pair: Pair, given: dict[str, str]) -> None:
     mine, theirs = pair
     held = await mine.acquire("seen/a")
     watch = theirs.watch(**given)
@@ -237,7 +237,7 @@ async def test_a_watch_shows_nothing_of_others(pair: Pair, given: dict[str, str]
     await mine.ask("release", lock_id=held["lock_id"])
 
 
-async def test_a_key_of_idempotency_is_the_tenants_own(service: Service) -> None:
+async def test_idempotency_keys_are_scoped_to_tenant(service: Service) -> None:
     mine, theirs = ByHttp(service, service.key), ByHttp(service, OTHER_KEY)
     asked = {"name": "once", "headers": {"Idempotency-Key": "the-same"}}
     first, again, other = [await each.ask("acquire", **asked) for each in (mine, mine, theirs)]
@@ -251,9 +251,9 @@ async def test_a_key_of_idempotency_is_the_tenants_own(service: Service) -> None
     await theirs.close()
 
 
-async def test_wrong_keys_are_limited_by_address_over_http_and_grpc(service: Service) -> None:
-    """One count for all fronts of a router; and a right key is let in whatever wrong ones came from its address, for
-    strangers may come by the same proxy as holders that have to renew."""
+async def test_wrong_keys_are_rate_limited_by_address_over_http_and_grpc(service: Service) -> None:
+    """All interfaces of a router share one counter. A valid key is accepted even after wrong keys from the same
+    address, because an attacker may share a proxy with holders that need to renew."""
     first = service.address, service.http, service.grpc
     process = service.start_router()
     (_, http_address, grpc_address), (service.address, service.http, service.grpc) = (

@@ -1,4 +1,4 @@
-"""One tenant tries to observe another in every way there is."""
+"""Tenants cannot observe each other through results, errors, counters or timing."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from .conftest import Two
 ABSENT = "never-held"
 
 
-async def test_the_same_name_is_another_lock(two: Two) -> None:
+async def test_same_name_in_other_tenant_is_separate_lock(two: Two) -> None:
     async with two.mine.lock("deploy") as mine:
         assert not (await two.theirs.get("deploy")).held
         async with two.theirs.lock("deploy", wait=0):
@@ -36,7 +36,7 @@ async def test_the_same_name_is_another_lock(two: Two) -> None:
         assert mine.held
 
 
-async def test_lists_and_sessions_show_ones_own(two: Two) -> None:
+async def test_lock_and_session_lists_show_only_own_tenant(two: Two) -> None:
     async with two.mine.session(metadata="secret plan") as session, two.mine.lock("list/a", session=session):
         assert [lock.name async for lock in two.theirs.list("list/")] == []
         assert [each async for each in two.theirs.sessions()] == []
@@ -49,8 +49,8 @@ async def told(call: Callable[..., Awaitable[bool | None]], *given: Any, **optio
     return type(caught.value), str(caught.value)
 
 
-async def test_what_others_hold_is_told_as_what_nobody_holds(two: Two) -> None:
-    """Error and message are those of the absent, but for the name that was asked for."""
+async def test_locks_and_sessions_of_other_tenant_appear_not_to_exist(two: Two) -> None:
+    """The error and its message are the same as for a missing lock or session, apart from the requested name."""
     session = two.mine.session()
     async with session, two.mine.lock("theirs", session=session) as lock:
         for options in ({}, {"token": lock.token}):
@@ -64,7 +64,7 @@ async def test_what_others_hold_is_told_as_what_nobody_holds(two: Two) -> None:
         assert lock.held
 
 
-async def test_a_lock_id_of_another_tenant_is_told_as_one_that_was_made_up(two: Two, service: Service) -> None:
+async def test_lock_id_of_other_tenant_is_rejected_like_forged_one(two: Two, service: Service) -> None:
     async with two.mine.lock("grant") as lock:
         made_up = LockID(2, "grant", lock.token).text(signing_key("guess", 2))
         for call in (two.theirs.release, two.theirs.check):
@@ -74,14 +74,14 @@ async def test_a_lock_id_of_another_tenant_is_told_as_one_that_was_made_up(two: 
         assert await two.mine.check(lock.id)
 
 
-async def test_routers_and_clients_agree_on_the_seal(two: Two, service: Service) -> None:
+async def test_routers_and_clients_agree_on_lock_id_signature(two: Two, service: Service) -> None:
     async with two.mine.lock("sealed") as lock:
         assert LockID(1, "sealed", lock.token).text(signing_key(service.formation["secret"], 1)) == lock.id
         async with holdfast.connect(f"holdfast://{service.address}", service.key) as another:
             assert await another.check(lock.id)
 
 
-async def test_waiters_of_others_do_not_count(two: Two) -> None:
+async def test_waiters_of_other_tenant_are_not_counted(two: Two) -> None:
     async with two.mine.lock("queue"):
         with pytest.raises(LockTimeout):
             await two.mine.lock("queue", wait=0).acquire()
@@ -106,8 +106,8 @@ def _one(
     )
 
 
-async def test_tokens_and_client_numbers_are_counted_by_tenant(service: Service) -> None:
-    """Each has its own without gaps, whatever the other does meanwhile."""
+async def test_tokens_and_client_numbers_are_counted_per_tenant(service: Service) -> None:
+    """Each tenant has its own sequences, without gaps, regardless of the other tenant's activity."""
     numbers: dict[str, list[int]] = {service.key: [], OTHER_KEY: []}
     tokens: dict[str, list[int]] = {service.key: [], OTHER_KEY: []}
     for turn, key in enumerate([service.key, OTHER_KEY, OTHER_KEY, service.key, OTHER_KEY] * 4):
@@ -124,8 +124,8 @@ async def test_tokens_and_client_numbers_are_counted_by_tenant(service: Service)
         assert given == list(range(given[0], given[0] + len(given)))
 
 
-async def test_a_client_number_of_another_tenant_is_no_client(service: Service) -> None:
-    """Answered byte for byte as a number that was never given, whatever is asked under it."""
+async def test_client_number_of_other_tenant_is_treated_as_unknown(service: Service) -> None:
+    """For every operation, the response is byte for byte the same as for a number that was never assigned."""
     for group in (1, 2):
         stranger, own = await _registered(service, OTHER_KEY, group)
         number = 0
@@ -144,8 +144,8 @@ async def test_a_client_number_of_another_tenant_is_no_client(service: Service) 
             assert encode(reads[0]) == encode(reads[1])
 
 
-async def test_events_of_others_are_not_had_by_claiming_their_number(service: Service) -> None:
-    """Nor by having the same one, which is another client."""
+async def test_using_client_number_of_other_tenant_receives_none_of_its_events(service: Service) -> None:
+    """The same holds if both tenants were assigned the same number, which then identifies two different clients."""
     holder, number = await _registered(service, service.key, 1)
     name = next(f"n{n}" for n in range(100) if holder.group_of(f"n{n}", 1) == 1)
     acquired = await holder.request(1, _one(number, Kind.ACQUIRE, name))
@@ -163,8 +163,8 @@ async def test_events_of_others_are_not_had_by_claiming_their_number(service: Se
     assert stranger.events == []
 
 
-async def test_reads_of_a_foreign_name_are_answered_as_of_a_free_one(service: Service) -> None:
-    """Byte for byte: what is alike in every byte takes the same way through the code."""
+async def test_read_of_name_held_by_other_tenant_equals_read_of_free_name(service: Service) -> None:
+    """The responses are compared byte for byte, as evidence that both reads take the same code path."""
     holder, number = await _registered(service, service.key, 1)
     name = next(f"n{n}" for n in range(100) if holder.group_of(f"n{n}", 1) == 1 == holder.group_of(f"n{n}", 2))
     acquired = await holder.request(1, _one(number, Kind.ACQUIRE, name))
@@ -181,7 +181,7 @@ async def test_reads_of_a_foreign_name_are_answered_as_of_a_free_one(service: Se
         assert encode(foreign).replace(name.encode(), free.encode()) == encode(absent)
 
 
-async def test_a_foreign_name_takes_as_long_as_a_free_one(two: Two) -> None:
+async def test_read_of_name_held_by_other_tenant_takes_as_long_as_free_name(two: Two) -> None:
     times: dict[str, list[float]] = {"taken": [], ABSENT: []}
     async with two.mine.lock("taken"):
         for _ in range(300):
@@ -193,7 +193,7 @@ async def test_a_foreign_name_takes_as_long_as_a_free_one(two: Two) -> None:
     assert 0.75 < ratio < 1.33
 
 
-def test_a_known_key_with_a_wrong_secret_takes_as_long_as_an_unknown_one() -> None:
+def test_known_key_with_wrong_secret_takes_as_long_as_unknown_key() -> None:
     many = [key_of(key_text(chr(ord("a") + n % 26) + chr(ord("a") + n // 26))) for n in range(500)]
     directory = Directory(lambda: 0.0)
     directory.adopt(meta_of(tenant_of(0), tenant_of(1, *many)))
@@ -209,7 +209,7 @@ def test_a_known_key_with_a_wrong_secret_takes_as_long_as_an_unknown_one() -> No
     assert max(medians) / min(medians) < 1.5
 
 
-def test_the_status_shows_a_tenant_who_leads_and_nothing_that_grows_with_others(service: Service) -> None:
+def test_status_shows_tenant_leaders_but_no_activity_of_other_tenants(service: Service) -> None:
     url = parse_url(f"holdfast://{service.address}")
     status = fetch_status(url, OTHER_KEY)
     assert not status.whole
@@ -222,7 +222,7 @@ def test_the_status_shows_a_tenant_who_leads_and_nothing_that_grows_with_others(
     assert shown["router"]["pid"] == 0
 
 
-async def test_raw_status_holds_no_more_than_is_decoded(service: Service) -> None:
+async def test_raw_status_for_tenant_contains_no_extra_fields(service: Service) -> None:
     async with holdfast.connect(f"holdfast://{service.address}", OTHER_KEY) as client:
         raw = await client.status()
     assert set(raw) == {"whole", "router", "nodes"}

@@ -1,6 +1,6 @@
-"""Bytes that are no messages, and messages that mean nothing, at a live router and node: refused, and nobody is harmed.
+"""A live router and node reject malformed bytes and meaningless messages without affecting other clients.
 
-Seeded: a failing round says its seed, and does the same again.
+The inputs are seeded: a failing round reports its seed and can be reproduced.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ async def _unharmed(two: Two, lock: holdfast.Lock, service: Service) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_stranger_who_says_anything(two: Two, service: Service, seed: int) -> None:
+async def test_garbage_from_unauthenticated_peer_does_not_affect_tenants(two: Two, service: Service, seed: int) -> None:
     rng = random.Random(seed)
     good = pack(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, "hf_unknown")))
     async with two.mine.lock(f"stranger/{seed}") as lock:
@@ -112,7 +112,7 @@ async def test_a_stranger_who_says_anything(two: Two, service: Service, seed: in
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_tenant_who_says_anything(two: Two, service: Service, seed: int) -> None:
+async def test_garbage_from_tenant_does_not_affect_other_tenants(two: Two, service: Service, seed: int) -> None:
     rng = random.Random(seed)
     async with two.mine.lock(f"tenant/{seed}") as lock:
         sdk = Sdk()
@@ -134,8 +134,8 @@ async def test_a_tenant_who_says_anything(two: Two, service: Service, seed: int)
         await _unharmed(two, lock, service)
 
 
-async def test_a_router_that_says_anything_is_refused_by_a_node_that_goes_on(two: Two, service: Service) -> None:
-    """Routers are trusted with what they say of tenants, not with being right about the form."""
+async def test_node_rejects_garbage_from_router_and_keeps_serving(two: Two, service: Service) -> None:
+    """A node trusts a router to identify tenants, but not to send well-formed messages."""
     rng = random.Random(7)
     formation = service.formation
     hello = pack(
@@ -157,7 +157,7 @@ async def test_a_router_that_says_anything_is_refused_by_a_node_that_goes_on(two
         await _unharmed(two, lock, service)
 
 
-async def test_a_section_nested_without_end(two: Two, service: Service) -> None:
+async def test_deeply_nested_section_is_rejected(two: Two, service: Service) -> None:
     async with two.mine.lock("nested") as lock:
         sdk = Sdk()
         await sdk.open(service, key=OTHER_KEY)

@@ -1,4 +1,4 @@
-"""Where secrets must not be: process arguments, logs, errors, what debuggers print, core dumps, options."""
+"""Secrets never appear in process arguments, logs, errors, reprs, core dumps or command-line options."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def command_lines() -> set[tuple[int, bytes]]:
     return found
 
 
-def test_no_argument_of_any_process_is_a_secret(cluster: LocalCluster) -> None:
+def test_process_arguments_contain_no_secret(cluster: LocalCluster) -> None:
     environment = {**os.environ, **cluster.environment}
     bench = subprocess.Popen(
         [HOLDFAST, "bench", "--seconds", "1", "--concurrency", "1"],
@@ -80,7 +80,7 @@ def _say(address: tuple[str, int], data: bytes) -> None:
             pass  # refused, one way or the other
 
 
-def test_logs_hold_no_secret_whatever_callers_say(tmp_path: Path) -> None:
+def test_logs_contain_no_secret_after_invalid_handshakes(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, shape=Shape(1, 1, 1)) as cluster:
         formation = read_formation(cluster.formation)
         host, _, port = formation.nodes[0].address.rpartition(":")
@@ -104,7 +104,7 @@ def test_logs_hold_no_secret_whatever_callers_say(tmp_path: Path) -> None:
         assert [name for name, text in logs.items() if secret in text] == []
 
 
-async def test_errors_and_objects_are_written_down_without_secrets(cluster: LocalCluster) -> None:
+async def test_errors_and_reprs_contain_no_secret(cluster: LocalCluster) -> None:
     assert cluster.authority is not None
     written = []
     with pytest.MonkeyPatch.context() as patch:
@@ -129,7 +129,7 @@ async def test_errors_and_objects_are_written_down_without_secrets(cluster: Loca
         assert [text for text in written if secret in text] == []
 
 
-def test_no_option_takes_a_key() -> None:
+def test_no_cli_option_accepts_secret() -> None:
     def options(group: object) -> Iterator[str]:
         for child in getattr(group, "commands", {}).values():
             yield from options(child)
@@ -143,7 +143,7 @@ def test_no_option_takes_a_key() -> None:
     assert {each for each in found if "key" in each or "secret" in each} <= harmless
 
 
-def test_a_key_may_stand_in_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_api_key_can_be_read_from_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HOLDFAST_API_KEY", raising=False)
     file = tmp_path / "key"
     monkeypatch.setenv("HOLDFAST_API_KEY_FILE", str(file))
@@ -156,7 +156,7 @@ def test_a_key_may_stand_in_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="asks the kernel of Linux")
-def test_a_command_leaves_no_core_and_what_it_runs_may() -> None:
+def test_cli_disables_core_dumps_for_itself_but_not_for_child() -> None:
     ask = "import ctypes; print(ctypes.CDLL(None).prctl(3, 0, 0, 0, 0))"
     script = f"""
 import subprocess, sys

@@ -1,4 +1,4 @@
-"""Usage, use of keys, history, contention and marks: right on every front, and only for those who may see them."""
+"""Usage, key usage, history, contention and marks are correct on every interface and visible only with permission."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def contended(shop: Shop) -> AsyncIterator[Shop]:
         assert (await anext(shop.admin.usage())).handover.count == 1
 
 
-async def test_every_front_counts_for_the_key_and_a_revocation_takes_nothing_away(shop: Shop) -> None:
+async def test_key_usage_counts_every_interface_and_survives_revocation(shop: Shop) -> None:
     made = await shop.admin.create_key(name="worker", prefix="jobs/")
     key = made.api_key
     assert (await shop.admin.key_usage())[1].last_used_ms == 0
@@ -142,7 +142,7 @@ async def test_refusals_are_counted_by_quota(shop: Shop) -> None:
     ("quota", "limit", "beyond"),
     [("ttl_ms", 60_000, {"ttl_ms": 60_001}), ("metadata_bytes", 1, {"metadata": "ab"}), ("waiters_per_lock", 0, {})],
 )
-async def test_refusals_by_the_limits_of_one_lock_are_counted(
+async def test_refusals_by_per_lock_limits_are_counted(
     shop: Shop, quota: str, limit: Any, beyond: dict[str, Any]
 ) -> None:
     await shop.post("acquire", name="a")
@@ -154,7 +154,7 @@ async def test_refusals_by_the_limits_of_one_lock_are_counted(
     assert (await anext(shop.admin.usage())).refusals[quota] == 1
 
 
-async def test_who_holds_waits_and_held_on_every_front(contended: Shop) -> None:
+async def test_every_interface_shows_holders_waiters_and_past_holders(contended: Shop) -> None:
     shop = contended
     found = await shop.admin.history("jobs/a")
     callers: list[Any] = [*found.lock.holders, *found.waiters, *found.past]
@@ -175,7 +175,7 @@ async def test_who_holds_waits_and_held_on_every_front(contended: Shop) -> None:
     assert [(each.name, each.used) for each in usage.quotas[:3]] == [("held", 2), ("waiters", 1), ("sessions", 0)]
 
 
-async def test_commands(contended: Shop) -> None:
+async def test_history_top_usage_and_unmark_commands_show_lock_state(contended: Shop) -> None:
     shop = contended
     history = await shop.command("locks", "history", "jobs/a")
     assert history.count(shop.key_id) == 4
@@ -192,7 +192,7 @@ async def test_commands(contended: Shop) -> None:
     assert json.loads(await shop.command("get", "jobs/a", "--json"))[0]["holders"][0]["key"] == shop.key_id
 
 
-async def test_another_tenant_sees_nothing(contended: Shop) -> None:
+async def test_other_tenant_sees_no_history_or_usage(contended: Shop) -> None:
     shop = contended
     async with holdfast.admin.connect(shop.url, OTHER_KEY) as other:
         found = await other.history("jobs/a")
@@ -212,7 +212,7 @@ async def test_another_tenant_sees_nothing(contended: Shop) -> None:
                 await asked
 
 
-async def test_prefixes_and_roles_hold(contended: Shop) -> None:
+async def test_history_and_usage_respect_key_roles_and_prefixes(contended: Shop) -> None:
     shop = contended
     reader = await shop.admin.create_key(role="read", prefix="jobs/")
     mail = [await shop.admin.create_key(role="admin", prefix=prefix) for prefix in ("mail/", "mail/out/")]
@@ -236,7 +236,7 @@ async def test_prefixes_and_roles_hold(contended: Shop) -> None:
                 await asked
 
 
-async def test_unmark_is_audited_also_as_a_frame_and_done_once(contended: Shop) -> None:
+async def test_unmark_is_idempotent_and_audited_also_over_frame_stream(contended: Shop) -> None:
     shop = contended
     await shop.frame(Kind.UNMARK, "jobs/a")
     assert not (await shop.admin.lock("jobs/a")).marks
@@ -249,7 +249,7 @@ async def test_unmark_is_audited_also_as_a_frame_and_done_once(contended: Shop) 
     ] * 2
 
 
-async def test_limits_of_requests(shop: Shop) -> None:
+async def test_requests_beyond_size_limits_are_rejected(shop: Shop) -> None:
     for most, body in (
         (HISTORY_MAX, {"type": "lock.history", "name": "a"}),
         (CONTENDED_SHOWN_MAX, {"type": "lock.contended"}),
@@ -261,12 +261,12 @@ async def test_limits_of_requests(shop: Shop) -> None:
         await shop.admin.contended(prefix="x" * 10_000)
 
 
-async def test_request_ids_do_not_count_the_requests_of_others(shop: Shop) -> None:
+async def test_request_ids_do_not_reveal_request_count(shop: Shop) -> None:
     first, second = [int((await shop.http.get("/healthz")).headers["x-request-id"], 16) for _ in range(2)]
     assert abs(second - first) > 1_000_000
 
 
-async def test_a_claim_is_charged_for_its_names(shop: Shop) -> None:
+async def test_claim_is_charged_by_number_of_names(shop: Shop) -> None:
     async with holdfast.admin.connect(shop.url, shop.service.operator_key) as operator:
         await operator.set_tenant(shop.id, rate=1, burst=10_000)
     names, claims = [f"{{pool}}/{number}" for number in range(CLAIM_NAMES_MAX)], 20

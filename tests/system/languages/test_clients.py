@@ -1,9 +1,9 @@
-"""What the clients of all six languages have in common.
+"""Behavior that the clients of all six languages share.
 
-Each has a small program here. Its arguments are a TTL in seconds and names of locks. It takes them one after the other,
-waiting for up to ten minutes, and prints ``held TOKEN`` when it has one. It keeps it until it is lost, and then
-prints ``lost``: it swallows the loss and relies on the end of the block to report it. It releases
-the last lock at once, and prints ``released``.
+Each language has a small program here, whose arguments are a TTL in seconds and lock names. The program acquires the
+locks one after the other, waiting for up to ten minutes, and prints ``held TOKEN`` for each. It holds each lock until
+the lock is lost, and then prints ``lost``: it swallows the loss and relies on the end of the block to report it. It
+releases the last lock at once and prints ``released``.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def assert_ends(program, cluster, name):
     await_free(cluster, f"{name} last")
 
 
-def test_lock_survives_a_lost_grant_and_a_cut_and_passes_on_after_a_break(command, cluster, name):
+def test_lock_survives_lost_response_and_disconnect_and_is_released_after_break(command, cluster, name):
     with (
         Proxy(cluster.http_url, lose_first=True) as proxy,
         Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
@@ -106,7 +106,7 @@ def test_lock_survives_a_restart_of_the_router(command, cluster, name):
 
 
 @pytest.mark.long
-def test_silent_connection_is_replaced_and_a_client_that_is_cut_off_reports_the_loss(command, cluster, name):
+def test_client_replaces_silent_connection_and_reports_loss_when_partitioned(command, cluster, name):
     with (
         Proxy(cluster.http_url) as proxy,
         Program([*command, "5", name, f"{name} last"], cluster, proxy.url) as program,
@@ -138,7 +138,7 @@ with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
 
 @pytest.mark.long
 @pytest.mark.parametrize("loss", ["break", "cut"])
-def test_client_falls_back_to_hanging_up_at_a_released_router(command, released_cluster, name, loss):
+def test_client_releases_by_disconnecting_when_router_is_older_release(command, released_cluster, name, loss):
     with (
         Proxy(released_cluster.http_url) as proxy,
         Program([*command, "120", name, f"{name} last"], released_cluster, proxy.url) as program,
@@ -179,7 +179,7 @@ class Scripted(BaseHTTPRequestHandler):
         pass
 
 
-def test_client_retries_when_it_was_told_to_and_waits_longer_than_one_request(command, cluster):
+def test_client_honors_retry_after_and_keeps_waiting_across_requests(command, cluster):
     with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
         server.requests = []
         server.refusals = [

@@ -1,4 +1,4 @@
-"""``clientsdk/languages/java``."""
+"""Tests specific to the Java client in ``clientsdk/languages/java``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``clientsdk/languages/javascript``."""
+"""Tests specific to the JavaScript client in ``clientsdk/languages/javascript``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [needs("node"), pytest.mark.long]
 CLIENT = Path(__file__).parents[3] / "clientsdk/languages/javascript/holdfast.mjs"
 
 
-def test_work_that_heeds_the_signal_ends_with_the_loss_and_a_watch_shows_it(cluster: LocalCluster) -> None:
+def test_loss_aborts_signal_and_appears_in_watch(cluster: LocalCluster) -> None:
     program = f"""
 import {{ Holdfast }} from '{CLIENT}'
 import {{ setTimeout as sleep }} from 'node:timers/promises'

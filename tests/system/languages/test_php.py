@@ -1,4 +1,4 @@
-"""``clientsdk/languages/php``."""
+"""Tests specific to the PHP client in ``clientsdk/languages/php``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [needs("php", php_curl), pytest.mark.long]
 CLIENT = Path(__file__).parents[3] / "clientsdk/languages/php/Holdfast.php"
 
 
-def test_it_is_kept_during_a_long_step_and_let_go_with_its_object(cluster: LocalCluster) -> None:
+def test_lock_is_renewed_during_blocking_call_and_released_on_unset(cluster: LocalCluster) -> None:
     program = f"""
 require '{CLIENT}';
 $lock = (new Holdfast\\Client())->lock('step', ttlMs: 1000, waitMs: 5000);
@@ -36,7 +36,7 @@ sleep(60);
         await_free(cluster, "step")
 
 
-def test_a_loss_during_a_long_step_is_seen_after_it(cluster: LocalCluster) -> None:
+def test_loss_during_blocking_call_is_reported_afterwards(cluster: LocalCluster) -> None:
     program = f"""
 require '{CLIENT}';
 try {{
@@ -68,7 +68,7 @@ sleep(600);
         await_free(cluster, "orphaned")
 
 
-def test_lock_survives_a_child_that_exits_and_a_router_restart_during_one_long_step():
+def test_lock_survives_child_exit_and_router_restart_during_blocking_call():
     program = f"""
 require '{CLIENT}';
 $lock = (new Holdfast\\Client())->lock('forked', ttlMs: 10_000);
@@ -89,7 +89,7 @@ echo $lock->held() ? 'held' : 'lost', "\\n";
         assert running.said() == "held"
 
 
-def test_script_that_replaces_itself_gets_its_lock_again(cluster, tmp_path):
+def test_script_reacquires_lock_after_exec(cluster, tmp_path):
     (script := tmp_path / "restart.php").write_text(f"""<?php
 require '{CLIENT}';
 $lock = (new Holdfast\\Client())->lock('restarted', ttlMs: 120_000, waitMs: 25_000);

@@ -1,4 +1,4 @@
-"""``clientsdk/languages/ruby``."""
+"""Tests specific to the Ruby client in ``clientsdk/languages/ruby``."""
 
 from __future__ import annotations
 

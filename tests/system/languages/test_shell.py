@@ -1,4 +1,4 @@
-"""``clientsdk/languages/shell``, and a lock that a script holds by one command."""
+"""Tests of the shell client in ``clientsdk/languages/shell``, and of holding a lock with a single curl command."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CLIENT = Path(__file__).parents[3] / "clientsdk/languages/shell/holdfast.sh"
 
 
 @needs("curl")
-def test_a_command_keeps_its_input_and_its_exit_code_and_the_next_has_the_lock_at_once(cluster: LocalCluster) -> None:
+def test_wrapper_preserves_stdin_and_exit_code_and_releases_immediately(cluster: LocalCluster) -> None:
     script = f"""
 set -eu
 . {CLIENT}
@@ -38,7 +38,7 @@ holdfast_lock code true || echo $?
 
 
 @needs("curl")
-def test_a_command_ends_with_the_script(cluster: LocalCluster) -> None:
+def test_command_is_stopped_when_script_is_terminated(cluster: LocalCluster) -> None:
     script = f". {CLIENT}; holdfast_lock told -- sh -c 'echo held $HOLDFAST_TOKEN; sleep 60'"
     with Program(["sh", "-c", script], cluster) as program:
         program.token()
@@ -48,7 +48,7 @@ def test_a_command_ends_with_the_script(cluster: LocalCluster) -> None:
 
 
 @needs("curl")
-def test_a_lock_held_by_one_command_ends_with_its_script(cluster: LocalCluster) -> None:
+def test_lock_held_by_curl_is_released_when_script_is_killed(cluster: LocalCluster) -> None:
     script = """
 exec 3< <(curl -sN -H "Authorization: Bearer $HOLDFAST_API_KEY" -H 'Content-Type: application/json' \
   -d '{"name": "plain", "ttl_ms": 1000}' "$HOLDFAST_HTTP_URL/v1/hold")
@@ -103,7 +103,7 @@ def test_lock_is_kept_after_a_signal_until_the_last_descendant_has_ended(cluster
 
 @needs("curl")
 @pytest.mark.parametrize("shell", ["sh", "bash"])
-def test_job_gets_the_callers_variables_and_none_of_the_clients(cluster, shell):
+def test_job_inherits_caller_variables_but_no_client_internals(cluster, shell):
     script = f"""
 . {CLIENT}
 export secret='my "own"' token=mine name=
@@ -158,7 +158,7 @@ def test_job_is_killed_with_its_supervisor(cluster, wrapper):
 
 @needs("curl")
 def test_repeated_signals_do_not_release_the_lock_while_a_descendant_runs(cluster, tmp_path):
-    """Each search for the job's processes but the first is hit by a signal."""
+    """A signal interrupts every scan for the job's processes except the first."""
     (tmp_path / "cat").write_text(
         f"#!/bin/sh\n[ -s {tmp_path}/scans ] && kill -s TERM $$\n"
         f'echo >>{tmp_path}/scans\nexec {shutil.which("cat")} "$@"\n'

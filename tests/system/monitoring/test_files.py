@@ -1,5 +1,5 @@
-"""The files of ``infra/``, checked by their own tools. ``tests/system/integration/test_infra.py`` runs their
-commands."""
+"""Validate the files in ``infra/`` with their own tools. ``tests/system/integration/test_infra.py`` runs the commands
+in them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def of_kind(built: str, *kinds: str) -> dict[str, Any]:
 @needs("kustomize")
 @needs("kubernetes-validate")
 @pytest.mark.parametrize("folder", ["base", "examples/tracing"])
-def test_kubernetes(folder: str, tmp_path: Path) -> None:
+def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_path: Path) -> None:
     built = output_of("kustomize", "build", INFRA / "kubernetes" / folder)
     (tmp_path / "built.yaml").write_text(built)
     sidecar = INFRA / "kubernetes" / "examples" / "sidecar.yaml"
@@ -51,7 +51,7 @@ def test_kubernetes(folder: str, tmp_path: Path) -> None:
 
 
 @needs("docker-compose")
-def test_compose() -> None:
+def test_compose_file_is_valid_and_mounts_existing_paths() -> None:
     services = json.loads(output_of("docker-compose", "-f", COMPOSE, "config", "--format", "json"))["services"]
     mounted = [one["source"] for each in services.values() for one in each.get("volumes", ()) if one["type"] == "bind"]
     assert mounted
@@ -59,7 +59,7 @@ def test_compose() -> None:
 
 
 @needs("promtool")
-def test_the_prometheus_of_compose_finds_the_rules(tmp_path: Path) -> None:
+def test_compose_prometheus_loads_rules(tmp_path: Path) -> None:
     def here(text: str) -> str:
         return re.sub("/(etc/prometheus|tmp|keys)/", f"{tmp_path}/", text)
 
@@ -73,7 +73,7 @@ def test_the_prometheus_of_compose_finds_the_rules(tmp_path: Path) -> None:
 
 
 @needs("systemd-analyze")
-def test_systemd(tmp_path: Path) -> None:
+def test_systemd_units_are_valid(tmp_path: Path) -> None:
     for unit in (INFRA / "systemd").glob("holdfast-*"):
         assert unit.suffix != ".service" or "LimitNOFILE=" in unit.read_text()
         (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/holdfast/bin/holdfast", HOLDFAST))
@@ -85,7 +85,7 @@ def test_systemd(tmp_path: Path) -> None:
 
 
 @needs("shellcheck")
-def test_scripts() -> None:
+def test_infra_scripts_pass_shellcheck() -> None:
     output_of("shellcheck", *INFRA.rglob("*.sh"))
 
 

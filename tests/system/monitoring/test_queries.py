@@ -1,4 +1,4 @@
-"""Alerts about tenants and what surrounds the cluster. Then every page, query and command that Holdfast documents."""
+"""Alerts about tenants, Redis, certificates and agents, followed by every documented metric, query and command."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from .watched import NODES, WatchedCluster, eventually
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "promtool", "redis-server")]
 
 
-def test_a_healthy_cluster_raises_no_alert(cluster: WatchedCluster) -> None:
+def test_healthy_cluster_raises_no_alert(cluster: WatchedCluster) -> None:
     eventually(lambda: [name for name in rules("record") if not cluster.query(name)])
     cluster.quiet(*rules("alert"))
     loaded = [rule for group in cluster.api("rules")["groups"] for rule in group["rules"]]
     assert {rule["name"]: rule["health"] for rule in loaded} == dict.fromkeys(rules("record") | rules("alert"), "ok")
 
 
-def test_a_tenant_is_throttled_while_redis_is_away(cluster: WatchedCluster) -> None:
+def test_alerts_fire_for_throttled_tenant_and_unreachable_redis(cluster: WatchedCluster) -> None:
     def quotas(**amounts: int) -> None:
         cluster.command("tenant", "set", "shop", *(f"--quota={name}={amount}" for name, amount in amounts.items()))
 
@@ -39,7 +39,7 @@ def test_a_tenant_is_throttled_while_redis_is_away(cluster: WatchedCluster) -> N
         quotas(rate=2000, burst=4000, held=1000)
 
 
-def test_certificates_near_their_end(cluster: WatchedCluster) -> None:
+def test_alert_fires_for_expiring_certificates(cluster: WatchedCluster) -> None:
     certify = ("certs", "--formation", str(cluster.formation), "--out", str(cluster.tls))
     with cluster.expecting("HoldfastCertificateExpiring"):
         cluster.command(*certify, "--days", "29")
@@ -49,14 +49,14 @@ def test_certificates_near_their_end(cluster: WatchedCluster) -> None:
         cluster.command(*certify, "--days", "31")
 
 
-def test_the_agent_loses_its_router(cluster: WatchedCluster) -> None:
+def test_alert_fires_when_agent_loses_router(cluster: WatchedCluster) -> None:
     with cluster.expecting("HoldfastAgentDisconnected"):
         cluster.router.kill()
         cluster.fires("HoldfastAgentDisconnected")
         cluster.restart_router()
 
 
-def test_every_documented_command_answers(cluster: WatchedCluster) -> None:
+def test_every_documented_command_prints_output(cluster: WatchedCluster) -> None:
     commands = {command for row in questions() for command in re.findall("`holdfast (.+?)`", row[2])}
     assert commands
     for command in commands:
@@ -82,7 +82,7 @@ def test_every_query_returns_data(cluster: WatchedCluster) -> None:
     cluster.command("tenant", "set", "shop", "--quota=rate=2000", "--quota=burst=4000")
 
 
-def test_promtool_accepts_every_page_and_the_documentation_has_every_metric(cluster: WatchedCluster) -> None:
+def test_metrics_pass_promtool_and_are_all_documented(cluster: WatchedCluster) -> None:
     documented = (DOCS / "operations" / "monitoring.md").read_text()
     documented += re.sub(r"`(\w+)({\w+})?`", r"`holdfast_agent_\1`", (DOCS / "guide" / "agent.md").read_text())
     targets = cluster.api("targets")["activeTargets"]

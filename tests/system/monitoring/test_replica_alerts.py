@@ -1,4 +1,4 @@
-"""Alerts about replicas fire on their faults and end after them, and ``holdfast status`` agrees."""
+"""Replica alerts fire during their faults and resolve afterwards, and ``holdfast status`` reports the same faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .watched import NODES, WatchedCluster
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]
 
 
-def test_a_replica_is_cut_off(cluster: WatchedCluster) -> None:
+def test_alerts_fire_for_partitioned_replica(cluster: WatchedCluster) -> None:
     node = cluster.follower()
     with cluster.expecting("HoldfastReplicaStuck", "HoldfastRedundancyLost"), cluster.cut_off(node):
         cluster.fires("HoldfastReplicaStuck", group=1, instance=cluster.metrics[node])
@@ -22,7 +22,7 @@ def test_a_replica_is_cut_off(cluster: WatchedCluster) -> None:
     cluster.status_says(0)
 
 
-def test_a_replica_lags(cluster: WatchedCluster) -> None:
+def test_alert_fires_for_lagging_replica(cluster: WatchedCluster) -> None:
     node = cluster.follower()
     with cluster.expecting("HoldfastReplicaLagging"), cluster.fault(node, "slow apply"):
         cluster.status_says(1, f"node {node} lags in group 1")
@@ -30,7 +30,7 @@ def test_a_replica_lags(cluster: WatchedCluster) -> None:
     cluster.status_says(0)
 
 
-def test_a_node_has_a_slow_disk_and_a_wrong_clock(cluster: WatchedCluster) -> None:
+def test_alerts_fire_for_slow_disk_and_wrong_clock(cluster: WatchedCluster) -> None:
     node = cluster.follower()
     alerts = ("HoldfastSlowDisk", "HoldfastSlowEventLoop", "HoldfastClockWrong")
     with cluster.expecting(*alerts), cluster.fault(node, "slow disk"), cluster.fault(node, "wrong clock"):
@@ -38,7 +38,7 @@ def test_a_node_has_a_slow_disk_and_a_wrong_clock(cluster: WatchedCluster) -> No
         cluster.status_says(0, *(f"node {node} has a {what}" for what in ("slow disk", "slow event", "wrong clock")))
 
 
-def test_a_replica_differs_and_then_starts_from_a_backup(cluster: WatchedCluster) -> None:
+def test_alerts_fire_for_diverged_replica_and_restore_from_backup(cluster: WatchedCluster) -> None:
     assert not cluster.query("max_over_time(group:holdfast_digests_differ:bool[1h]) > 0"), "no other fault looks so"
     node = cluster.follower()
     data, backup = cluster.directory / f"node-{node}", cluster.root / "backup"

@@ -1,4 +1,4 @@
-"""The rules as shipped, with their real durations, and what refers to them. No cluster runs."""
+"""The shipped Prometheus rules, with their real durations, and the files that refer to them. No cluster runs."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ CASES = [
 
 
 @needs("promtool")
-def test_each_alert_fires_and_ends_on_time(tmp_path: Path) -> None:
+def test_each_alert_fires_and_resolves_on_time(tmp_path: Path) -> None:
     assert {f"Holdfast{case[0]}" for case in CASES} == rules("alert").keys()
     tests = []
     for alert, fires_s, ends_s, series in CASES:
@@ -102,7 +102,7 @@ def test_each_alert_fires_and_ends_on_time(tmp_path: Path) -> None:
     output_of("promtool", "test", "rules", tmp_path / "tests.yaml")
 
 
-def test_each_alert_has_a_runbook_and_a_test_with_its_fault() -> None:
+def test_each_alert_has_runbook_and_fault_test() -> None:
     severities = {
         alert: section.split()[0].lower()
         for section in (DOCS / "operations" / "runbooks.md").read_text().split("\n## ")
@@ -116,13 +116,13 @@ def test_each_alert_has_a_runbook_and_a_test_with_its_fault() -> None:
         assert f'"{name}"' in tests
 
 
-def test_the_dashboards_are_those_that_their_source_writes(tmp_path: Path) -> None:
+def test_committed_dashboards_match_generator_output(tmp_path: Path) -> None:
     output_of(sys.executable, MONITORING / "dashboards.py", tmp_path)
     written, kept = ({f.name: f.read_text() for f in each.iterdir()} for each in (tmp_path, MONITORING / "dashboards"))
     assert written == kept, "run python infra/monitoring/dashboards.py"
 
 
-def test_the_panels_that_the_documentation_names_exist() -> None:
+def test_documented_dashboard_panels_exist() -> None:
     boards = dashboards()
     named = [row[1].split(": ", 1) for row in questions() if not row[1].startswith("console")]
     assert named

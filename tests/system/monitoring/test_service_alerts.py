@@ -1,4 +1,4 @@
-"""Alerts about leaders, majorities and routers fire on their faults and end after them."""
+"""Alerts about leaders, quorums and routers fire during their faults and resolve afterwards."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .watched import WatchedCluster, eventually
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]
 
 
-def test_leaders_are_lost(cluster: WatchedCluster) -> None:
+def test_alerts_fire_for_lost_leader_and_frequent_elections(cluster: WatchedCluster) -> None:
     def lose_another() -> bool:
         leader = cluster.leaders()[1]
         with cluster.cut_off(leader):
@@ -24,7 +24,7 @@ def test_leaders_are_lost(cluster: WatchedCluster) -> None:
         eventually(lose_another)
 
 
-def test_the_majority_is_lost(cluster: WatchedCluster) -> None:
+def test_alerts_fire_when_quorum_is_lost(cluster: WatchedCluster) -> None:
     alerts = ("HoldfastNoQuorum", "HoldfastNoLeader", "HoldfastRouterNotAdmitting", "HoldfastTargetDown")
     with cluster.expecting(*alerts), cluster.killed(1, 2):
         cluster.fires(*alerts)

@@ -1,4 +1,4 @@
-"""A log that was applied once is applied alike for ever: recorded logs of each level, and the digests they had."""
+"""Applying a log always gives the same state: recorded logs of each level must reproduce their recorded digests."""
 
 from __future__ import annotations
 
@@ -39,13 +39,14 @@ def born(kind: str, genesis: Any) -> LockMachine | MetaMachine:
 
 @pytest.mark.parametrize("kind", ["locks", "meta"])
 @pytest.mark.parametrize("level", RELEASED)
-def test_recorded_logs_have_the_digests_that_they_had(kind: str, level: int) -> None:
+def test_recorded_logs_reproduce_recorded_digests(kind: str, level: int) -> None:
     replay(LOGS / f"level-{level}.xz", kind, level)
 
 
 @pytest.mark.long
 def test_logs_of_the_newest_level_have_the_same_digests_in_another_interpreter(tmp_path: Path) -> None:
-    """The other one has another hash seed. CI also gives it another version of Python: see ``make digests``."""
+    """The other interpreter has a different hash seed. In CI it is also another Python version: see ``make
+    digests``."""
     python, path = os.environ.get("HOLDFAST_TEST_OTHER_PYTHON") or sys.executable, tmp_path / "logs.xz"
     command = [python, "-m", "tests.system.released.record", str(NEWEST), path]
     subprocess.run(command, cwd=LOGS.parents[3], env={**os.environ, "PYTHONHASHSEED": "random"}, check=True)

@@ -1,4 +1,4 @@
-"""Programs written for the first release import its modules by the names that they had."""
+"""Programs written for the first release can still import its modules by their old names."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ for name in sys.stdin.read().split():
     subprocess.run(run, input=MODULES.read_bytes(), env=environment, timeout=60, check=True)
 
 
-def test_a_module_that_was_renamed_is_the_one_of_today() -> None:
+def test_old_module_name_is_alias_of_renamed_module() -> None:
     program = """
 import holdfast_shard.logs
 import holdfast.servers.logs

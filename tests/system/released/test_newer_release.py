@@ -1,4 +1,4 @@
-"""What a newer release wrote stops a node, which says so: passing over it would part it from the others."""
+"""A node stops with an error at an entry from a newer release, because skipping the entry would make it diverge."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def newer_node(data: list[str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", NEWER, *data], env=environment, stdout=subprocess.DEVNULL)
 
 
-async def test_a_node_stops_at_an_entry_of_a_newer_release(tmp_path: Path) -> None:
+async def test_node_stops_at_log_entry_from_newer_release(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     assert run("form", "--nodes", address, "--groups", "1", "--replicas", "1", "--out", str(tmp_path)).returncode == 0
     formation = json.loads((tmp_path / "formation.json").read_text())

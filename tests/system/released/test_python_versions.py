@@ -1,4 +1,4 @@
-"""What a log entry does depends neither on the version of Python nor on that of a library."""
+"""The effect of a log entry does not depend on the version of Python or of any library."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_label_rule_changes_with_the_entry_that_raises_the_level():
 
 
 @every_label
-def test_disputed_label_below_level_5_is_judged_as_the_stated_python_did(labelled):
+def test_version_dependent_label_below_level_5_is_validated_as_by_configured_python(labelled):
     accepted = {
         label: [python for python in PYTHONS if Replica(1, python).restored(python).make(labelled(label)).code == 0]
         for label in (PINK_HEART, TIRED_FACE, "\U00050000")
@@ -108,12 +108,12 @@ def test_disputed_label_below_level_5_is_judged_as_the_stated_python_did(labelle
 
 
 @every_label
-def test_disputed_label_below_level_5_stops_a_replica_without_a_stated_python(labelled):
+def test_version_dependent_label_below_level_5_stops_replica_without_configured_python(labelled):
     with pytest.raises(PythonUnknown, match="U0001fa77"):
         Replica(COORDINATING).make(labelled(PINK_HEART))
 
 
-def test_label_on_which_all_versions_agree_needs_no_stated_python():
+def test_version_independent_label_needs_no_configured_python():
     replica = Replica(COORDINATING)
     for label in (f"{PINK_HEART}\u200d", PINK_HEART * DISPLAY_BYTES_MAX):
         refusal = replica.make(tenant("shop", label)).message
@@ -121,7 +121,7 @@ def test_label_on_which_all_versions_agree_needs_no_stated_python():
     assert replica.make(tenant("shop", "Läden \U0001f600")).code == 0
 
 
-def test_disputed_labels_of_a_snapshot_do_not_stop_later_changes():
+def test_version_dependent_labels_in_snapshot_do_not_block_later_changes():
     writer = Replica(COORDINATING, "3.12")
     writer.make(tenant("shop", PINK_HEART, PINK_HEART, key(PINK_HEART, PINK_HEART)))
     reader = writer.restored()
@@ -131,7 +131,7 @@ def test_disputed_labels_of_a_snapshot_do_not_stop_later_changes():
     assert reader.machine.digest == writer.machine.digest
 
 
-def test_port_with_digits_of_a_newer_unicode_follows_level_and_stated_python():
+def test_port_with_newer_unicode_digits_is_validated_by_level_and_configured_python():
     address = "b:\U00011f50"
     assert Replica(COORDINATING, "3.11").announce(address) == Status.INVALID
     assert Replica(COORDINATING, "3.12").announce(address) == Status.OK
@@ -141,7 +141,7 @@ def test_port_with_digits_of_a_newer_unicode_follows_level_and_stated_python():
         Replica(COORDINATING).announce(address)
 
 
-def test_refusal_quotes_a_prefix_alike_under_every_python():
+def test_refusal_quotes_prefix_identically_in_every_python_version():
     replica, prefix = Replica(HARDENED), f"{TIRED_FACE}\u200d/"
     admin = key(prefix=prefix, role=KeyRole.ADMIN)
     replica.make(CreateKey("tenant1", admin))
@@ -151,7 +151,7 @@ def test_refusal_quotes_a_prefix_alike_under_every_python():
         assert quoted(printable) == repr(printable)
 
 
-def test_answer_to_an_undecodable_change_has_no_text_of_the_decoder_from_level_5():
+def test_response_to_undecodable_change_omits_decoder_message_from_level_5():
     changes = [Op(Kind.CHANGE, options=Options(change=bad)) for bad in (b"", b"\xc1", encode([1]), b"\x91" * 5000)]
     answers = Replica(HARDENED).apply(frame(0, section(0, 0, changes)))
     assert len({tuple(detail[2:4]) for detail in answers.details.values()}) == 1
@@ -167,7 +167,7 @@ HARMLESS = {
 }
 
 
-def test_state_machines_do_not_call_what_depends_on_the_interpreter():
+def test_state_machines_call_no_interpreter_dependent_functions():
     found = set()
     for file in Path(holdfast_shard.machine.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
@@ -210,7 +210,7 @@ async def cluster(tmp_path):
     await Caller.close_all()
 
 
-async def test_leader_below_level_5_does_not_propose_a_disputed_label(cluster):
+async def test_leader_below_level_5_does_not_propose_version_dependent_label(cluster):
     directory, create = cluster
     node = NodeProcess(directory)
     try:
@@ -222,7 +222,7 @@ async def test_leader_below_level_5_does_not_propose_a_disputed_label(cluster):
 
 
 @pytest.mark.parametrize(("python", "number"), [("3.11", 2), ("3.12", 3)])
-async def test_node_stops_at_a_disputed_entry_and_opens_with_the_setting_that_it_names(cluster, python, number):
+async def test_node_stops_at_version_dependent_entry_and_starts_with_replay_as_python(cluster, python, number):
     directory, create = cluster
     with earlier_node(directory, python) as earlier:
         try:
@@ -243,7 +243,7 @@ async def test_node_stops_at_a_disputed_entry_and_opens_with_the_setting_that_it
         assert node.stop() == 0
 
 
-def test_node_refuses_a_version_whose_tables_it_lacks(tmp_path):
+def test_node_rejects_unsupported_replay_as_python_version(tmp_path):
     refused = run("node", "--data", str(tmp_path), "--replay-as-python", "3.10")
     assert refused.returncode == 2
     assert "must be one of 3.11, " in refused.stderr

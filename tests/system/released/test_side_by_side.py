@@ -1,4 +1,5 @@
-"""Servers and SDKs of earlier releases beside today's, as in a rolling upgrade (``docs/operations/upgrading.md``)."""
+"""Servers and SDKs of earlier releases work with current ones, as in a rolling upgrade
+(``docs/operations/upgrading.md``)."""
 
 from __future__ import annotations
 
@@ -142,7 +143,7 @@ class Worker:
 
 
 @pytest.mark.timeout(170)
-def test_a_rolling_upgrade_costs_no_caller_anything(servers: Servers, earlier: Release) -> None:
+def test_rolling_upgrade_causes_no_client_errors(servers: Servers, earlier: Release) -> None:
     today, before = dict(os.environ), earlier.environment
     nodes = ("node-1", "node-2", "node-3")
     for name in (*nodes, "router-1", "router-2"):
