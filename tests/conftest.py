@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Configuration and hooks for all tests."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ import pytest
 from tests.support.optional import require
 from tests.support.preloaded import Popen
 
-# Read when grpc is loaded. With it, what is forked to become a server starts gRPC's threads anew before that, and now
-# and then one of them finds its descriptors closed already and aborts the server to be.
+# grpc reads this variable on import. With fork support, a child that is forked to start a server restarts gRPC's
+# threads before exec. Occasionally such a thread finds its descriptors already closed and aborts the child.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
-# A shell has the jobs that it starts in the background ignore INT and QUIT, and whatever they start inherits that.
+# A shell makes its background jobs ignore SIGINT and SIGQUIT, and their children inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
-# An example is not wrong because the machine was busy.
+# A Hypothesis example must not fail just because the machine is busy.
 hypothesis.settings.register_profile("any speed", hypothesis.settings.default, deadline=None)
 hypothesis.settings.load_profile("any speed")
 
@@ -56,7 +56,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
-    """Tests and modules stay: the garbage collector need not look through them, neither now nor later."""
+    """Exclude collected tests and modules from garbage collection, because they live until the process exits."""
     gc.disable()
     try:
         if hasattr(session.config, "workerinput"):
@@ -68,9 +68,12 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
 
 
 def _import_tests(config: pytest.Config, worker: dict[str, Any]) -> None:
-    """Every worker imports all tests. Each begins with others, and finds the rest compiled in a fresh checkout, too."""
+    """Import all test modules, starting at a different file in each worker.
+
+    In a fresh checkout, the workers thereby share the work of compiling the modules to bytecode.
+    """
     files = [file for given in config.args for file in sorted((config.rootpath / given).rglob("test_*.py"))]
     first = len(files) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
     for file in files[first:] + files[:first]:
-        with contextlib.suppress(Exception):  # which pytest reports when it comes to the file
+        with contextlib.suppress(Exception):  # pytest reports the error when it collects the file
             importlib.import_module(".".join(file.relative_to(config.rootpath).with_suffix("").parts))

@@ -1,8 +1,7 @@
-"""``python -m tests.support.branches``: the branch coverage of the core, from the data that ``coverage run`` left
-behind.
+"""``python -m tests.support.branches``: report the branch coverage of the core from the data of ``coverage run``.
 
-Of branches alone, for lines without a branch are run by any test that comes by and would hide the rest. Ends with 1
-when both folders together stay below ``BRANCHES_PERCENT_MIN``.
+Only branches count, because almost any test runs the straight-line code, which would inflate the result. The exit code
+is 1 if the combined coverage of both folders is below ``BRANCHES_PERCENT_MIN``.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ FOLDERS: Final = ("machine", "raft")
 
 
 def counted() -> dict[str, tuple[int, int]]:
-    """(covered, all) branches by folder."""
+    """Return the numbers of covered and total branches for each folder."""
     coverage = Coverage()
     coverage.load()
     with tempfile.TemporaryDirectory() as folder:

@@ -1,6 +1,7 @@
-"""Tests that need more than Python and ``make install`` provide. They are skipped where it is missing.
+"""Markers for tests that need more than ``make install`` provides. A test is skipped if a requirement is missing.
 
-``-m needs`` selects them. With ``--no-skips``, which CI passes once it has installed everything, a skip is a failure.
+``-m needs`` selects these tests. With ``--no-skips``, which CI passes once it has installed everything, a skip is a
+failure.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from functools import cache
 import pytest
 
 Probe = Callable[[], str]
-"""Returns what is missing and how to get it, or an empty string."""
+"""A function that returns what is missing and how to install it, or an empty string if nothing is missing."""
 
 
 def needs(*requirements: str | Probe) -> pytest.MarkDecorator:

@@ -1,4 +1,4 @@
-"""Tenants and keys as tests know them: the operator and one tenant, each with a key whose text is known."""
+"""Tenants and keys for tests: the operator and one tenant, each with a known API key."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Tenant, 
 
 
 def key_text(number: str, secret: str = "s") -> str:
-    """``number`` is the key's id, at most twelve of a-z and 2-7; it is filled up."""
+    """Return an API key with the id ``number``, which is padded to twelve characters from a-z and 2-7."""
     return f"hf_{number:a<12}_{secret * SECRET_CHARS}"
 
 

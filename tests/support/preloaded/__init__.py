@@ -1,10 +1,10 @@
-"""Holdfast's servers and commands, started by tests without the second that importing them takes.
+"""Start Holdfast's servers and commands in tests without paying a second of import time for each.
 
-:class:`Popen` takes the place of ``subprocess.Popen`` in tests. A command line of Holdfast's own is not run by a new
-interpreter but by a copy of :mod:`tests.support.preloaded.program`, which has imported everything. What comes of it is
-a process like any other: a child of the test with its own number, the same words in ``/proc``, environment, directory,
-streams and exit code. Everything else starts as ever; so does what says by its environment that it needs an interpreter
-of its own (``PYTHONPATH``, ``HOLDFAST_PURE_PYTHON``, …).
+:class:`Popen` replaces ``subprocess.Popen`` in tests. It runs a Holdfast command line in a fork of
+:mod:`tests.support.preloaded.program`, which has already imported everything, instead of in a new interpreter. The
+result behaves like any other process: it is a child of the test and has its own pid, and the expected command line in
+``/proc``, environment, working directory, streams and exit code. Other programs start normally, and so does a command
+whose environment requires a new interpreter (``PYTHONPATH``, ``HOLDFAST_PURE_PYTHON``, …).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The side of who starts processes."""
+"""The client of the preloaded process: a ``Popen`` that requests a fork instead of starting an interpreter."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ HOLDFAST: Final = str(Path(sys.executable).with_name("holdfast"))
 MODULES: Final = ("holdfast_shard", "holdfast_router", "holdfast.bench.load")
 HOLDERS: Final = tuple(f"tests.system.holders.programs.{name}" for name in ("sdk", "over_http", "over_grpc"))
 SCRIPTS: Final = ("loadtests.compare", "loadtests.compare.load", "tests.chaos.worker", *HOLDERS)
-"""What is run by a copy: this command, and these behind ``python -m``. Scripts are not loaded before."""
+"""A fork runs the ``holdfast`` command and these modules (``python -m``). ``SCRIPTS`` are not imported in advance."""
 
 ROOM: Final = "-" * 8192
-"""For the command lines of copies: the kernel shows what stands where the first one stood."""
+"""Padding that reserves space for a fork's command line, which must overwrite the original one in place."""
 
 _READ_LATE: Final = ("HOLDFAST_", "PYTEST_", "XDG_STATE_HOME", "TMPDIR", "HOME")
-"""Variables that nothing reads while it is imported. A process that differs in another cannot be a copy …"""
+"""Prefixes of variables that are never read at import time. A fork may differ from its parent only in these."""
 _READ_EARLY: Final = ("HOLDFAST_PURE_PYTHON", "HOLDFAST_TEST_MUTANT")
-"""… nor in these."""
+"""Variables that match ``_READ_LATE`` but are read at import time, so a fork must not differ in them."""
 
 
 class Preloaded:
-    """A process that has imported Holdfast in this environment, at the other end of ``control``."""
+    """A handle to a process that has imported Holdfast in ``environment`` and listens on ``control``."""
 
     def __init__(self, control: socket.socket, environment: Mapping[str, str]) -> None:
         self._control = control
@@ -54,9 +54,10 @@ class Preloaded:
         return _early(environment) == self._environment
 
     def copy(self, order: dict[str, Any], files: list[int]) -> int:
-        """The number of the new process, a child of this one."""
+        """Fork a new process as a child of the calling process, and return its pid."""
         with self._lock:
-            # Who makes it ends at once. Its parent is then the nearest one above that asks for orphans: this process.
+            # The intermediate parent exits at once, so the new process is adopted by the nearest subreaper: this
+            # process.
             self._libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
             try:
                 socket.send_fds(self._control, [json.dumps(order).encode()], files)
@@ -78,7 +79,7 @@ def _early(environment: Mapping[str, str]) -> dict[str, str]:
 
 class Popen(subprocess.Popen):  # type: ignore[type-arg]
     preloaded: Preloaded | None = None
-    """Started when first needed."""
+    """The preloaded process, which is started on first use."""
     _starting = threading.Lock()
 
     def _execute_child(
@@ -88,7 +89,7 @@ class Popen(subprocess.Popen):  # type: ignore[type-arg]
         start_new_session: bool, process_group: int,
     ) -> None:  # fmt: skip
         environment = dict(os.environ if env is None else env)
-        # The one thing that Holdfast itself has new processes do before they run their program.
+        # ``Guardian.enlist`` is the only ``preexec_fn`` that Holdfast itself uses.
         guardian = preexec_fn.__self__ if getattr(preexec_fn, "__qualname__", "") == "Guardian.enlist" else None
         special = (executable, gid, gids, uid, None if guardian else preexec_fn) != (None,) * 5 or umask >= 0 or shell
         space, words = _without_space(args)
@@ -123,12 +124,12 @@ class Popen(subprocess.Popen):  # type: ignore[type-arg]
 
 
 def _without_space(words: Any) -> tuple[str, Any]:
-    """The network namespace that a command line begins with, and what is to run there."""
+    """Split ``ip netns exec NAME`` off a command line, and return the namespace and the remaining command."""
     return (words[3], words[4:]) if isinstance(words, list) and words[:3] == ["ip", "netns", "exec"] else ("", words)
 
 
 def _without_settings(words: Any, environment: dict[str, str]) -> Any:
-    """What ``env NAME=VALUE …`` runs, which changes the environment accordingly."""
+    """Strip a leading ``env NAME=VALUE …`` from a command line, and apply the assignments to ``environment``."""
     if not isinstance(words, list) or words[0] != "env":
         return words
     count = next((at for at, word in enumerate(words[1:], 1) if "=" not in str(word)), len(words))

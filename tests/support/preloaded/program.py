@@ -1,7 +1,7 @@
-"""Imports Holdfast's servers and commands once, then becomes each that it is asked for, in a copy of itself.
+"""A fork server that imports Holdfast's servers and commands once and runs each requested one in a fork.
 
-``program.py DESCRIPTOR ROOM``: of the socket on which orders come, and a word that leaves room for the command lines of
-copies. Ends with whoever holds the other end.
+Usage: ``program.py DESCRIPTOR ROOM``. DESCRIPTOR is the socket on which requests arrive. ROOM is padding that reserves
+space for the command lines of the forks. The server exits when the other end of the socket is closed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-import popen  # beside this file, in whose directory a program looks first
+import popen  # found because the script's directory is first on sys.path
 
 MODULES: Final = (
     "holdfast_shard.__main__",
@@ -36,15 +36,15 @@ ORDER_BYTES_MAX: Final = 1 << 20
 PR_SET_DUMPABLE: Final = 4
 CLONE_NEWNET: Final = 0x40000000
 STARTING: Final = ("up", "bench")
-"""Commands that start processes of Holdfast's themselves."""
+"""The commands that start other Holdfast processes."""
 
 
 def load() -> None:
     for name in MODULES:
         importlib.import_module(name)
-    # What commands import as they run. The output is /dev/null.
+    # Load the modules that commands import lazily. The output goes to /dev/null.
     sys.modules["holdfast.cli.program"].run_program(["status", "--help"])
-    # No copy needs to look through all this, and what is not looked at stays in shared memory.
+    # Keep the garbage collector of each fork away from these objects, so that their memory stays shared.
     gc.collect()
     gc.freeze()
     threads = os.listdir("/proc/self/task")
@@ -52,8 +52,8 @@ def load() -> None:
 
 
 def serve(control: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """Returns in new processes alone, with what each was ordered to be and the files that came with it."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for who started this
+    """Fork for each request. Return only in the new process, with the request and its file descriptors."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     while True:
         data, files, _, _ = socket.recv_fds(control, ORDER_BYTES_MAX, 4)
         if not data:
@@ -73,7 +73,7 @@ def serve(control: socket.socket) -> tuple[dict[str, Any], list[int]]:
 
 
 def become(order: dict[str, Any], files: list[int]) -> Callable[[], int | None]:
-    """Take on what a new process gets from who starts it; returns what it is to run."""
+    """Apply the requested session, streams, directory and environment, and return the function to run."""
     if order["session"]:
         os.setsid()
     elif order["group"] != -1:
@@ -96,7 +96,7 @@ def become(order: dict[str, Any], files: list[int]) -> Callable[[], int | None]:
 
 
 def _enter(space: Path) -> None:
-    """As ``ip netns exec`` does."""
+    """Enter a network namespace, like ``ip netns exec``."""
     with space.open("rb") as file:
         failed = ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNET)
     if failed:
@@ -135,14 +135,14 @@ def _run(words: list[str]) -> Callable[[], int | None]:
 
 
 def _execute(program: Any, words: Any) -> NoReturn:
-    """Instead of ``os.execv``: commands that run a server become it."""
+    """Replace ``os.execv``, so that a command that executes a server runs it in the current process."""
     assert program == sys.executable, program
     ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)
     raise SystemExit(_run(words)())
 
 
 def _offer_copies() -> None:
-    """Let this process have a preloaded one for what it starts, as tests have."""
+    """Give this process its own fork server for the processes that it starts."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     if os.fork():
         theirs.close()
@@ -159,7 +159,7 @@ def _offer_copies() -> None:
 
 
 def _show(words: list[str]) -> None:
-    """Let ``/proc`` and ``ps`` tell what runs here."""
+    """Overwrite the command line that ``/proc`` and ``ps`` show for this process."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     begin, end = int(fields[45]), int(fields[46])
     text = b"".join(os.fsencode(word) + b"\0" for word in words)
@@ -167,7 +167,7 @@ def _show(words: list[str]) -> None:
 
 
 def end_with(code: object) -> NoReturn:
-    """As an interpreter does, but for taking apart all that was imported: that would copy it first."""
+    """Exit like the interpreter, but skip module teardown, which would copy all the shared memory pages."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     if code is not None and not isinstance(code, int):

@@ -1,4 +1,4 @@
-"""What a test starts of Holdfast's is a process like any other, though it is a copy of one."""
+"""A Holdfast process that is forked from the preloaded process behaves like one that was started normally."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.cli.processes import gone, wait_until
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere each is a new interpreter")
 
 WORDS = [sys.executable, "-m", "holdfast.bench.load"]
-"""Waits for a line on standard input."""
+"""A command that waits for a line on standard input."""
 
 
 def started(directory: Path, **options: object) -> subprocess.Popen[str]:
@@ -24,12 +24,12 @@ def started(directory: Path, **options: object) -> subprocess.Popen[str]:
         WORDS, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=directory,
         **options,
     )  # fmt: skip
-    # A copy is what it is to be a moment after it was started, as is a new interpreter.
+    # Like a new interpreter, a fork shows its command line only shortly after it was started.
     wait_until(lambda: Path(f"/proc/{process.pid}/cmdline").read_text().rstrip("\0").split("\0") == WORDS, "its words")
     return process
 
 
-def test_it_is_a_child_with_words_directory_group_and_end_of_its_own(tmp_path: Path) -> None:
+def test_fork_is_child_with_own_command_line_directory_group_and_exit_code(tmp_path: Path) -> None:
     with started(tmp_path, start_new_session=True) as process:
         about = Path(f"/proc/{process.pid}")
         assert about.joinpath("cwd").resolve() == tmp_path
@@ -45,13 +45,13 @@ def test_it_is_a_child_with_words_directory_group_and_end_of_its_own(tmp_path: P
         assert "JSON is malformed" in why
 
 
-def test_its_guardian_ends_it(tmp_path: Path) -> None:
+def test_closing_guardian_kills_fork(tmp_path: Path) -> None:
     guardian = Guardian()
     with started(tmp_path, start_new_session=True, preexec_fn=guardian.enlist) as process:
         guardian.close()
         wait_until(lambda: gone(process.pid), "its end")
 
 
-def test_who_needs_an_interpreter_of_its_own_gets_one(tmp_path: Path) -> None:
+def test_changed_pythonpath_starts_new_interpreter(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\n\nos._exit(7)\n")
     assert subprocess.run(WORDS, env={**os.environ, "PYTHONPATH": str(tmp_path)}, check=False).returncode == 7

@@ -1,4 +1,4 @@
-"""The ways in which administrators ask, and what they are told in one form whichever way it was."""
+"""An administration client for each interface. All of them return responses in the same form."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Told = dict[str, Any]
 
 class Administrator(Protocol):
     async def ask(self, do: str, given: dict[str, Any]) -> Told:
-        """One request, by the type that it has in JSON. Raises :class:`Failed`."""
+        """Send the request whose JSON type is ``do``. Raise :class:`Failed` if it is rejected."""
 
     async def close(self) -> None: ...
 
@@ -100,7 +100,7 @@ class ByHttp:
 
 
 class ByStream:
-    """holdfast.admin."""
+    """An administrator that uses the frame stream through ``holdfast.admin``."""
 
     def __init__(self, admin: holdfast.admin.Admin) -> None:
         self._admin = admin

@@ -1,8 +1,8 @@
-"""What every front promises alike: a table of cases, each a few steps and what each of them comes to.
+"""The contract that all interfaces share, as a table of cases. Each case lists steps and their expected results.
 
-A case is played through HTTP (names in the path, names in the body), gRPC, the frame stream and the SDK, each on names
-of its own. ``of`` names the earlier step whose grant
-or session a step is about. Errors are told by their stable codes (``holdfast_router.operations.error_statuses``).
+A case runs through HTTP (with names in the path and in the body), gRPC, the frame stream and the SDK, with separate
+lock names for each. ``of`` refers to the earlier step whose grant or session a step uses. Errors are identified by
+their stable codes (``holdfast_router.operations.error_statuses``).
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from typing import Any
 @dataclass(frozen=True, slots=True)
 class Step:
     do: str
-    """acquire, release, renew, check, get, list, break, session, keep, listed (among the sessions), end; batch: acquire
-    ``name`` and release ``of`` side by side."""
+    """The operation: acquire, release, renew, check, get, list, break, session, keep, listed (find the session in the
+    list), end, or batch (acquire ``name`` and release ``of`` in one request)."""
     name: str = ""
     of: int | None = None
-    """Of which step's grant or session it is."""
+    """The index of the step whose grant or session this step uses."""
     under: int | None = None
-    """Through which step's session it acquires."""
+    """The index of the step that created the session in which this step acquires."""
     code: str = ""
-    """The error it comes to; empty when it succeeds."""
+    """The expected error code, or an empty string if the step succeeds."""
     told: dict[str, Any] = field(default_factory=dict)
-    """Of what is told."""
+    """The expected fields of the response."""
     given: dict[str, Any] = field(default_factory=dict)
 
 

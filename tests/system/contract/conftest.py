@@ -1,4 +1,4 @@
-"""One cluster for all tests of the fronts in a process."""
+"""One cluster that all contract tests in a process share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The frame stream itself as a way in which a case is played: messages by hand, no SDK."""
+"""Run contract cases over the raw frame stream, building the messages without the SDK."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _CODES = {
     Status.MOVED: "invalid-argument",
 }  # fmt: skip
 _FIRST_LEASE = 1 << 32
-"""Of sessions: plain leases are numbered as their acquires are."""
+"""The first lease number for sessions. A plain lease takes the sequence number of its acquire."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +185,7 @@ class Frames:
         return event.token
 
     async def _event_of(self, seq: int) -> Event:
-        """What becomes of the acquire of that number."""
+        """Wait for the event that grants or ends the acquire with sequence number ``seq``."""
         while True:
             for event in self._events:
                 if event.seq == seq and event.kind in (EventKind.GRANTED, EventKind.ENDED):

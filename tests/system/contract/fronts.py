@@ -1,4 +1,4 @@
-"""The ways in which a case is played."""
+"""Adapters that run contract cases through an interface."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ TTL_MS = 20_000
 
 
 class Failed(Exception):
-    """A step came to an error; its code."""
+    """A step failed. The message is the error code."""
 
 
 class Front(Protocol):
     async def play(self, step: Step, prefix: str, of: Any, under: Any) -> tuple[Any, dict[str, Any]]:
-        """What later steps refer to, and what was told. Raises :class:`Failed`."""
+        """Run a step, and return its grant or session and the response fields. Raise :class:`Failed` on an error."""
 
     async def close(self) -> None: ...
 
 
 class Http:
-    """``named``: whether names travel in the path or in the body."""
+    """Runs cases over HTTP. ``in_path`` selects whether lock names are sent in the path or in the body."""
 
     def __init__(self, url: str, key: str, *, in_path: bool) -> None:
         self._client = httpx.AsyncClient(base_url=url, headers={"Authorization": f"Bearer {key}"}, timeout=20)

@@ -1,4 +1,4 @@
-"""gRPC as a way in which a case is played."""
+"""Run contract cases over gRPC."""
 
 from __future__ import annotations
 

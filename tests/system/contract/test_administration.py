@@ -21,7 +21,7 @@ FRONTS = ("frame stream", "HTTP", "gRPC")
 
 
 class Office:
-    """One front, by which anyone may be asked for."""
+    """A factory of administration clients for one interface."""
 
     def __init__(self, cluster: LocalCluster, front: str) -> None:
         self.cluster = cluster
@@ -129,7 +129,7 @@ async def test_audit_log_can_be_filtered(office: Office) -> None:
 
 
 async def owned(office: Office, name: str) -> tuple[Administrator, Administrator, str]:
-    """The operator, the administrator of a new tenant, and its key."""
+    """Create a tenant, and return the operator's client, the tenant administrator's client and the tenant's key."""
     operator = await office.of(office.cluster.operator_key)
     made = await operator.ask("tenant.create", {"id": f"{office.tenant}-{name}"})
     key: str = made["api_key"]
@@ -185,7 +185,7 @@ async def test_tenant_admin_manages_own_tenant_and_sees_no_other(office: Office)
 
 
 async def listed(who: Administrator, do: str, what: str, **given: Any) -> list[Any]:
-    """Of all pages."""
+    """Return the items of all pages."""
     found: list[Any] = []
     cursor = ""
     while True:

@@ -119,7 +119,7 @@ async def test_client_that_disconnects_leaves_queue(http: httpx.AsyncClient, clu
 
 
 async def short_lived(http: httpx.AsyncClient) -> tuple[str, str]:
-    """Another key of the tenant: its id and itself."""
+    """Create another key for the tenant, and return its id and the API key."""
     made = (await http.post("/v1/admin", json={"type": "key.create", "name": "short-lived"})).json()["result"]
     return made["key"]["id"], made["api_key"]
 

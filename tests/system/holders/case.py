@@ -1,4 +1,4 @@
-"""One way in one scenario. A case has a tenant of its own, so that all that the tenant holds is the case's."""
+"""One way to hold a lock in one scenario. Each case has its own tenant, so all of the tenant's locks belong to it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The rules by which the timelines of one lock name are judged.
+"""The rules that the timelines of one lock name must satisfy.
 
-All times were read from one monotonic clock by the callers themselves: before they saw that they hold the lock, and
-after they got it. A slow machine can therefore hide an overlap, but it cannot invent one.
+The callers read all times from one monotonic clock: before they saw that they hold the lock, and after they acquired
+it. A slow machine can therefore hide an overlap, but it cannot cause a false one.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def check_loss(holder: Timeline, signals: tuple[str, ...], deadline: float, reas
 
 
 def describe(callers: list[Timeline]) -> str:
-    """Merge the timelines for a failure message. Of the polls it shows only each caller's last."""
+    """Merge the timelines for a failure message, showing only the last poll of each caller."""
     start = min(caller.reports[0].at for caller in callers)
     lines = []
     for caller in callers:

@@ -1,4 +1,4 @@
-"""A scenario is played once for all selected ways, when the first of their tests asks for its result."""
+"""A scenario runs once for all selected ways to hold a lock, when the first of their tests needs the result."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def _alone(path: Path) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _quiet_clients(caplog: pytest.LogCaptureFixture) -> None:
-    """The rivals of all ways log each lost connection, which would bury the timeline of a failure."""
+    """Silence the rivals' logs of lost connections, which would bury the timeline of a failure."""
     caplog.set_level(logging.ERROR, "holdfast")
 
 
 @pytest.fixture(scope="session")
 def failure_of(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., str]:
-    """The workers of xdist share results and compiled programs through files."""
+    """Return a function that gives a combination's failure. xdist workers share results and builds through files."""
     own = tmp_path_factory.getbasetemp()
     shared = (own.parent if hasattr(request.config, "workerinput") else own) / "holders"
     shared.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""What happens to a holder. Each scenario runs for all ways at the same time, and ``Case.check_end`` follows it."""
+"""The scenarios that a holder goes through. Each runs for all ways at once, followed by ``Case.check_end``."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from .holder import PATIENCE_S, Holder, wait_until
 from .ways import Trait
 
 EXPIRING_TTL_S = 4
-"""For locks that are meant to expire. If a busy machine makes one expire early, the same checks hold."""
+"""The TTL of locks that are meant to expire. If a busy machine makes one expire early, the same checks hold."""
 KEPT_TTL_S = 7
-"""For locks that must outlast an outage."""
+"""The TTL of locks that must outlast an outage."""
 
 
 @dataclass(frozen=True)
@@ -25,10 +25,10 @@ class Scenario:
     id: str
     play: Callable[[Case], Awaitable[None]]
     guarantees: frozenset[int]
-    """The numbers in ``docs/guide/guarantees.md`` that it checks."""
+    """The numbers of the guarantees in ``docs/guide/guarantees.md`` that the scenario checks."""
     ttl_s: int
     is_fast: bool
-    """Whether ``make test`` runs it."""
+    """Whether ``make test`` runs the scenario."""
 
 
 SCENARIOS: list[Scenario] = []
@@ -162,7 +162,7 @@ async def steal_now(case: Case) -> None:
 
 @scenario(7)
 async def steal_during_router_restart(case: Case) -> None:
-    """The news of a steal is lost with the router. The holder learns of it from the next, and the lock passes on."""
+    """A steal notification is lost with the router. The next router notifies the holder, and the lock passes on."""
 
     async def is_revoked() -> bool:
         return any(holder.leaving for holder in (await case.client.get(NAME)).holders) or thief.task.done()
@@ -177,7 +177,7 @@ async def steal_during_router_restart(case: Case) -> None:
 
 @scenario(7, ttl_s=KEPT_TTL_S)
 async def steal_during_agent_restart(case: Case) -> None:
-    """The holder claims a lock from the next agent that is being stolen."""
+    """After an agent restart, the holder reclaims a lock that is being stolen."""
     holder = await case.hold()
     killed_at = await case.stage.together("the agent is killed", case.agent.stop)
     case.thief()
@@ -388,7 +388,7 @@ async def key_file_replaced(case: Case) -> None:
 
 
 async def keep_through(case: Case, what: str, fault: Callable[[], object], *, is_old: bool = False) -> None:
-    """Cause a fault while a rival waits. ``is_old``: the hold is older than its TTL by then."""
+    """Cause a fault while a rival waits. With ``is_old``, first hold the lock for longer than its TTL."""
     holder = await case.hold()
     case.rival()
     if is_old:

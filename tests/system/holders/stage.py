@@ -21,7 +21,7 @@ from .proxy import Proxy
 from .ways import HOLDFAST
 
 STARTS_MAX = 4
-"""Programs that start at a time. More would take the CPU from those that have to renew their locks."""
+"""The number of programs that may start at once. More would starve the holders that must renew their locks."""
 
 
 def environment(**settings: str) -> dict[str, str]:

@@ -19,24 +19,24 @@ HOLDFAST = str(Path(sys.executable).with_name("holdfast"))
 class Trait(enum.Flag):
     NONE = 0
     SDK = enum.auto()
-    """A Python program with a client of the SDK."""
+    """The holder is a Python program that uses the SDK."""
     AGENT = enum.auto()
-    """It connects to the agent."""
+    """The holder connects to the agent."""
     AGENT_GRANTS = enum.auto()
-    """The agent holds the lock for it. Other ways only pass through the agent."""
+    """The agent holds the lock on the holder's behalf. Without this trait, requests only pass through the agent."""
     SESSION = enum.auto()
     CALLER_RENEWS = enum.auto()
     """The caller keeps the lock by a LockID or a session over HTTP or gRPC."""
     REQUEST_ID = enum.auto()
     """The caller chooses the request id, and so can send a request again at any time."""
     HANG_UP = enum.auto()
-    """The end of its connection releases the lock."""
+    """Closing the holder's connection releases the lock."""
     COMMAND = enum.auto()
-    """It runs a command under the lock, and its exit code is its outcome."""
+    """The holder runs a command under the lock, and reports the outcome by its exit code."""
     ONLY_LISTENS = enum.auto()
-    """It does not poll ``held``, so the deadline that it has reported may have been extended since."""
+    """The holder does not poll ``held``, so the deadline that it reported may have been extended since."""
     NOTICES_LATE = enum.auto()
-    """It learns of a steal only when two thirds of its time are over."""
+    """The holder learns of a steal only when two thirds of its TTL have passed."""
 
 
 @dataclass(frozen=True)
@@ -56,17 +56,17 @@ class Arguments:
 class Way:
     id: str
     row: str
-    """Its row in the table of ``docs/guide/guarantees.md``. Variants share a row."""
+    """The row in the table of ``docs/guide/guarantees.md``. Variants share a row."""
     command: Callable[[Arguments], list[str]]
     signals: tuple[str, ...]
     """Everything that must report a loss to the program."""
     traits: Trait = Trait.NONE
     recipe: str = ""
     needs: tuple[str, ...] = ()
-    """The optional programs that it runs."""
+    """The optional programs that the holder needs."""
     build: Callable[[Path], None] | None = None
     is_fast: bool = False
-    """Whether ``make test`` runs it."""
+    """Whether ``make test`` includes this way to hold a lock."""
 
     def has(self, traits: Trait) -> bool:
         return bool(self.traits & traits)

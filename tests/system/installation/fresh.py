@@ -1,4 +1,4 @@
-"""Environments of their own, outside the checkout, in which the package is installed as strangers do it."""
+"""Fresh virtual environments outside the checkout, in which the package is installed as a user would install it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TESTING = (
     "pytest-timeout",
     "trustme",
 )
-"""What the tests import that run there."""
+"""The packages that the tests need in a fresh environment."""
 PROGRAM = """
 import asyncio, json, subprocess, sys
 from pathlib import Path
@@ -40,7 +40,7 @@ status = subprocess.run([Path(sys.executable).with_name("holdfast"), "status", "
 files = [channel.__file__, group.__file__, lock_table.__file__]
 print(json.dumps({"files": files, "compiled": json.loads(status.stdout)["nodes"][0]["compiled"]}))
 """
-"""Takes a lock by both SDKs and tells what runs."""
+"""A program that acquires a lock with both SDKs and reports which module files are loaded."""
 
 
 class Fresh:
@@ -59,12 +59,12 @@ class Fresh:
         return done.stdout
 
     def serve(self, **variables: str) -> str:
-        """What :data:`PROGRAM` prints beside a cluster; each time on the same disk."""
+        """Run :data:`PROGRAM` against a cluster and return its output. Every call uses the same data directory."""
         (self.folder / "program.py").write_text(PROGRAM)
         up = ("up", "--nodes", "1", "--listen", "127.0.0.1:0", "--data", self.folder / "data")
         return self.run(self.bin / "holdfast", *up, "--", self.bin / "python", "program.py", **variables)
 
     def test(self, *tests: str) -> None:
-        """Tests of the checkout, against what is installed here."""
+        """Run tests from the checkout against the package installed in this environment."""
         options = ("-q", "-m", "not long", "-p", "no:cacheprovider")
         self.run(self.bin / "python", "-m", "pytest", *options, *tests, cwd=ROOT)

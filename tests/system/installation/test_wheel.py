@@ -24,8 +24,8 @@ ALIKE = (
     *(f"tests/router/sdk/test_{name}.py" for name in ("handshake", "retry_abuse", "request_checker")),
     "tests/simulation/test_simulation.py::test_every_promise_is_kept",
 )
-"""The model in lock step, random schedules of replicas, and of the other tests those that change neither a limit nor a
-method, for these are compiled in."""
+"""The tests that run against the compiled wheel: the model comparison, random replica schedules, and other tests that
+patch no limit or method (those are compiled in)."""
 
 
 @pytest.mark.long

@@ -1,7 +1,7 @@
-"""One cluster for all tests of a process that do it no harm, and the environment of a user of it.
+"""A cluster shared by all non-destructive tests in a process, and the environment variables for using it.
 
-It has one node: three are busy with each other all the time that a worker has tests of this folder. Tests that are
-about several nodes start their own.
+The cluster has one node, because three would exchange messages for as long as the worker runs tests from this folder.
+Tests that need several nodes start their own cluster.
 """
 
 from __future__ import annotations

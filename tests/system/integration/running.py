@@ -1,4 +1,4 @@
-"""The command line as a user runs it: real processes, an own state directory."""
+"""Helpers that run the command line as a user does: in real processes, with a separate state directory."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def holdfast(
 
 
 def environment_in(directory: Path) -> dict[str, str]:
-    """Of a user who has no settings and whose state directory is ``directory``."""
+    """Return the environment of a user who has no settings and whose state directory is ``directory``."""
     hidden = {"HOLDFAST_URL", "HOLDFAST_API_KEY"}
     kept = {name: value for name, value in os.environ.items() if name not in hidden}
     # A killed "up" cannot remove its temporary directory: it goes with the test's.
@@ -72,7 +72,7 @@ class Up:
         return msgspec.json.decode(path.read_bytes(), type=Credentials)
 
     def directory(self) -> Path:
-        """Where its servers keep their data, from the command line of one of them."""
+        """Return the servers' data directory, taken from the command line of one of them."""
         arguments = next(line for pid in self.server_pids() if "--data" in (line := _command_line(pid)))
         return Path(arguments[arguments.index("--data") + 1]).parent
 

@@ -28,13 +28,13 @@ def free_ports(count: int) -> list[int]:
 
 
 class Deployment:
-    """Servers started one by one; ended with the test."""
+    """Servers that are started individually and stopped when the test ends."""
 
     def __init__(self) -> None:
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
 
     def run(self, name: str, *arguments: str) -> str:
-        """Start a server; the address on which it listens."""
+        """Start a server and return the address on which it listens."""
         server = subprocess.Popen([HOLDFAST, *arguments], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         self.servers[name] = server
         assert server.stdout is not None
@@ -43,7 +43,7 @@ class Deployment:
         return str(found["address"])
 
     def stop(self) -> list[int]:
-        """Exit codes, after TERM."""
+        """Send SIGTERM to all servers and return their exit codes."""
         for server in self.servers.values():
             server.send_signal(signal.SIGTERM)
         codes = []

@@ -49,14 +49,14 @@ def node_address(cluster: LocalCluster, node: int) -> tuple[str, int]:
 
 
 def dialling(directory: Path, name: str, authority: Path) -> ssl.SSLContext:
-    """Shows the certificate of that name in ``directory``, and trusts ``authority``."""
+    """Return a client context that presents the certificate ``name`` from ``directory`` and trusts ``authority``."""
     context = ssl.create_default_context(cafile=authority)
     context.load_cert_chain(directory / f"{name}.pem", directory / f"{name}-key.pem")
     return context
 
 
 def hello(cluster: LocalCluster, role: Role = Role.ROUTER, node: int = 0) -> bytes:
-    """Of one who knows all that a server of the cluster knows."""
+    """Return a HELLO message with the same credentials as a real server of the cluster."""
     formed = formation(cluster)
     identity = formed["nodes"][node - 1][2] if node else ""
     body = Hello(PROTOCOL_VERSION, role, formed["secret"], formed["cluster"], node, identity, levels=KNOWN)
@@ -64,7 +64,7 @@ def hello(cluster: LocalCluster, role: Role = Role.ROUTER, node: int = 0) -> byt
 
 
 def first_answer(cluster: LocalCluster, node: int, context: ssl.SSLContext, greeting: bytes) -> tuple[int, bytes]:
-    """Of a node; raises ``OSError`` when the connection ends before one."""
+    """Return a node's first response to ``greeting``. Raise ``OSError`` if the connection closes first."""
     name = node_name(node, formation(cluster)["cluster"])
     with (
         socket.create_connection(node_address(cluster, node), 5) as plain,

@@ -30,7 +30,7 @@ def name() -> str:
 
 
 async def run(*arguments: str, settings: dict[str, str]) -> subprocess.CompletedProcess[str]:
-    """A command while the event loop of the test, and with it the test's own client, goes on."""
+    """Run a command in a thread, so that the test's event loop and client keep running."""
     return await asyncio.to_thread(holdfast, *arguments, environment=settings)
 
 
@@ -375,7 +375,7 @@ def test_wrong_key_unreachable_router_and_missing_settings_have_distinct_exit_co
 
 @pytest.fixture(scope="module")
 def replicated() -> Iterator[dict[str, str]]:
-    """The settings of a cluster of three nodes, whose messages to each other count, too."""
+    """Yield the settings of a three-node cluster, so that messages between nodes are measured too."""
     with LocalCluster() as cluster:
         yield {**os.environ, **cluster.environment}
 

@@ -20,7 +20,7 @@ from .running import holdfast as command
 
 
 class Agent:
-    """Has the lock for others, and says who uses it when it is asked."""
+    """A fake agent that keeps a delegated hold and reports its current user on request."""
 
     def __init__(self, client: holdfast.Client, name: str) -> None:
         self.core = client._link.core

@@ -28,7 +28,7 @@ trap ': > asked' TERM
 echo $$ > pid.part; mv pid.part pid
 until [ -e finish ]; do sleep 0.05; done
 """
-"""Notes TERM, but works until the test lets it end."""
+"""A script that records SIGTERM but keeps working until the test lets it exit."""
 
 SHAPES = {
     "foreground_child": "sh worker; true",

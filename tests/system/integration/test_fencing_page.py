@@ -100,7 +100,7 @@ def store() -> Iterator[sqlite3.Connection]:
 
 
 class Balance:
-    """Read and written by the statements for one row."""
+    """An account balance that is read and written with the page's single-row SQL statements."""
 
     def __init__(self, store: sqlite3.Connection, claims: bool) -> None:
         self.store = store

@@ -58,7 +58,7 @@ def with_lock(url: str, key: str) -> None:
 
 @contextmanager
 def agent_running(words: list[str], listen: Path) -> Iterator[str]:
-    """Yields its URL."""
+    """Run an agent and yield its URL."""
     with subprocess.Popen([HOLDFAST, *words], stderr=subprocess.DEVNULL) as agent:
         try:
             wait_until(listen.exists, "the agent")
@@ -163,7 +163,7 @@ def test_kubernetes_pod_commands_start_working_cluster(
     subprocess.run(form, env={**os.environ, "PATH": path}, check=True, stdout=subprocess.DEVNULL)
 
     def command(file: str, kind: str, pod: str, tls: str, listen: dict[str, str]) -> list[str]:
-        """Of the container of ``kind`` in ``file``, with its settings and its environment."""
+        """Return the command of the ``kind`` container in ``file``, with its settings and environment applied."""
         places = {
             "/tls": str(tmp_path / tls),
             "/data": str(tmp_path / pod),

@@ -24,7 +24,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def output_of(cluster: LocalCluster, program: str) -> str:
-    """Each in a process of its own: signals reach the main thread, and a deadlock can be ended."""
+    """Run a program in its own process, so that signals reach its main thread and a deadlock can be killed."""
     done = subprocess.run(
         [sys.executable, "-c", program], env={**os.environ, **cluster.environment}, capture_output=True, text=True,
         timeout=60, check=False,

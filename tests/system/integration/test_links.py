@@ -16,9 +16,9 @@ from tests.chaos.machine import needs
 from tests.chaos.network import HUB, Network
 
 GAP_MAX_S = 3.0
-"""Twice what is aimed at: this machine may be busy with other tests."""
+"""The longest allowed gap in service: twice the target, because other tests may keep the machine busy."""
 ROUTER_CUT_S = 14.0
-"""By then TCP waits 12 s until it tries again."""
+"""The duration of the router's partition. After this long, TCP waits 12 s before it retransmits."""
 MENDED_MAX_S = 6.0
 
 

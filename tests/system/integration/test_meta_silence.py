@@ -29,7 +29,7 @@ TTL_S = 2.0
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
-    """The meta group on nodes 1 to 3; group 4 on node 4 alone."""
+    """Yield a cluster with the meta group on nodes 1 to 3, and group 4 only on node 4."""
     with LocalCluster(shape=Shape(nodes=4, groups=4, replicas=1)) as cluster:
         yield cluster
 
@@ -51,7 +51,7 @@ def router(formation: Path) -> Iterator[str]:
 
 
 def in_group(formation: Path, group: int) -> Iterator[str]:
-    """Names of tenant 1 that belong to it."""
+    """Yield lock names of tenant 1 that belong to ``group``."""
     slots = base64.b64decode(json.loads(formation.read_text())["slots"])
     for at in range(100_000):
         slot = slot_of(1, f"name/{at}")

@@ -21,11 +21,11 @@ from holdfast.cluster.server_process import ServerProcess
 from holdfast.servers.connections import FILES_KEPT
 
 ROOM = 20
-"""More than the server opens by itself meanwhile: it finds its links again, which had no file either."""
+"""Spare descriptors: more than the server needs to reopen its own connections, which also hit the limit."""
 CALLERS = 60
 TIMEOUT_S = 10
 ASKED = b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n"
-"""Each listener answers this, if only that it speaks something else."""
+"""A request to which every listener responds, even if only with a protocol error."""
 
 
 @dataclass
@@ -57,7 +57,7 @@ class Listener:
                 return False
 
     def told(self) -> list[dict[str, Any]]:
-        """What was logged of connections that could not be accepted."""
+        """Return the log records about connections that could not be accepted."""
         lines = [json.loads(line) for line in self.server.log.read_bytes()[self.log_begin :].splitlines()]
         return [line for line in lines if line["event"] == "cannot accept connections"]
 
@@ -78,7 +78,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture(params=["frames", "http", "node"])
 def listener(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Listener]:
-    """Its server may open as many files as before when the test is over."""
+    """Yield a listener, and restore its server's open file limit after the test."""
     places = {"frames": cluster.url, "http": cluster.http_url, "node": cluster.status().nodes[0].address}
     host, _, port = places[request.param].rpartition("/")[2].rpartition(":")
     server = cluster.nodes[1] if request.param == "node" else cluster.router
@@ -95,7 +95,7 @@ def until(holds: Callable[[], bool]) -> None:
 
 
 def said(caller: socket.socket) -> bytes | None:
-    """None: nothing yet; empty when the connection was closed."""
+    """Return the received bytes: None if there are none yet, and empty if the connection was closed."""
     try:
         return caller.recv(100)
     except BlockingIOError:

@@ -43,7 +43,7 @@ class Tenant:
         self._table = msgspec.convert(table, bytes)
 
     def names(self, group: int, count: int, salt: str = "n") -> list[str]:
-        """Names whose slots are that group's."""
+        """Return lock names that belong to ``group``."""
         found: list[str] = []
         at = 0
         while len(found) < count:
@@ -54,7 +54,7 @@ class Tenant:
         return found
 
     async def take(self, name: str, patience_s: float = 10.0) -> holdfast.Lock:
-        """Also through a change of leader, and until what was let go of elsewhere is known to be free."""
+        """Acquire a lock, retrying through leader changes and until quota released in other groups is available."""
         deadline = time.monotonic() + patience_s
         while True:
             lock = self.client.lock(name, ttl=60, wait=0)
@@ -68,7 +68,7 @@ class Tenant:
                 return lock
 
     def held(self) -> int:
-        """By all groups together, as their leaders say."""
+        """Return the number of locks held in all groups, as reported by their leaders."""
         status = self.cluster.status()
         leaders = status.leaders()
         rows = [(node.node, group) for node in status.nodes for group in node.groups]
@@ -76,7 +76,7 @@ class Tenant:
 
 
 async def change(cluster: LocalCluster, action: Action) -> int:
-    """As the operator; returns the tenant's number."""
+    """Apply a change as the operator, and return the tenant's number."""
     formation = json.loads(cluster.formation.read_bytes())
     parts = split_key(cluster.operator_key)
     assert parts is not None
@@ -98,7 +98,7 @@ async def tenant_of(cluster: LocalCluster, name: str) -> AsyncIterator[Tenant]:
 
 
 async def connected(cluster: LocalCluster, key: str) -> holdfast.Client:
-    """As soon as the router knows the tenant."""
+    """Connect as soon as the router knows the tenant."""
     async with asyncio.timeout(10):
         while True:
             with contextlib.suppress(HoldfastError):
@@ -160,7 +160,7 @@ async def test_held_quota_is_enforced_across_failover(cluster: LocalCluster) -> 
 
 
 class Crowd:
-    """Callers that together want more than the total, each its own name."""
+    """Callers that each acquire a different name, and together request more than the quota."""
 
     def __init__(self, tenant: Tenant) -> None:
         self.over = False

@@ -48,7 +48,7 @@ def run(command: list[str], environment: dict[str, str]) -> str:
 
 
 def _typed(command: str) -> list[str]:
-    """Its words, as the shell would part them; or the shell, where there is something for it to put in."""
+    """Split a command into arguments, or wrap it in ``sh -c`` if it needs shell expansion."""
     if command.startswith(".venv/bin/"):
         return shlex.split(command.replace(".venv/bin", str(BIN)), comments=True)
     return ["sh", "-c", command]

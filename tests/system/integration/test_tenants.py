@@ -25,7 +25,7 @@ from holdfast.protocol.messages import Hello, Msg, Role, decode_refusal
 from tests.shard.node.processes import Caller
 
 IN_FORCE_S = 1.0
-"""What the documentation promises; it takes some milliseconds."""
+"""The documented time for a change to reach every router. In practice it takes a few milliseconds."""
 
 
 @pytest.fixture(scope="module")
@@ -76,7 +76,7 @@ async def test_tenants_have_separate_lock_namespaces(cluster: LocalCluster, admi
 
 
 async def known_to(url: str, key: str) -> holdfast.Client:
-    """A client with a key that was just made: routers other than the one that made it hear of it within a second."""
+    """Connect with a newly created key, allowing the router one second to learn of it."""
     async with asyncio.timeout(1.0):
         while True:
             try:

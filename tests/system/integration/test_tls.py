@@ -62,7 +62,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
 
 
 async def refused(url: str, key: str, tls: ssl.SSLContext | None = None) -> str:
-    """What a client is told that cannot connect, in time."""
+    """Check that connecting fails within the timeout, and return the error message."""
     began = time.monotonic()
     with pytest.raises(Unavailable) as caught:
         async with holdfast.connect(url, key, timeout=TIMEOUT_S, tls=tls):

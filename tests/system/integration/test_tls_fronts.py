@@ -141,6 +141,6 @@ async def test_grpc_requires_client_certificate_when_client_ca_is_set(secured: L
 
 
 async def asked(channel: grpc.aio.Channel) -> bool:
-    """The health service, which needs no key."""
+    """Call the health service, which needs no API key."""
     check: Any = channel.unary_unary("/grpc.health.v1.Health/Check", HealthCheckRequest.SerializeToString)
     return bool(await check(HealthCheckRequest(), timeout=10))

@@ -35,7 +35,7 @@ BELOW_THE_ROUTER = {
     "apply": ("holdfast-node", "leader"),
     "lock queue": ("holdfast-node", "router acquire"),
 }
-"""Service and parent of each span."""
+"""The expected service and parent of each span."""
 
 
 @pytest.fixture(scope="module")

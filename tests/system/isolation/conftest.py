@@ -1,4 +1,4 @@
-"""A node and a router with two tenants, and what each sees of the other: nothing."""
+"""Fixtures for the isolation tests: a node and a router with two tenants."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class ByHttp:
         await self._client.aclose()
 
     async def ask(self, do: str, **given: Any) -> str:
-        """All that is told, but for what is the asker's own: dates and rates."""
+        """Send a request, and return the whole response except for dates and the caller's own rate limits."""
         headers = given.pop("headers", {})
         match do:
             case "list":
@@ -139,7 +139,7 @@ Pair = tuple[Any, Any]
 
 @pytest.fixture(params=["HTTP", "gRPC"])
 async def pair(request: pytest.FixtureRequest, service: Service) -> AsyncIterator[Pair]:
-    """Mine, and theirs who look for it."""
+    """Yield clients of two tenants: one that owns the resources, and one that tries to observe them."""
     kind = ByHttp if request.param == "HTTP" else ByGrpc
     mine, theirs = kind(service, service.key), kind(service, OTHER_KEY)
     yield mine, theirs
@@ -148,7 +148,7 @@ async def pair(request: pytest.FixtureRequest, service: Service) -> AsyncIterato
 
 
 def damaged(text: str) -> str:
-    """As good as made up."""
+    """Change one character, so that the string is equivalent to a forged one."""
     middle = len(text) // 2
     return text[:middle] + ("A" if text[middle] != "A" else "B") + text[middle + 1 :]
 

@@ -51,7 +51,7 @@ def _mutated(rng: random.Random, data: bytes) -> bytes:
 
 
 def _section(rng: random.Random) -> list[Any]:
-    """A section of the right form with now and then a field that is not."""
+    """Return a well-formed section in which some fields are randomly invalid."""
     count = rng.randint(1, 4)
 
     def column(usual: Callable[[], Any]) -> list[Any]:
@@ -74,7 +74,7 @@ def _section(rng: random.Random) -> list[Any]:
 
 
 async def _speak(address: str, data: bytes) -> None:
-    """Say it, hang up the writing side, and read to the end, which has to come."""
+    """Send the data, close the writing side, and read until the server closes the connection."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:

@@ -41,7 +41,10 @@ def secrets_of(cluster: LocalCluster) -> list[str]:
 
 
 def command_lines() -> set[tuple[int, bytes]]:
-    """With the process of each: one has several, its parent's before it runs a program and none when it has ended."""
+    """Return the pid and command line of every process.
+
+    A pid's command line changes over time: it is the parent's before exec, and empty after exit.
+    """
     found = set()
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:

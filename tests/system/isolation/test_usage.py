@@ -58,7 +58,7 @@ class Shop:
             return await Api(channel, self.key).admin(name, getattr(pb, f"{name}Request")(**fields))
 
     async def frame(self, kind: Kind, name: str, key: str = "") -> Answers | int:
-        """Two writes: a registration and the operation."""
+        """Send an operation over the frame stream. This costs two writes: a registration and the operation."""
         sdk = Sdk()
         await sdk.open(self.service, key=key or self.key)
         group = sdk.group_of(name, self.number)
@@ -66,7 +66,7 @@ class Shop:
         return await sdk.request(group, section(client, 1, [Op(kind, 1, name, token=7, ttl=0)]))
 
     async def command(self, *arguments: str, code: int = 0) -> str:
-        """With both keys at hand, as under ``holdfast up``."""
+        """Run a command with both the tenant's and the operator's key set, as under ``holdfast up``."""
         keys = {"HOLDFAST_API_KEY": self.key, "HOLDFAST_OPERATOR_KEY": self.service.operator_key}
         done = await asyncio.to_thread(
             running.holdfast, *arguments, environment={**os.environ, **keys, "HOLDFAST_URL": self.url}

@@ -1,1 +1,1 @@
-"""The ready clients for other languages, each driven through a program of its own."""
+"""Tests of the clients for other languages, each driven through a small program."""

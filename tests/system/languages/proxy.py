@@ -1,4 +1,4 @@
-"""A TCP proxy before a router that fails on request."""
+"""A TCP proxy in front of a router, which injects faults on request."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import threading
 
 
 class Proxy:
-    """``lose_first`` closes the first connection in place of passing its response on."""
+    """A proxy that, with ``lose_first``, closes the first connection instead of forwarding its response."""
 
     def __init__(self, url, *, lose_first=False):
         host, port = url.removeprefix("http://").split(":")
@@ -20,7 +20,7 @@ class Proxy:
         self._clients = []
         self._silent = set()
         self.is_down = False
-        """Whether no connection passes anything on, new ones included."""
+        """Whether the proxy drops all traffic, including that of new connections."""
         self.resumed = 0
         """How many requests to resume a hold have been answered."""
 
@@ -31,7 +31,7 @@ class Proxy:
                 client.shutdown(socket.SHUT_RDWR)
 
     def fall_silent(self):
-        """Pass nothing more on to the clients that are connected now."""
+        """Stop forwarding data to the clients that are currently connected."""
         self._silent.update(self._clients)
 
     def __enter__(self):

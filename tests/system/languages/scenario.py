@@ -51,7 +51,7 @@ def break_lock(cluster: LocalCluster, name: str) -> None:
 
 
 class Program:
-    """Runs with the environment of a user of the cluster, and is gone with all its children at the end."""
+    """A program that runs with the cluster's environment variables, and is killed with its children at the end."""
 
     def __init__(self, command: Sequence[str], cluster: LocalCluster, http_url: str = "") -> None:
         environment = {**os.environ, **cluster.environment}
@@ -73,14 +73,14 @@ class Program:
         self._lines.put("(the end)")
 
     def said(self, timeout_s: float = PATIENCE_S) -> str:
-        """The next line."""
+        """Return the program's next line of output."""
         try:
             return self._lines.get(timeout=timeout_s)
         except queue.Empty:
             raise AssertionError(f"nothing was said for {timeout_s} s") from None
 
     def token(self) -> int:
-        """Of the lock that it says it has now."""
+        """Read the program's ``held TOKEN`` line and return the token."""
         word, token = self.said().split()
         assert word == "held"
         return int(token)

@@ -67,7 +67,7 @@ def name(request):
 
 
 def assert_ends(program, cluster, name):
-    """The program has lost ``name``, and goes on to its last lock."""
+    """Check that the program reports the loss of ``name``, acquires and releases its last lock, and exits."""
     assert program.said() == "lost"
     program.token()
     assert [program.said(), program.said()] == ["released", "(the end)"]

@@ -1,7 +1,7 @@
-"""A node with faults that a test turns on and off by files: ``faulty_node.py SWITCHES PYTHON -m holdfast_shard …``.
+"""A node with faults that a test toggles through files: ``faulty_node.py SWITCHES PYTHON -m holdfast_shard …``.
 
-These are the faults that cannot be made from outside without special hardware or rights. Each is injected below the
-code that measures it.
+These faults cannot be caused from outside without special hardware or permissions. Each is injected below the code that
+measures it.
 """
 
 from __future__ import annotations

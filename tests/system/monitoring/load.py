@@ -1,7 +1,7 @@
-"""Steady work of two tenants that goes on through any fault: ``load.py URL AGENT_URL``.
+"""A steady load from two tenants that continues through any fault: ``load.py URL AGENT_URL``.
 
-The tenant ``default`` contends for a lock, directly and through the agent. The tenant ``shop`` keeps ``KEPT`` locks
-and takes one more again and again.
+The tenant ``default`` contends for a lock, directly and through the agent. The tenant ``shop`` holds ``KEPT`` locks and
+repeatedly acquires one more.
 """
 
 from __future__ import annotations

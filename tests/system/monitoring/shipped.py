@@ -24,18 +24,18 @@ def output_of(*command: str | Path, given: str = "") -> str:
 
 
 def rule_file() -> str:
-    """For a plain Prometheus, made as the file itself says."""
+    """Return the rule file for a plain Prometheus, extracted as ``rules.yaml`` describes."""
     return (MONITORING / "rules.yaml").read_text().partition("\nspec:\n")[2]
 
 
 def rules(kind: str) -> dict[str, dict[str, Any]]:
-    """``kind``: "record" or "alert"."""
+    """Return the rules by name. ``kind`` is "record" or "alert"."""
     groups = yaml.safe_load(rule_file())["groups"]
     return {rule[kind]: rule for group in groups for rule in group["rules"] if kind in rule}
 
 
 def faster(text: str, times: int) -> str:
-    """Divides every range, offset and ``for``. Thresholds stay."""
+    """Divide every range, offset and ``for`` duration by ``times``. Thresholds are unchanged."""
     return re.sub(
         r"(\[|offset |for: )(\d+)([smhd])\b",
         lambda found: f"{found[1]}{int(found[2]) * _UNITS_MS[found[3]] // times}ms",
@@ -48,6 +48,6 @@ def dashboards() -> dict[str, dict[str, Any]]:
 
 
 def questions() -> list[list[str]]:
-    """Question, panel, command and query, from the table in docs/operations/monitoring.md."""
+    """Return the question, panel, command and query of each row of the table in docs/operations/monitoring.md."""
     table = (DOCS / "operations" / "monitoring.md").read_text().partition("| question |")[2].partition("\n\n")[0]
     return [row.strip("| ").split(" | ") for row in table.splitlines()[2:]]

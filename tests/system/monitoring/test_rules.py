@@ -17,24 +17,24 @@ FAULT_AT_S = CURE_AFTER_S = 600
 
 
 def gauge(healthy: float, faulty: float) -> str:
-    """In promtool's notation: ten healthy minutes, ten faulty ones, and healthy again."""
+    """Return a series in promtool's notation: ten healthy minutes, ten faulty ones, and then healthy again."""
     return f"{healthy}+0x19 {faulty}+0x19 {healthy}+0x39"
 
 
 def counter(healthy: int, faulty: int) -> str:
-    """Likewise, by its growth in each step."""
+    """Return a series like :func:`gauge`, where the arguments are the counter's increase per step."""
     steps = [healthy] * 20 + [faulty] * 20 + [healthy] * 40
     return " ".join(str(sum(steps[: at + 1])) for at in range(len(steps)))
 
 
 def histogram(name: str, bound: float) -> dict[str, str]:
-    """Half a percent are above the bound, and ten during the fault."""
+    """Return buckets in which 0.5% of the samples exceed the bound, and 10% during the fault."""
     counts = {bound: counter(995, 900), 2.5: counter(1000, 1000), "+Inf": counter(1000, 1000)}
     return {f'{name}_bucket{{le="{le}"}}': values for le, values in counts.items()}
 
 
 def replica(faulty: int) -> dict[str, str]:
-    """It is always seen a little behind its leader. During the fault it applies so many of 100 entries."""
+    """Return the series of a replica that trails its leader, and applies ``faulty`` of 100 entries in the fault."""
     return {
         "holdfast_group_committed_index": "90+100x79",
         "holdfast_group_applied_index": f"0+100x19 {1900 + faulty}+{faulty}x19 4000+100x39",
@@ -42,7 +42,7 @@ def replica(faulty: int) -> dict[str, str]:
 
 
 def digests() -> dict[str, str]:
-    """Two busy replicas, whose latest indexes and digests always differ."""
+    """Return the series of two busy replicas, whose latest indexes and digests always differ."""
     series = {}
     for node in (1, 2):
         for name in ("holdfast_group_digest", "holdfast_group_digest_index"):
@@ -77,7 +77,7 @@ CASES = [
     ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),
     ("TenantNearQuota", 180, 0, {"holdfast_tenant_used": gauge(90, 91), "holdfast_tenant_quota": gauge(100, 100)}),
 ]
-"""The alert; seconds from the fault until it fires, and from the cure until it has ended; the series."""
+"""For each alert: its name, the seconds from fault to firing and from fix to resolution, and the input series."""
 
 
 @needs("promtool")

@@ -35,7 +35,7 @@ HERE = Path(__file__).parent
 
 
 def eventually(missing: Callable[[], object]) -> None:
-    """Waits until ``missing`` returns nothing; fails with what it returned last."""
+    """Wait until ``missing`` returns a false value. On timeout, fail with its last result."""
     deadline = time.monotonic() + PATIENCE_S
     while left := missing():
         assert time.monotonic() < deadline, left
@@ -43,7 +43,7 @@ def eventually(missing: Callable[[], object]) -> None:
 
 
 class WatchedCluster(LocalCluster):
-    """It has one group of locks beside the meta group, so there is always a node that leads nothing."""
+    """A monitored cluster with the meta group and one lock group, so that some node is never a leader."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root / "cluster", shape=Shape(groups=1), tls=True)
@@ -107,7 +107,7 @@ class WatchedCluster(LocalCluster):
         return re.findall(r"hf_[\w-]{40,}", self.command(*arguments, "--json"))[0]
 
     def _start_prometheus(self) -> None:
-        """With the configuration that the documentation shows."""
+        """Start Prometheus with the configuration that the documentation shows."""
         key = self._new_key("key", "create", "prometheus", "--tenant", "operator", "--role", "read")
         (self.directory / "prometheus-key").write_text(key)
         (self.directory / "holdfast.rules").write_text(faster(rule_file(), SPEED))
@@ -148,7 +148,7 @@ class WatchedCluster(LocalCluster):
         eventually(mismatch)
 
     def get(self, url: str) -> httpx.Response:
-        """From a server of the cluster."""
+        """Send an authenticated GET request to a server of the cluster."""
         context = ssl.create_default_context(cafile=self.authority)
         context.load_cert_chain(self.tls / "client.pem", self.tls / "client-key.pem")
         with httpx.Client(verify=context, timeout=30) as client:
@@ -162,7 +162,7 @@ class WatchedCluster(LocalCluster):
         return answer.json()["data"]
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        """The series that have a number now."""
+        """Return the series of the query result whose value is not NaN."""
         return [one for one in self.api("query", query=expression)["result"] if one["value"][1] != "NaN"]
 
     def firing(self, alert: str, **labels: object) -> bool:
@@ -174,7 +174,10 @@ class WatchedCluster(LocalCluster):
             eventually(lambda alert=alert: not self.firing(alert, **labels) and f"{alert} {labels} does not fire")
 
     def quiet(self, *alerts: str) -> None:
-        """Waits until none is pending or firing while all servers are scraped: missing data ends an alert, too."""
+        """Wait until none of the alerts is pending or firing while all servers are scraped.
+
+        The scrapes matter because missing data also resolves an alert.
+        """
         active = f'ALERTS{{alertname=~"{"|".join(alerts)}"}} or min_over_time(up[{2 * SCRAPE_MS}ms]) == 0'
         eventually(lambda: self.query(active))
 
@@ -190,7 +193,7 @@ class WatchedCluster(LocalCluster):
 
     @contextlib.contextmanager
     def fault(self, node: int, name: str) -> Iterator[None]:
-        """One of those in ``faulty_node.py``."""
+        """Enable one of the faults in ``faulty_node.py`` for the duration of the block."""
         switch = self._switches(node) / name
         switch.touch()
         try:
@@ -200,7 +203,7 @@ class WatchedCluster(LocalCluster):
 
     @contextlib.contextmanager
     def cut_off(self, node: int) -> Iterator[None]:
-        """From the other nodes. The router and Prometheus still reach it."""
+        """Partition a node from the other nodes. The router and Prometheus can still reach it."""
         with contextlib.ExitStack() as mending:
             for other in set(NODES) - {node}:
                 for link in ((node, other), (other, node)):
@@ -218,7 +221,7 @@ class WatchedCluster(LocalCluster):
 
     @contextlib.contextmanager
     def expecting(self, *alerts: str) -> Iterator[None]:
-        """The alerts are quiet before the block and end after it."""
+        """Check that the alerts are inactive before the block and resolve after it."""
         self.quiet(*alerts)
         yield
         self.quiet(*alerts)

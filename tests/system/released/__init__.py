@@ -1,1 +1,1 @@
-"""What an earlier release wrote and said goes on working: its logs, its directories, its servers and SDKs."""
+"""Compatibility with earlier releases: their logs, data directories, servers and SDKs keep working."""

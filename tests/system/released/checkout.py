@@ -1,4 +1,4 @@
-"""The code of an earlier release, as git has it, run beside today's."""
+"""Extract an earlier release from git, so that it can run alongside the current code."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support.optional import require
 
 FIRST_RELEASE = "f5f1ff9"
 LEVEL_2 = "e762c5a"
-"""The last whose newest level is 2."""
+"""The last commit whose newest level is 2."""
 _ROOT = Path(__file__).parents[3]
 
 
 def check_out(revision: str, directory: Path) -> Path:
-    """Its tree, without a work tree's links to the repository. Skips the test where git does not have it."""
+    """Extract the files of a revision into ``directory``. Skip the test if git does not have the revision."""
     require("git", partial(_why_unknown, revision))
     archive = subprocess.run(["git", "archive", revision], cwd=_ROOT, capture_output=True, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tree:
@@ -32,6 +32,6 @@ def _why_unknown(revision: str) -> str:
 
 
 def environment_of(tree: Path) -> dict[str, str]:
-    """In which Python finds the packages of ``tree`` before those that are installed."""
+    """Return an environment in which the packages in ``tree`` take precedence over the installed ones."""
     sources = [str(tree / part) for part in ("clientsdk", "shard", "router", ".")]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(sources)}

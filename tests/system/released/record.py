@@ -1,7 +1,7 @@
-"""``python tests/system/released/record.py LEVEL [FILE]``: random logs, and what the imported code makes of them.
+"""``python tests/system/released/record.py LEVEL [FILE]``: record random logs and the digests that they produce.
 
-Done once for each level, by the release that brings it, before it goes out; with the packages and tests of a release on
-``PYTHONPATH`` it records what that one does. Every log begins at level 1.
+Run this once for each level, before publishing the release that introduces it. With the packages and tests of a release
+on ``PYTHONPATH``, it records the behavior of that release. Every log starts at level 1.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from tests.shard.machine.lockstep import World
 TRACES = 60
 CHANGES = 300
 EVERY = 16
-"""Entries between two digests that are noted."""
+"""The number of entries between two recorded digests."""
 
 LABELS = ("\U0001fa77", "\U0001faea", "a\u200db", "a\nb")
-"""From level 5 on: all but the last are allowed, whether the interpreter finds them printable or not."""
+"""Labels used from level 5 on. All but the last are valid, whether or not the interpreter considers them printable."""
 
 Entry = tuple[int, int, bytes | None]
 
@@ -45,7 +45,7 @@ def outcome(machine: LockMachine | MetaMachine) -> dict[str, Any]:
 
 
 def locks(seed: int, level: int) -> dict[str, Any]:
-    """What a live replica does: none that was restored takes part."""
+    """Record a lock log and its digests from a live replica. No replica restored from a snapshot is involved."""
     log: list[Entry] = []
     digests: dict[int, bytes] = {}
     apply = LockMachine.apply
@@ -105,7 +105,7 @@ def record_of(rng: Random) -> MetaRecord:
 
 
 def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
-    """Mostly by the operator; some by keys that may not, about tenants that may not be there."""
+    """Return a random change. Most come from the operator; some use unauthorized keys or unknown tenants."""
     tenants = list(machine.tenancy.tenants.values())
     tenant = rng.choice(tenants)
     keys = [key.id for each in tenants for key in each.keys]
@@ -135,7 +135,7 @@ def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
 
 
 def report_of(rng: Random, machine: MetaMachine, number: int) -> bytes:
-    """A router's report of what keys did. Some come late, and some name keys or tenants that are not there."""
+    """Return a router's random key usage report. Some reports are late, and some name unknown keys or tenants."""
     from holdfast.protocol import usage  # noqa: PLC0415 - which releases before level 4 do not have
 
     parts = []

@@ -30,7 +30,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def born(kind: str, genesis: Any) -> LockMachine | MetaMachine:
-    """Every recorded log begins at level 1."""
+    """Create a state machine at level 1, where every recorded log starts."""
     if kind == "meta":
         return MetaMachine(decode_meta(genesis), 1)
     cluster, group, slots, quota_shares = genesis

@@ -12,7 +12,7 @@ import pytest
 from holdfast._util.extensions import PURE_VARIABLE
 
 MODULES = Path(__file__).with_name("modules.txt")
-"""All of the first release."""
+"""The list of all modules in the first release."""
 
 
 @pytest.mark.parametrize("pure", ["", "1"])

@@ -18,7 +18,7 @@ base.PLAIN_VERSION = base.CONTROL_VERSION = 9
 from holdfast_shard.__main__ import main
 main()
 """
-"""A node whose entries have a version of their own."""
+"""A script that runs a node whose log entries have an unknown version."""
 
 
 def newer_node(data: list[str]) -> subprocess.Popen[bytes]:

@@ -20,7 +20,7 @@ from tests.system.holders.programs.report import CLEAN_UP_S, STEP_S, await_end_o
 TIMEOUT_S = 15
 OTHER_NAMES = [f"other/{number}" for number in range(20)]
 WINDOW_S = 0.2
-"""Shorter than any run, so that every caller of ``once`` is due."""
+"""The window of ``once``. It is shorter than any run, so that every caller is due."""
 SIGNALS_S = 3
 """How long a program that has seen a loss waits for the other signals of that loss."""
 
@@ -132,7 +132,7 @@ async def run_tasks(options):
 
 
 def work_in_thread(lock, options):
-    """A program that polls or listens does only that until the loss, because each can hide a fault of the other."""
+    """Work under the lock, either polling or listening for a loss. Doing both could hide a fault in one of them."""
     report_grant(lock, options)
     if options.style == "polls":
         while (is_held := check_held(lock)) and not options.finish.exists():
