@@ -217,7 +217,7 @@ def test_up_with_tls_needs_no_other_setup(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout.startswith("holdfasts://")) == (0, True), done.stderr
 
 
-def test_certs_command_creates_certificates_that_servers_accept(tmp_path: Path) -> None:
+def test_certs_command_writes_certificates_and_reuses_ca(tmp_path: Path) -> None:
     out, made = tmp_path / "cluster", tmp_path / "tls"
     address = f"127.0.0.1:{free_ports(1)[0]}"
     assert command("node", "form", "--nodes", address, "--replicas", "1", "--out", str(out)).returncode == 0
