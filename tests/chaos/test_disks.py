@@ -31,7 +31,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 @pytest.mark.timeout(180)
-async def test_harm_to_one_journal_loses_nothing(scene: Scene) -> None:
+async def test_damage_to_one_journal_loses_no_data(scene: Scene) -> None:
     async with holdfast.connect(scene.cluster.url, scene.cluster.api_key, timeout=30) as client:
         held = [await client.lock(f"name/{number}", ttl=600).acquire() for number in range(LOCKS)]
         for fault in (tear_journal, flip_and_restore, flip_and_replace, tear_journal):

@@ -63,7 +63,7 @@ def _arrive(network: Network) -> tuple[int, float]:
 
 
 @needs(Need.NETWORK)
-def test_links_are_cut_mended_lossy_and_slow(network: Network) -> None:
+def test_links_can_be_cut_restored_made_lossy_and_delayed(network: Network) -> None:
     assert _arrive(network)[0] == DATAGRAMS
     network.cut(HOST, HUB)
     assert _arrive(network)[0] == 0
@@ -80,7 +80,7 @@ def test_links_are_cut_mended_lossy_and_slow(network: Network) -> None:
 
 
 @needs(Need.CLOCKS)
-def test_one_node_is_fast_and_another_has_the_wrong_time(tmp_path: Path) -> None:
+def test_clock_faults_speed_up_one_node_and_offset_another(tmp_path: Path) -> None:
     cluster = ChaosCluster(tmp_path / "cluster", clocks=libfaketime())
     cluster.turn_clock("+1000000")
     show = [sys.executable, "-c", "import time; print(time.time(), time.monotonic())"]
@@ -124,7 +124,7 @@ print(len(out.makefile("rb").read(int(sys.argv[3]))))
 """
 
 
-async def test_a_proxy_cuts_each_way_delays_and_knows_the_hosts(proxies: Proxies) -> None:
+async def test_proxy_cuts_and_delays_traffic_per_host_and_direction(proxies: Proxies) -> None:
     heard, over = asyncio.Event(), asyncio.Semaphore(0)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

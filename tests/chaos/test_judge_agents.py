@@ -25,7 +25,7 @@ def delegated(token: int) -> Call:
     [(1, True, {"1": 1.5}, True), (0, True, {"1": 1.5}, False), (1, False, {"1": 1.5}, False),
      (1, True, {"1": 2.2}, False), (1, True, {"3": 1.5}, False)],
 )  # fmt: skip
-def test_only_what_an_agent_renews_is_free_at_a_kill(
+def test_killing_holder_frees_only_locks_renewed_by_agent(
     agent: int, renews: bool, killed: dict[str, float], good: bool
 ) -> None:
     first = replace(grant("1-1", 1, 0.0, 1.0, seen=1.1, until=4.0), agent=agent, renews=renews)
@@ -37,7 +37,7 @@ def test_only_what_an_agent_renews_is_free_at_a_kill(
     [(Absent(1, 3.0, 21.0), True), (Absent(2, 3.0, 21.0), False), (Absent(1, 3.0, 15.0), False),
      (Absent(1, 13.0, 21.0), False)],
 )  # fmt: skip
-def test_a_kept_name_is_closed_only_while_its_agent_is_absent(absent: Absent, good: bool) -> None:
+def test_delegated_lock_may_be_unavailable_only_while_its_agent_is_down(absent: Absent, good: bool) -> None:
     kept = replace(grant("1-1", 1, 0.0, 1.0), agent=1)
     calls = [kept, release(kept, 2.0, 2.1)]
     refused = replace(asked("2-1", 20.0, 22.0, Outcome.FAILED, "LockTimeout"), tries=True)
@@ -46,17 +46,17 @@ def test_a_kept_name_is_closed_only_while_its_agent_is_absent(absent: Absent, go
 
 
 @pytest.mark.parametrize(("token", "good"), [(9, False), (10, True), (4105, True), (4106, False)])
-def test_a_delegated_hold_must_cover_the_token_that_is_believed(token: int, good: bool) -> None:
+def test_delegated_token_range_must_include_token_in_use(token: int, good: bool) -> None:
     held = replace(grant("1-1", token, 18.0, 19.0, seen=23.0), agent=1)
     assert accepted([held, delegated(10)], Absent(1, 19.5, 23.0)) == good
 
 
 @pytest.mark.parametrize(("killed", "at", "good"), [(True, 4.0, True), (False, 4.0, False), (True, 14.0, False)])
-def test_a_released_lock_outlasts_only_a_killed_agent(killed: bool, at: float, good: bool) -> None:
+def test_released_lock_may_stay_held_only_after_agent_is_killed(killed: bool, at: float, good: bool) -> None:
     held = replace(grant("1-1", 1, 0.0, 1.0), agent=1)
     assert accepted([held, release(held, 3.0, 3.1), get(at, at + 0.1, held)], Absent(1, 2.0, 2.5, killed)) == good
 
 
-def test_no_absence_excuses_two_holders() -> None:
+def test_two_holders_are_violation_even_while_agent_is_down() -> None:
     held = replace(grant("1-1", 1, 0.0, 1.0, seen=1.1, until=4.0), agent=1)
     assert not accepted([held, grant("2-1", 2, 0.5, 2.0, seen=2.5)], Absent(1, 1.2, 3.0, killed=True))

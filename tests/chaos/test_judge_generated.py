@@ -239,7 +239,7 @@ def _judge(examples: int) -> Counter[str]:
     return broken
 
 
-def test_what_a_lock_has_made_is_accepted_and_nothing_broken_is() -> None:
+def test_generated_history_is_accepted_unless_corrupted() -> None:
     broken = _judge(150)
     assert len(broken) == len(BREAKS)
     assert min(broken.values()) >= 20
@@ -248,5 +248,5 @@ def test_what_a_lock_has_made_is_accepted_and_nothing_broken_is() -> None:
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-def test_it_is_so_for_thousands() -> None:
+def test_thousands_of_generated_histories_are_accepted_unless_corrupted() -> None:
     _judge(5000)

@@ -31,7 +31,7 @@ def _report() -> Report:
     return Report(5.0, 30.0, history, spans, wrong, {}, added, lost)
 
 
-def test_a_summary_counts_operations_faults_gaps_and_losses() -> None:
+def test_summary_counts_operations_faults_gaps_and_losses() -> None:
     lines = summary(_report()).splitlines()
     assert lines[0] == "3 calls, 2 grants in 25 s"
     assert any(line.split() == ["acquire", "2", "0", "0"] for line in lines)
@@ -42,7 +42,7 @@ def test_a_summary_counts_operations_faults_gaps_and_losses() -> None:
     assert lines[-2:] == ["violations: 1", "  two holders of 'a<b>': from 20.000000"]
 
 
-def test_the_folder_has_the_history_the_schedule_and_a_timeline(tmp_path: Path) -> None:
+def test_run_directory_contains_history_fault_schedule_and_timeline(tmp_path: Path) -> None:
     keep(Plan(25.0, "seed", tmp_path), _report())
     calls = [json.loads(line) for line in (tmp_path / "history.jsonl").read_text().splitlines()]
     assert [call["id"] for call in calls] == ["1", "3", "2"]
@@ -63,7 +63,7 @@ def _between(text: str, start: str, end: str) -> list[str]:
 
 
 @pytest.mark.parametrize("wrong", [True, False])
-def test_a_broken_promise_ends_the_command_with_1_and_leaves_the_folder(
+def test_violation_exits_with_code_1_and_keeps_run_directory(
     wrong: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = tmp_path / "out"

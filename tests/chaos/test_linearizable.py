@@ -104,18 +104,18 @@ def _both_searches_agree(data: st.DataObject) -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_both_searches_agree(data: st.DataObject) -> None:
+def test_linearizability_check_agrees_with_reference_search(data: st.DataObject) -> None:
     _both_searches_agree(data)
 
 
 @pytest.mark.long
 @settings(max_examples=5000, deadline=None)
 @given(st.data())
-def test_both_searches_agree_on_many(data: st.DataObject) -> None:
+def test_linearizability_check_agrees_with_reference_search_on_many_histories(data: st.DataObject) -> None:
     _both_searches_agree(data)
 
 
-def test_a_thousand_grants_with_answers_that_never_came_are_searched_quickly() -> None:
+def test_thousand_grants_with_lost_responses_are_checked_quickly() -> None:
     """Every release is unanswered, so that each end could be at any later time; half of them are seen by a read."""
     grants = [
         Grant(token, Mode.EXCLUSIVE, 1, 10.0 * token, 10.0 * token + 3, 10.0 * token + 4, inf)

@@ -78,17 +78,17 @@ async def _add_while_the_holder_is_stopped(cluster: LocalCluster, path: Path, na
     return said.decode().strip(), members
 
 
-async def test_without_a_guard_an_acknowledged_element_is_lost(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_unfenced_set_loses_acknowledged_element(cluster: LocalCluster, tmp_path: Path) -> None:
     said, members = await _add_while_the_holder_is_stopped(cluster, tmp_path / "sets", Set.UNGUARDED)
     assert (said, members) == ("written", ["late"])
 
 
-async def test_the_token_keeps_it(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_fenced_set_keeps_acknowledged_element(cluster: LocalCluster, tmp_path: Path) -> None:
     said, members = await _add_while_the_holder_is_stopped(cluster, tmp_path / "sets", Set.GUARDED)
     assert (said, members) == ("refused", ["prompt"])
 
 
-def test_a_reader_with_a_higher_token_keeps_an_earlier_writer_out(tmp_path: Path) -> None:
+def test_read_with_higher_token_blocks_write_with_lower_token(tmp_path: Path) -> None:
     """Else what it writes would be lost to the reader's own write."""
     store = SetStore(tmp_path / "sets")
     store.write(Set.GUARDED, 1, ["a"])

@@ -22,7 +22,7 @@ def _silent(nemesis: Nemesis) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_sixteen_faults_break_no_promise(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1)
     report = make(plan, _silent)
     if report.violations:

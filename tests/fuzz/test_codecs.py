@@ -31,13 +31,13 @@ HOSTILE = {
 MORE_BYTES = 32 << 20
 
 
-def test_every_target_has_a_seed() -> None:
+def test_every_fuzz_target_has_seed_input() -> None:
     assert set(SEEDS) | {"answer_list", "raw_list"} == set(TARGETS)
     assert len(vectors()) == 6
 
 
 @pytest.mark.parametrize("name", list(TARGETS))
-def test_good_examples_are_read(name: str) -> None:
+def test_target_handles_valid_examples(name: str) -> None:
     for example in EXAMPLES:
         TARGETS[name](example)
 
@@ -45,7 +45,7 @@ def test_good_examples_are_read(name: str) -> None:
 @pytest.mark.parametrize("name", list(TARGETS))
 @settings(max_examples=20, deadline=None)
 @given(data=st.data())
-def test_any_bytes_and_any_change_of_good_ones(name: str, data: st.DataObject) -> None:
+def test_target_handles_random_and_mutated_input(name: str, data: st.DataObject) -> None:
     TARGETS[name](data.draw(st.binary(max_size=100)))
     good = bytearray(data.draw(st.sampled_from(SEEDS.get(name, EXAMPLES))))
     for _ in range(data.draw(st.integers(1, 4))):
@@ -57,7 +57,7 @@ def test_any_bytes_and_any_change_of_good_ones(name: str, data: st.DataObject) -
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the limit is not kept")
 @pytest.mark.parametrize("name", list(TARGETS))
 @pytest.mark.parametrize("what", list(HOSTILE))
-def test_what_announces_more_than_there_is_takes_no_memory(name: str, what: str) -> None:
+def test_oversized_length_field_causes_no_large_allocation(name: str, what: str) -> None:
     """A target that asked for more would raise ``MemoryError``. To count what is allocated would take much longer."""
     good = SEEDS.get(name, EXAMPLES)[0]
     before = resource.getrlimit(resource.RLIMIT_AS)
@@ -71,15 +71,15 @@ def test_what_announces_more_than_there_is_takes_no_memory(name: str, what: str)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the limit is not kept")
-def test_the_limit_would_be_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_limit_detects_large_allocation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(TARGETS, "greedy", lambda data: bytearray(1 << 30) and None)
     with pytest.raises(MemoryError):
-        test_what_announces_more_than_there_is_takes_no_memory("greedy", "array")
+        test_oversized_length_field_causes_no_large_allocation("greedy", "array")
 
 
 @pytest.mark.timeout(300)
 @needs(module("atheris"))
-def test_a_slice_of_the_fuzzer_finds_nothing() -> None:
+def test_short_fuzzer_run_finds_no_crash() -> None:
     command = [sys.executable, "-m", "tests.fuzz", "-runs=1000", "-seed=1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False, cwd=ROOT)
     assert done.returncode == 0, done.stderr[-4000:]

@@ -92,22 +92,22 @@ def _mutant(name: str, breaks: Promise, apply: Apply, test: str) -> Mutant:
     return Mutant(f"simulated: {name}", breaks, apply, (Selection((f"tests/simulation/test_scenarios.py::{test}",)),))
 
 
-_CUT_OFF = "test_holder_that_is_cut_off_hears_of_its_loss"
-_ROUTERS_STOP = "test_hold_over_http_outlasts_its_routers"
-_LATE_COPY = "test_late_copy_of_a_steal_is_refused_by_restarted_routers"
-_FLOOD = "test_flood_of_another_tenant_stays_within_its_budgets"
-_DONE_AT_ONCE = "test_work_is_done_without_waiting_through_an_agent"
+_CUT_OFF = "test_disconnected_holder_is_notified_of_loss"
+_ROUTERS_STOP = "test_http_hold_survives_router_restarts"
+_LATE_COPY = "test_late_duplicate_steal_is_rejected_after_router_restart"
+_FLOOD = "test_flooding_tenant_stays_within_work_budgets"
+_DONE_AT_ONCE = "test_claim_done_without_wait_works_through_agent_tunnel"
 
 MUTANTS = (
     _mutant("lost stays unset", Promise.TOLD, patch(holdfast.Lock, "_notify_loss", _nothing), _CUT_OFF),
     _mutant("on_lost is not called", Promise.TOLD, patch(holdfast.Lock, "_notify_loss", _only_sets_lost), _CUT_OFF),
     _mutant(
         "only the agent reports a loss", Promise.TOLD, patch(AgentCore, "advance", _keeps_no_time),
-        "test_holder_hears_of_its_loss_although_its_agent_is_gone",
+        "test_holder_is_notified_of_loss_after_agent_is_killed",
     ),
     _mutant(
         "an agent grants from a robbed range", Promise.TOKENS_RISE, patch(delegated, "SETTLE_MS_MAX", 60_000),
-        "test_agent_that_is_cut_off_grants_nothing_after_now",
+        "test_disconnected_agent_stops_granting_after_immediate_steal_or_break",
     ),
     _mutant(
         "a stopping router releases its holds", Promise.ONE_HOLDER,
@@ -119,7 +119,7 @@ MUTANTS = (
     ),
     _mutant(
         "a release by LockID counts as the holder's", Promise.ONE_HOLDER, patch(locks, "FOR_OTHER", BY_HOLDER),
-        "test_hold_over_http_is_only_revoked_by_a_third_party",
+        "test_third_party_release_revokes_http_hold_instead_of_freeing_it",
     ),
     _mutant("request ids are forgotten", Promise.ONCE, patch(RequestIds, "add", _nothing), _LATE_COPY),
     _mutant(
@@ -132,11 +132,11 @@ MUTANTS = (
     ),
     _mutant(
         "an ended session acts as its successor", Promise.ONE_HOLDER,
-        patch(LockTable, "session", _ignores_the_incarnation), "test_ended_session_is_refused_beside_its_successor",
+        patch(LockTable, "session", _ignores_the_incarnation), "test_ended_session_is_rejected_after_its_id_is_reused",
     ),
     _mutant(
         "Attach swallows a loss", Promise.TOLD, patch(sessions, "_names_all_lost", lambda view, known: True),
-        "test_attached_session_hears_of_every_break",
+        "test_attached_session_is_notified_of_every_broken_lock",
     ),
     _mutant("entries have no budget", Promise.IN_TURN, patch(Work, "begin_entry", _without_budget), _FLOOD),
     _mutant("each folder of a mark is stored", Promise.COUNTED, patch(marks, "Mark", _MarkWithFolders), _FLOOD),

@@ -19,11 +19,11 @@ SAMPLE = Random(20).sample(QUICK, 3)
 
 
 @pytest.mark.parametrize("each", MUTANTS, ids=lambda each: each.name)
-def test_a_mutant_finds_what_it_patches(each: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_finds_its_patch_target(each: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     each.apply(monkeypatch)
 
 
-def test_names_are_unique_and_catchers_exist() -> None:
+def test_mutant_names_are_unique_and_their_test_files_exist() -> None:
     assert len({each.name for each in MUTANTS}) == len(MUTANTS) >= 40
     for each in MUTANTS:
         files = [file for catcher in each.caught_by if isinstance(catcher, Selection) for file in catcher.files]
@@ -31,13 +31,13 @@ def test_names_are_unique_and_catchers_exist() -> None:
         assert all((ROOT / file).exists() for file in files)
 
 
-def test_every_promise_and_every_row_of_the_audit_has_a_mutant() -> None:
+def test_every_guarantee_and_known_pysyncobj_defect_has_mutant() -> None:
     broken = {each.breaks for each in MUTANTS}
     assert broken == {*Promise, *(row.name for row in ROWS)}
 
 
 @pytest.mark.parametrize("each", SAMPLE, ids=lambda each: each.name)
-def test_a_mutant_is_caught(each: Mutant) -> None:
+def test_sampled_mutant_is_caught(each: Mutant) -> None:
     result = catch(each)
     assert result.catches, result.survived
 
@@ -49,19 +49,19 @@ def made_up(tmp_path: Path, body: str) -> str:
 
 
 @pytest.mark.long
-def test_a_test_that_fails_anyway_catches_nothing(tmp_path: Path) -> None:
+def test_selection_that_fails_without_mutant_is_reported(tmp_path: Path) -> None:
     assert "fails without any mutant" in trouble_without_mutant(made_up(tmp_path, "assert 1 == 2"))
 
 
 @pytest.mark.long
-def test_a_file_without_tests_catches_nothing(tmp_path: Path) -> None:
+def test_selection_without_tests_is_reported(tmp_path: Path) -> None:
     (tmp_path / "test_empty.py").write_text("")
     assert "has no tests" in trouble_without_mutant(str(tmp_path / "test_empty.py"))
 
 
 @pytest.mark.parametrize("body", ["pass", "None.no_such_method()"], ids=["no test fails", "the mutant is mistaken"])
 @pytest.mark.long
-def test_a_survivor_is_called_one(tmp_path: Path, body: str) -> None:
+def test_uncaught_mutant_is_reported_as_survivor(tmp_path: Path, body: str) -> None:
     selection = Selection((made_up(tmp_path, body),))
     survivor = Mutant(MUTANTS[0].name, Promise.KEPT, MUTANTS[0].apply, (selection,))
     result = catch(survivor)
@@ -70,11 +70,11 @@ def test_a_survivor_is_called_one(tmp_path: Path, body: str) -> None:
     assert "SURVIVED" in markdown([result])
 
 
-def test_the_table_survives_names_with_bars() -> None:
+def test_report_table_escapes_pipes_in_test_names() -> None:
     result = Result(MUTANTS[0], (Catch("tests/test_x.py::test_y[a|b]", "3 tests", ""),), (), 1.0)
     assert "| test_x.py::test_y[a\\|b] | 3 tests | 1.0 |" in markdown([result])
 
 
-def test_an_unknown_name_is_refused() -> None:
+def test_unknown_mutant_name_is_rejected() -> None:
     with pytest.raises(LookupError, match="no mutant is called 'x'"):
         mutant("x")

@@ -29,25 +29,25 @@ def _check(plan: Plan, *states: str) -> None:
     assert [state for state in states if not verdict.counts[f"state: {state}"]] == []
 
 
-def test_holder_that_is_cut_off_hears_of_its_loss() -> None:
+def test_disconnected_holder_is_notified_of_loss() -> None:
     holder = _client(Step("hold", "a", ttl=0.3, hold=1.5, think=START_S, number=1), sdk=True)
     _check(_plan(holder, faults=(Fault(1.3, "cut_client", seconds=1.5, amount=1.0),)), "loss reported")
 
 
-def test_holder_hears_of_its_loss_although_its_agent_is_gone() -> None:
+def test_holder_is_notified_of_loss_after_agent_is_killed() -> None:
     step = Step("kill_agent", "a", ttl=0.3, hold=0.5, think=START_S, flag=True, number=2)
     _check(_plan(Client(False, ((step,),), agent=True)), "loss reported", "an agent was silent until the deadline")
 
 
 @pytest.mark.parametrize("robbery", ["steal_now", "force_now"])
-def test_agent_that_is_cut_off_grants_nothing_after_now(robbery: str) -> None:
+def test_disconnected_agent_stops_granting_after_immediate_steal_or_break(robbery: str) -> None:
     plan = with_robbed_agent(_plan(), robbery)
     _check(plan, "delegated hold taken at once", "granted after a hold was taken at once")
 
 
 @pytest.mark.parametrize("step", ["keep", "keep_resumable"])
 @pytest.mark.parametrize("level", [COORDINATING, NEWEST])
-def test_hold_over_http_outlasts_its_routers(step: str, level: int) -> None:
+def test_http_hold_survives_router_restarts(step: str, level: int) -> None:
     holder = _client(Step(step, "a", ttl=10.0, hold=3.0, think=START_S))
     faults = tuple(Fault(1.5, "terminate_router", router, seconds=0.1) for router in range(2))
     plan = replace(_plan(holder, faults=faults, seconds=5.0), level=level, upgrades=False)
@@ -56,36 +56,36 @@ def test_hold_over_http_outlasts_its_routers(step: str, level: int) -> None:
 
 
 @pytest.mark.parametrize("step", ["keep", "keep_resumable"])
-def test_hold_over_http_is_only_revoked_by_a_third_party(step: str) -> None:
+def test_third_party_release_revokes_http_hold_instead_of_freeing_it(step: str) -> None:
     holder = _client(Step(step, "a", ttl=10.0, hold=1.0, think=START_S))
     other = _client(Step("dismiss", "a", think=START_S + 0.3))
     _check(replace(_plan(holder, other), routers=1), "released for a third party", "hold told of its loss")
 
 
-def test_late_copy_of_a_steal_is_refused_by_restarted_routers() -> None:
+def test_late_duplicate_steal_is_rejected_after_router_restart() -> None:
     holder = _client(*(Step("hold", "a", ttl=10.0, hold=1.0, think=START_S, number=1),) * 2, sdk=True)
     thief = _client(Step("rob", "a", think=START_S + 0.3), Step("repeat", "a", think=1.6))
     faults = tuple(Fault(2.2, "kill_router", router, amount=1.0) for router in range(2))
     _check(_plan(holder, thief, faults=faults, seconds=4.5), "late copy refused through a restarted router")
 
 
-def test_ended_session_is_refused_beside_its_successor() -> None:
+def test_ended_session_is_rejected_after_its_id_is_reused() -> None:
     steps = (Step("revive", "a", think=0.1, flag=bool(number % 2)) for number in range(10))
     _check(_plan(_client(*steps)), "session sealed", "ended session refused beside its successor")
 
 
-def test_attached_session_hears_of_every_break() -> None:
+def test_attached_session_is_notified_of_every_broken_lock() -> None:
     owner = _client(*(Step("attach", "name-0", ttl=1.0, hold=1.6, number=2),) * 4)
     thief = _client(*(Step("force", f"name-{number % 2 * 2}", think=0.4) for number in range(16)), sdk=True)
     _check(_plan(owner, thief, seconds=7.0), "session kept by Attach", "lost from an attached session")
 
 
-def test_flood_of_another_tenant_stays_within_its_budgets() -> None:
+def test_flooding_tenant_stays_within_work_budgets() -> None:
     plan = replace(_plan(seconds=4.0), neighbour=True, steps_max=2, freed_max=1)
     _check(plan, "another tenant released a tree", "another tenant left many marks", "work deferred")
 
 
-def test_work_is_done_without_waiting_through_an_agent() -> None:
+def test_claim_done_without_wait_works_through_agent_tunnel() -> None:
     offer = Step("offer", "", recipe="claims", names=("orders/1",), think=START_S)
     worker = replace(_client(offer, Step("claim", "", recipe="claims", number=2), sdk=True), tunnel=True)
     plan = replace(_plan(worker, seconds=1.5), recipes=("claims",))

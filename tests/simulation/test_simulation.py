@@ -24,20 +24,20 @@ WITH_RECIPES = (38, 41, 67)
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
-def test_every_promise_is_kept(seed: int) -> None:
+def test_simulated_run_violates_no_guarantee(seed: int) -> None:
     """Each run is 500 operations and 5 faults at least. More of it: ``make sim``."""
     assert first_failure([seed]) is None
 
 
 @pytest.mark.long
-def test_the_recipes_keep_their_promises() -> None:
+def test_simulated_recipes_violate_no_guarantee() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [SHORT, *WITH_RECIPES])
-def test_one_seed_gives_one_trace_byte_for_byte_whatever_the_hash_seed(seed: int) -> None:
+def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> None:
     traces = set()
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
@@ -53,7 +53,7 @@ def test_one_seed_gives_one_trace_byte_for_byte_whatever_the_hash_seed(seed: int
 
 
 @pytest.mark.long
-def test_the_command_goes_on_where_it_stopped_and_says_what_was_reached() -> None:
+def test_command_resumes_after_last_seed_and_reports_reached_states() -> None:
     first = 7_000_000
     saved = progress.FOLDER / f"sim-{first}.json"
     saved.unlink(missing_ok=True)
@@ -69,7 +69,7 @@ def test_the_command_goes_on_where_it_stopped_and_says_what_was_reached() -> Non
         saved.unlink(missing_ok=True)
 
 
-def test_a_run_whose_calls_were_too_few_makes_up_for_it() -> None:
+def test_run_adds_calls_until_minimum_is_reached() -> None:
     whole = make_plan(28)
     plan = replace(whole, clients=whole.clients[:1], faults=(), operations_min=0)
     made = run(plan).counts["operations"]
@@ -84,7 +84,7 @@ def _believe_too_long(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_a_broken_promise_is_found_made_small_and_found_again_from_its_file(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_violation_is_found_shrunk_and_replayed_from_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many more seeded bugs: ``make mutants``."""
     found = first_failure(range(SHORT, SHORT + 3), _believe_too_long)
     assert found is not None

@@ -99,7 +99,7 @@ seeds = pytest.mark.parametrize("scene", range(1, 5), indirect=True)
 
 
 @seeds
-def test_a_link_between_router_and_leader_breaks_and_is_back_at_once(scene: Scene) -> None:
+def test_waiter_gets_lock_after_router_to_leader_connection_reset(scene: Scene) -> None:
     router = scene.run.routers[1].host
     scene.network.reset(scene.leader, router)
     scene.network.reset(router, scene.leader)
@@ -108,7 +108,9 @@ def test_a_link_between_router_and_leader_breaks_and_is_back_at_once(scene: Scen
 
 
 @seeds
-def test_such_a_link_and_clients_of_the_first_release(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiter_using_first_sdk_release_gets_lock_after_connection_reset(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They ask for their tickets only when they hear of another term or node than before."""
     known: dict[GroupClient, tuple[int, int]] = {}
 
@@ -129,7 +131,7 @@ def test_such_a_link_and_clients_of_the_first_release(scene: Scene, monkeypatch:
 
 @seeds
 @pytest.mark.parametrize("told", ["after the break", "during the break"])
-def test_a_holder_behind_such_a_link_hears_of_a_release_from_elsewhere(scene: Scene, told: str) -> None:
+def test_third_party_release_reaches_holder_after_connection_reset(scene: Scene, told: str) -> None:
     assert scene.held is not None
     lock_id = scene.held.id
     scene.network.reset(scene.leader, scene.run.routers[0].host)
@@ -140,7 +142,7 @@ def test_a_holder_behind_such_a_link_hears_of_a_release_from_elsewhere(scene: Sc
 
 
 @seeds
-def test_a_router_does_not_read_for_a_while(scene: Scene) -> None:
+def test_waiter_gets_lock_after_router_resumes_reading(scene: Scene) -> None:
     with scene.not_read(scene.leader, scene.run.routers[1].host):
         scene.free()
         scene.world.run(scene.world.now + 1)
@@ -149,7 +151,7 @@ def test_a_router_does_not_read_for_a_while(scene: Scene) -> None:
 
 
 @seeds
-def test_a_router_that_often_stops_reading_does_not_make_its_clients_ask_each_time(
+def test_repeated_router_stalls_trigger_at_most_one_ticket_query_per_second(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = [f"b{number}" for number in range(10)]
@@ -177,7 +179,7 @@ def test_a_router_that_often_stops_reading_does_not_make_its_clients_ask_each_ti
 
 
 @seeds
-def test_a_client_does_not_read_for_a_while(scene: Scene) -> None:
+def test_waiter_gets_lock_after_client_resumes_reading(scene: Scene) -> None:
     with scene.not_read(scene.run.routers[1].host, scene.machines[1].host):
         scene.free()
         scene.world.run(scene.world.now + 1)
@@ -186,7 +188,7 @@ def test_a_client_does_not_read_for_a_while(scene: Scene) -> None:
 
 
 @seeds
-def test_a_router_has_more_clients_than_room_for_their_routes(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiter_gets_lock_when_event_route_table_is_full(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_router.sdk.listener.ROUTES_MAX", 1)
     another = ClientMachine(scene.world, "client3", [scene.run.routers[1]], KEY)
     done: list[bool] = []
@@ -203,7 +205,7 @@ def test_a_router_has_more_clients_than_room_for_their_routes(scene: Scene, monk
 
 
 @seeds
-def test_a_late_copy_comes_by_the_router_that_the_client_has_left(scene: Scene) -> None:
+def test_waiter_gets_lock_after_late_duplicate_arrives_via_old_router(scene: Scene) -> None:
     """The node hears the client through its new router first, and of the old one last."""
     mover = ClientMachine(scene.world, "client3", scene.run.routers, KEY)
     had: list[float] = []
