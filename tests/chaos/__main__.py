@@ -1,4 +1,4 @@
-"""``python -m tests.chaos --minutes 10 --seed S``: real processes, real faults, and what was seen of them judged."""
+"""Run real processes under injected faults and check the recorded history: ``python -m tests.chaos``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents that end, stop, are reloaded or cut off; and a process of theirs that is outlived by its children."""
+"""Faults that kill, pause, reload or disconnect an agent, or kill a client process whose children keep running."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ from .worker import TIMEOUT_S
 from .workload import LOOK_S
 
 FREED_S: Final = TTL_S / 2
-"""Longer than other faults keep the service from answering, and too short for the lease to run out."""
+"""The time allowed for freeing a lock: longer than outages caused by other faults, but shorter than the lease."""
 ROBBED_TTL_S: Final = 30.0
-"""Long enough for an agent's lease to outlast a recall that it does not answer."""
+"""A TTL long enough for an agent's lease to outlast a recall that the agent does not respond to."""
 ROBBED_HOLD_S: Final = 0.2
-"""Long enough for the agent's first range of tokens to outlast the recall."""
+"""A hold time long enough for the agent's first range of tokens to outlast the recall."""
 
 
 @contextlib.contextmanager
 def _absent(scene: Scene, *, killed: bool = False) -> Iterator[Agent]:
-    """An agent at random. The history says that it may not have answered meanwhile."""
+    """Yield a random agent, and record in the history that it may have been unresponsive during the block."""
     agent, began = scene.agent(), now()
     try:
         yield agent
@@ -92,7 +92,7 @@ async def cut_agent_from_routers(scene: Scene) -> None:
 
 
 async def rob_cut_off_agent(scene: Scene) -> None:
-    """Take a name with ``now`` from an agent that grants it again and again, and then compete with the agent for it."""
+    """Take a lock with ``now`` from an agent that keeps granting it locally, then compete with the agent for it."""
     number, stopping = f"{scene.chance.getrandbits(32):x}", threading.Event()
     wish = Wish(f"robbed/{number}", ttl=ROBBED_TTL_S, wait=1.0)
     async with holdfast.connect(scene.cluster.urls, scene.cluster.api_key, timeout=TIMEOUT_S, lazy=True) as client:
@@ -124,7 +124,7 @@ async def _cycle(client: holdfast.Client, recorder: Recorder, wish: Wish, stoppi
 
 
 async def kill_parent(scene: Scene) -> None:
-    """Its lock is free although its sockets stay open, and what its child holds is not."""
+    """Kill a process that has forked, and check that its lock is freed while its child keeps its own."""
     family = await asyncio.to_thread(scene.workers.start_family, scene.agent())
     try:
         await scene.pause(0.2, 1.0)

@@ -1,4 +1,4 @@
-"""A real ``holdfast agent``. It reaches the routers through a proxy of its own, so that it alone can be cut off."""
+"""A real ``holdfast agent`` that reaches the routers through its own proxy, so that it can be disconnected alone."""
 
 from __future__ import annotations
 
@@ -23,20 +23,23 @@ NOT_RELOADED: Final = "not reloaded: the service does not answer"
 
 
 class AgentFailed(Exception):
-    """It ended by itself, or did not do in time what a signal asked for."""
+    """The agent exited unexpectedly or did not react to a signal in time."""
 
 
 class Agent:
-    """Runs while it is entered. Numbered from 1. Its methods block, and raise :class:`AgentFailed`."""
+    """An agent process that runs inside a ``with`` block. Agents are numbered from 1.
+
+    The methods block, and raise :class:`AgentFailed` on failure.
+    """
 
     def __init__(self, number: int, cluster: ChaosCluster) -> None:
         self.number = number
         self._cluster = cluster
         self.routers = dict(enumerate(cluster.urls.removeprefix("holdfast://").split(","), 1))
-        """As hosts of ``links``, whose hub is the agent."""
+        """The routers' addresses by their host number in ``links``, where the agent is the hub."""
         self.links = Proxies(len(self.routers), self.routers)
         self.granted = self.granted_here = 0
-        """As each of its processes said shortly before its end."""
+        """The grant counts that the agent's processes reported shortly before they exited."""
 
     def __enter__(self) -> Self:
         # The path of a socket must be short.
@@ -66,7 +69,7 @@ class Agent:
         self._await_one_of(since, LISTENS)
 
     def reload(self) -> bool:
-        """False if it went on as before because the service has a fault of its own."""
+        """Reload the agent. Return False if it kept running unchanged because of a fault in the service."""
         since = self.process.log.stat().st_size
         self.process.signal(signal.SIGHUP)
         return self._await_one_of(since, LISTENS, NOT_RELOADED) == LISTENS
@@ -88,7 +91,7 @@ class Agent:
             self.granted_here += key["granted_here"]
 
     def _await_one_of(self, since: int, *texts: str) -> str:
-        """In its log, from that byte on."""
+        """Wait until one of ``texts`` appears in the agent's log after byte offset ``since``, and return it."""
         deadline = time.monotonic() + ANSWER_S
         while self.process.running() and time.monotonic() < deadline:
             said = self.process.log.read_bytes()[since:]

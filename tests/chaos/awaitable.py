@@ -1,6 +1,6 @@
-"""``holdfast.sync`` in the shape of the asyncio client, so that one workload and one recorder serve both.
+"""Wraps ``holdfast.sync`` in the interface of the asyncio client, so that one workload and recorder serve both.
 
-The calls still block: each caller needs a thread and an event loop of its own.
+The calls still block, so each caller needs its own thread and event loop.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A local cluster whose nodes have links and clocks of their own, with more than one router."""
+"""A local cluster with several routers, in which each node has its own network links and clock."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from .network import HUB, Links
 
 NODES: Final = 3
 SECOND_ROUTER: Final = NODES + 1
-"""As a host of the network. The first router runs beside the clients, on the hub."""
+"""The host number of the second router. The first router runs on the hub, with the clients."""
 DRIFTING: Final = 2
-"""The node all of whose clocks are fast, by less than is allowed."""
+"""The node whose clocks all run fast, within the permitted drift."""
 DRIFT: Final = 1.003
 JUMPING: Final = 3
 """The node whose wall clock jumps."""
@@ -26,9 +26,12 @@ def libfaketime() -> Path | None:
 
 
 class ChaosCluster(LocalCluster):
-    """``links``: made and unmade with the cluster; without them everybody is on the loopback interface. ``routers``:
-    1, or 2 of which the second is on a host of its own. ``clocks``: under libfaketime, one node drifts and another's
-    wall clock can jump."""
+    """A local cluster whose network links and clocks can be faulted.
+
+    ``links`` is set up and torn down with the cluster; without it, all processes use the loopback interface.
+    ``routers`` is 1 or 2, and the second router runs on its own host. With ``clocks``, libfaketime makes one node's
+    clocks drift and lets another node's wall clock jump.
+    """
 
     def __init__(
         self,
@@ -52,7 +55,7 @@ class ChaosCluster(LocalCluster):
 
     @property
     def urls(self) -> str:
-        """All routers, as one URL."""
+        """One URL that lists all routers."""
         return ",".join([self.url, *([self._second_address] if self._second is not None else [])])
 
     def start(self, timeout_s: float = 30.0) -> None:
@@ -90,13 +93,13 @@ class ChaosCluster(LocalCluster):
         return ["--plaintext"] if self.links is not None else []
 
     def restart_one(self, router: ServerProcess, timeout_s: float = 30.0) -> None:
-        """Start that router again, at the same address."""
+        """Restart ``router`` at the same address."""
         router.kill()
         router.start()
         router.await_listening(time.monotonic() + timeout_s)
 
     def turn_clock(self, offset: str) -> None:
-        """Make the jumping node's wall clock differ by so much (libfaketime's notation) within a second."""
+        """Offset the jumping node's wall clock by ``offset``, in libfaketime's notation. This takes up to a second."""
         part = self.directory.with_name(f"{CLOCK_FILE}.part")
         part.write_text(offset + "\n")
         part.replace(part.with_name(CLOCK_FILE))

@@ -1,4 +1,4 @@
-"""The command ``holdfast`` as a module, which is how all processes of a run are started."""
+"""Runs the ``holdfast`` command as a module. A chaos run starts its servers this way."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Harm to a node's directory: a disk that is full, a journal with a flipped byte or a torn tail."""
+"""Functions that damage a node's data directory by filling the disk, flipping a journal byte or adding a torn tail."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TORN_BYTES_MAX: Final = 5000
 
 
 def missing() -> str:
-    """Why this process cannot mount a small disk; empty when it can."""
+    """Return why this process cannot mount a small file system, or an empty string if it can."""
     if os.geteuid() != 0:
         return "needs root"
     with tempfile.TemporaryDirectory() as directory:
@@ -36,7 +36,10 @@ def missing() -> str:
 
 @contextmanager
 def small_disk(at: Path) -> Iterator[None]:
-    """A file system of its own under ``at``, with what was there; nobody may use the directory at either end."""
+    """Mount a small file system at ``at`` that contains the directory's files.
+
+    The directory must not be in use when the block starts or ends.
+    """
     aside = at.with_name(at.name + ".aside")
     at.rename(aside)
     at.mkdir(mode=0o700)
@@ -57,7 +60,7 @@ def small_disk(at: Path) -> Iterator[None]:
 
 
 def fill(directory: Path) -> Path:
-    """Leave 64 KiB free; the file that takes the rest is returned."""
+    """Fill the file system until 64 KiB remain, and return the path of the filler file."""
     ballast = directory / "ballast"
     found = os.statvfs(directory)
     with ballast.open("wb") as file:
@@ -83,7 +86,7 @@ class Flip:
 
 
 def flip_synced(directory: Path, chance: random.Random) -> Flip:
-    """Change a byte of a record that the journal itself proves to have been synced; no node may run there."""
+    """Flip a byte in a record that the journal proves to be synced. The node must not be running."""
     path = chance.choice(_segments(directory))
     records = _records(path)
     proved = max(synced for segment in _segments(directory) for _, _, _, synced in _records(segment))
@@ -94,7 +97,7 @@ def flip_synced(directory: Path, chance: random.Random) -> Flip:
 
 
 def tear_tail(directory: Path, chance: random.Random) -> None:
-    """Leave behind the last record what a write that was cut short may leave: nobody was told of it."""
+    """Append the remains of an interrupted, unacknowledged write after the last record."""
     with _segments(directory)[-1].open("ab") as file:
         torn = chance.randbytes(chance.randint(1, TORN_BYTES_MAX))
         file.write(torn if chance.random() < 0.5 else bytes(len(torn)))
@@ -105,7 +108,7 @@ def _segments(directory: Path) -> list[Path]:
 
 
 def _records(path: Path) -> list[tuple[int, int, int, int]]:
-    """Offset, length, number and synced of each record, up to the first that is not whole."""
+    """Return the offset, length, number and ``synced`` of each record, up to the first damaged one."""
     data, segment = path.read_bytes(), int(path.stem.rpartition("-")[2], 16)
     found, at = [], 0
     while at + HEADER_BYTES <= len(data) and is_whole(data, at, segment):

@@ -1,5 +1,8 @@
-"""Disks that fill up, and journals that are not what was written. Only one disk at a time, and the next one only after
-the last has caught up: more is not promised to be survived."""
+"""Faults that fill a disk or corrupt a journal.
+
+Only one disk is damaged at a time, and only after the previous node has caught up, because the service is not
+guaranteed to survive more.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def _directory(scene: Scene, node: int) -> Path:
 
 
 async def fill_disk(scene: Scene) -> None:
-    """A node's disk is full: it ends with the code for that, and comes back when there is room."""
+    """Fill a node's disk, check the node's exit code, and restart it after freeing the space."""
     node = await scene.node()
     directory = _directory(scene, node)
     await scene.end(node, signal.SIGTERM)
@@ -43,7 +46,7 @@ async def fill_disk(scene: Scene) -> None:
 
 
 async def tear_journal(scene: Scene) -> None:
-    """What a write that was cut short leaves behind the last record does not keep a node from starting."""
+    """Add a torn write after a journal's last record, and check that the node still starts."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
     tear_tail(_directory(scene, node), scene.chance)
@@ -51,7 +54,7 @@ async def tear_journal(scene: Scene) -> None:
 
 
 async def flip_and_restore(scene: Scene) -> None:
-    """A node refuses to start from a journal with a flipped byte; as written, the journal is good again."""
+    """Flip a journal byte, check that the node refuses to start, then restore the byte and restart the node."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
     flip = await asyncio.to_thread(flip_synced, _directory(scene, node), scene.chance)
@@ -62,7 +65,7 @@ async def flip_and_restore(scene: Scene) -> None:
 
 
 async def flip_and_replace(scene: Scene) -> None:
-    """The same, and the disk is replaced as ``docs/operations/recovery.md`` says: offline."""
+    """Flip a journal byte, then replace the disk offline as ``docs/operations/recovery.md`` describes."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
     flip = await asyncio.to_thread(flip_synced, _directory(scene, node), scene.chance)
@@ -100,7 +103,7 @@ def _replace(scene: Scene, node: int) -> None:
 
 
 async def _caught_up(scene: Scene, node: int) -> None:
-    """Until then another disk must not be lost."""
+    """Wait until the node has caught up. No other disk may be lost before then."""
     async with asyncio.timeout(READY_S):
         while (_directory(scene, node) / "fresh").exists():
             await asyncio.sleep(0.05)

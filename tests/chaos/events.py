@@ -1,7 +1,7 @@
-"""What a client process writes down, one JSON line at a time, so that a killed one leaves all that it saw.
+"""The events that a client process records, one JSON line at a time, so that they survive if it is killed.
 
-Times are seconds of CLOCK_BOOTTIME, which all processes of one machine share: histories of several clients can be laid
-over each other without any clock of the service.
+Times are seconds of CLOCK_BOOTTIME, which all processes on a machine share. The histories of several clients can
+therefore be merged without using any clock of the service.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ def now() -> float:
 
 class Op(StrEnum):
     ACQUIRE = "acquire"
-    """Also try and steal."""
+    """An acquire, including a non-blocking attempt or a steal."""
     RELEASE = "release"
-    """Also by LockID, and each lock of a session that is ended."""
+    """A release, including a release by LockID and the release of each lock when a session is ended."""
     RENEW = "renew"
     CHECK = "check"
     GET = "get"
@@ -43,24 +43,24 @@ class Mode(StrEnum):
 class Outcome(StrEnum):
     OK = "ok"
     FAILED = "failed"
-    """For certain: it had no effect, nor will it have one."""
+    """The call definitely had no effect and never will."""
     UNKNOWN = "unknown"
-    """It may take effect at any time after it was called, also later."""
+    """The call may take effect at any time after it started, even after it returned."""
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """A holder as ``get`` showed it; ``call`` is the acquire's, which every acquire puts into its metadata."""
+    """A holder as reported by ``get``. ``call`` is the id of its acquire, which is stored in the lock's metadata."""
 
     token: int
     call: str
     mode: Mode
     permits: int = 1
     delegated: bool = False
-    """An agent has it that has not said which token of its range is in use, or whether any is."""
+    """Whether an agent holds the lock and has not reported which token of its range, if any, is in use."""
 
 
 class Called(msgspec.Struct, frozen=True, tag="called", omit_defaults=True):
-    """Written before anything is asked of the SDK. ``hold``: the acquire that this is about."""
+    """The start of a call, recorded before the SDK is called. ``hold`` is the id of the acquire that it refers to."""
 
     id: str
     op: Op
@@ -72,16 +72,16 @@ class Called(msgspec.Struct, frozen=True, tag="called", omit_defaults=True):
     hold: str = ""
     token: int = 0
     tries: bool = False
-    """An acquire that does not wait."""
+    """Whether the call is an acquire that does not wait."""
     takes: bool = False
-    """A steal or a force: it takes away what others hold."""
+    """Whether the call is a steal or a break, which takes the lock from its holders."""
     now: bool = False
-    """And does not wait until they have stopped believing."""
+    """Whether the steal or break takes effect without waiting for the holders to stop relying on the lock."""
     agent: int = 0
-    """Of an acquire: the number of the agent that is asked to hold it; 0 for none."""
+    """The number of the agent that an acquire goes through, or 0 for none."""
     renews: bool = True
     way: str = ""
-    """How an acquire holds its lock, if not through a plain lock object of the SDK."""
+    """The way in which an acquire holds its lock, or an empty string for a plain lock object of the SDK."""
     ends_with_process: bool = False
     """Whether the router releases this lock as soon as its connection ends."""
     window: float = 0.0
@@ -97,13 +97,14 @@ class Returned(msgspec.Struct, frozen=True, tag="returned", omit_defaults=True):
     error: str = ""
     token: int = 0
     holds: bool = False
-    """What ``check`` said."""
+    """The result of ``check``."""
     shown: tuple[Shown, ...] = ()
-    """What ``get`` said."""
+    """The holders that ``get`` returned."""
 
 
 class Believed(msgspec.Struct, frozen=True, tag="believed"):
-    """The holder looked at ``at`` or a moment later, and may believe until ``until_s``; 0 when it does not any more."""
+    """A holder checked its lock at or just after ``at`` and may rely on it until ``until_s``, which is 0 if it is
+    lost."""
 
     id: str
     at: float
@@ -125,14 +126,17 @@ class Added(msgspec.Struct, frozen=True, tag="added"):
 
 
 class Killed(msgspec.Struct, frozen=True, tag="killed"):
-    """The process with whose number ids of calls begin was killed, at ``at`` or a moment later."""
+    """A process was killed at or just after ``at``. The ids of its calls start with its number."""
 
     process: str
     at: float
 
 
 class Absent(msgspec.Struct, frozen=True, tag="absent"):
-    """A fault may have kept an agent from answering. ``killed``: by kill -9, and another one was started."""
+    """A period in which a fault may have made an agent unresponsive.
+
+    ``killed`` is true if the agent was killed with SIGKILL and replaced.
+    """
 
     agent: int
     began: float
@@ -146,7 +150,7 @@ _decode = msgspec.json.Decoder(Event).decode
 
 
 class EventFile:
-    """Lines that outlive a kill -9 of their writer: each is one write to a file opened for appending."""
+    """An event log that survives a SIGKILL of its writer, because each line is appended with a single write."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_CREAT | os.O_APPEND | os.O_WRONLY, 0o600)
@@ -156,7 +160,7 @@ class EventFile:
 
 
 def read_events(paths: Iterable[Path]) -> Iterator[Event]:
-    """A line that a kill cut short is left out: nobody acted on it."""
+    """Yield the events in the files. Skip a line that a kill truncated, because the process never acted on it."""
     for path in paths:
         for line in path.read_bytes().splitlines(keepends=True):
             if line.endswith(b"\n"):

@@ -1,7 +1,7 @@
-"""How long nobody is granted anything while nodes die or lose their links, measured by many clients in one process.
+"""Measures how long grants are interrupted when nodes die or are disconnected, using many clients in one process.
 
-``python -m tests.chaos.failover --rounds 10 --fault kill``. One fault at a time, aimed at the leader of one group after
-the other; the history is judged as in a whole run. The tests use it with a round or two.
+Run it with ``python -m tests.chaos.failover --rounds 10 --fault kill``. It injects one fault at a time into the leader
+of each group in turn, and checks the history as a full chaos run does.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .recorder import Recorder, Wish
 
 CONNECTIONS = 8
 CHECKED = 0.05
-"""Part of the holds whose token is checked with the service while they last."""
+"""The fraction of holds whose token is checked with the service while the lock is held."""
 STOP_S = 4.0
 
 
@@ -39,7 +39,7 @@ STOP_S = 4.0
 class Report:
     history: History = field(default_factory=History)
     instants: list[float] = field(default_factory=list)
-    """When each fault was done."""
+    """The time at which each fault was injected."""
     began: float = 0.0
     ended: float = 0.0
 
@@ -65,7 +65,7 @@ class Report:
 
 
 Fault = Callable[[LocalCluster, Report, int], Awaitable[None]]
-"""Its number says which group's leader it is aimed at."""
+"""A function that injects a fault. Its integer argument selects the group whose leader is targeted."""
 
 
 async def _cycle(
@@ -89,9 +89,9 @@ async def _cycle(
 async def run(
     cluster: LocalCluster, fault: Fault, *, rounds: int, clients: int = 64, names: int = 500, pause_s: float = 0.0
 ) -> Report:
-    """Run ``fault`` that many times under load; the load ends when it is over and everybody has come to an end.
+    """Inject ``fault`` repeatedly under load, then stop the load and wait for all clients to finish.
 
-    ``pause_s``: how long each client rests between two locks, on average.
+    ``pause_s`` is the average time for which each client pauses between two locks.
     """
     report = Report()
     stopping = asyncio.Event()
@@ -126,7 +126,7 @@ async def _ready(cluster: LocalCluster) -> None:
 
 
 async def kill_leader(cluster: LocalCluster, report: Report, number: int) -> None:
-    """kill -9, and its restart."""
+    """Kill a leader with SIGKILL and restart it."""
     node = await _leader(cluster, number)
     report.instants.append(now())
     await asyncio.to_thread(cluster.kill, node)
@@ -136,7 +136,7 @@ async def kill_leader(cluster: LocalCluster, report: Report, number: int) -> Non
 
 
 async def stop_leader(cluster: LocalCluster, report: Report, number: int) -> None:
-    """SIGSTOP for four seconds."""
+    """Pause a leader with SIGSTOP for four seconds."""
     node = await _leader(cluster, number)
     report.instants.append(now())
     cluster.kill(node, signal.SIGSTOP)
@@ -146,7 +146,7 @@ async def stop_leader(cluster: LocalCluster, report: Report, number: int) -> Non
 
 
 async def term_leader(cluster: LocalCluster, report: Report, number: int) -> None:
-    """TERM, as at an upgrade, and its restart."""
+    """Stop a leader with SIGTERM, as during an upgrade, and restart it."""
     node = await _leader(cluster, number)
     report.instants.append(now())
     cluster.kill(node, signal.SIGTERM)
@@ -158,7 +158,7 @@ async def term_leader(cluster: LocalCluster, report: Report, number: int) -> Non
 
 
 async def kill_all(cluster: LocalCluster, report: Report, number: int) -> None:
-    """kill -9 of every node at once, then a restart of all from disk."""
+    """Kill all nodes at once with SIGKILL, then restart them from disk."""
     report.instants.append(now())
     for node in cluster.nodes:
         cluster.kill(node)
@@ -169,7 +169,7 @@ async def kill_all(cluster: LocalCluster, report: Report, number: int) -> None:
 
 
 def cutting(links: Callable[[int, int], list[tuple[int, int]]]) -> Fault:
-    """The leader's links to its peers are cut for four seconds; needs a cluster with links."""
+    """Return a fault that cuts a leader's links to its peers for four seconds. The cluster must have ``links``."""
 
     async def fault(cluster: LocalCluster, report: Report, number: int) -> None:
         assert isinstance(cluster, ChaosCluster)

@@ -1,4 +1,4 @@
-"""Every fault that a run may do, and how often."""
+"""The faults that a run can inject, and how often it chooses each of them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from .scene import Scene
 
 
 class Lane(Enum):
-    """Faults of one lane follow each other; lanes run beside each other. Every fault that makes a node forget or fail
-    is in one lane, so that no two of them meet and more than a minority is lost."""
+    """A sequence of faults that are injected one at a time. Different lanes run concurrently.
+
+    All faults that crash a node or lose its data share one lane, so that they never combine to lose a majority.
+    """
 
     NODES = "nodes"
     ROUTERS = "routers"
@@ -22,7 +24,7 @@ class Lane(Enum):
 
 
 class Need(Enum):
-    """What a machine must have for a fault. Without a network, links are cut and slow in a proxy."""
+    """A capability of the machine that a fault requires. Without network namespaces, a proxy cuts and slows links."""
 
     NETWORK = "network"
     MOUNT = "mount"
@@ -30,7 +32,7 @@ class Need(Enum):
 
 
 def missing_needs() -> dict[Need, str]:
-    """What this machine does not have, and why."""
+    """Return the capabilities that this machine lacks, each with the reason."""
     found = {
         Need.NETWORK: network.missing(),
         Need.MOUNT: damage.missing(),

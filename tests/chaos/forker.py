@@ -1,7 +1,7 @@
-"""A process of an agent that takes a lock, forks two children, and waits to be killed.
+"""A client process of an agent that acquires a lock, forks two children and waits to be killed.
 
-One child goes on with the client that it inherited. The other is forked as a C library would do it: no handler of
-Python runs, so it keeps its parent's sockets open.
+One child continues with the client that it inherited. The other is forked as a C library would do it, without running
+Python's fork handlers, so it keeps its parent's sockets open.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .workload import Caller
 
 TTL_S: Final = 90.0
 LIFE_S: Final = 120
-"""Nothing guards the children once their parent is gone, so they end by themselves if the run is cut short."""
+"""The time after which the children exit by themselves, so that an aborted run leaves no orphans."""
 
 
 def _hold(client: holdfast.sync.Client, name: str) -> holdfast.sync.Lock:

@@ -24,7 +24,7 @@ from .worker import read_options
 from .workload import LOOK_S, NAMES, TTLS_S
 
 HOLDS_S: Final = (0.02, 0.05, 0.1, 1.5)
-"""The longest outlasts a renewal."""
+"""The possible hold times. The longest one spans a renewal."""
 
 
 async def _call(

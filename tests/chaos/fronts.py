@@ -80,7 +80,7 @@ class FrontLock:
 
 
 class HttpLock(FrontLock):
-    """Relies on the lock until its last deadline, also after the event ``lost``."""
+    """A lock held over HTTP. The holder relies on it until the last deadline, even after the ``lost`` event."""
 
     def __init__(self, wish: Wish, http: httpx.AsyncClient, *, resumable: bool) -> None:
         super().__init__(wish)
@@ -118,7 +118,11 @@ class HttpLock(FrontLock):
         return is_lost
 
     def _extend(self, sent: float, expires_in_s: float, *, is_first: bool) -> None:
-        """An event that ends with its connection counts from its arrival, unless this process may have been stopped."""
+        """Extend the deadline.
+
+        For a hold that ends with its connection, count from the event's arrival, unless this process may have been
+        paused.
+        """
         if is_first:
             self._was_stopped, self._looked_at = now() - sent > LATE_S, now()
         self.remaining()
@@ -142,7 +146,7 @@ async def _events(response: httpx.Response) -> AsyncIterator[tuple[str, dict[str
 
 
 class AttachedLock(FrontLock):
-    """The only lock of a session of its own."""
+    """A lock that is held by its own session, which ``Attach`` keeps alive."""
 
     def __init__(self, wish: Wish, channel: grpc.aio.Channel, api_key: str) -> None:
         super().__init__(wish)

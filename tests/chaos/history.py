@@ -1,4 +1,5 @@
-"""Events put together: calls with their real-time bounds and outcomes, and who believed to hold what, and when."""
+"""The history assembled from events: each call's real-time bounds and outcome, and when each holder relied on its
+lock."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from .events import Absent, Added, Believed, Called, Event, Killed, Mode, Op, Ou
 
 @dataclass(slots=True)
 class Call:
-    """``ended`` is infinite, and the outcome unknown, when no answer was written down."""
+    """A recorded call. If no response was recorded, ``ended`` is infinite and the outcome is unknown."""
 
     id: str
     op: Op
@@ -33,7 +34,7 @@ class Call:
     holds: bool = False
     shown: tuple[Shown, ...] = ()
     looks: list[tuple[float, float]] = field(default_factory=list)
-    """Of an acquire: when its holder looked, and until when it might believe then; 0 for no longer."""
+    """The times at which the holder checked its lock, each with the deadline that it saw (0 if the lock was lost)."""
     agent: int = 0
     renews: bool = True
     way: str = ""
@@ -41,7 +42,7 @@ class Call:
     window: float = 0.0
     finishes: bool = False
     silences: list[float] = field(default_factory=list)
-    """When the holder found that no loss had been reported."""
+    """The times at which the holder found that no loss had been reported."""
 
     @property
     def process(self) -> str:
@@ -60,13 +61,13 @@ class Call:
 class History:
     calls: dict[str, Call] = field(default_factory=dict)
     added: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
-    """Of each set, the elements whose adding was acknowledged."""
+    """The elements whose addition was acknowledged, by set."""
     killed: dict[str, float] = field(default_factory=dict)
-    """When, by process."""
+    """The time at which each killed process was killed."""
     absences: list[Absent] = field(default_factory=list)
 
     def __call__(self, event: Event) -> None:
-        """Take in one more event; those of one process come in the order in which it wrote them."""
+        """Add an event. The events of one process must be added in the order in which they were written."""
         match event:
             case Called():
                 self.calls[event.id] = Call(
@@ -98,14 +99,14 @@ class History:
         return history
 
     def by_name(self) -> dict[str, list[Call]]:
-        """Calls of each name in the order in which they began."""
+        """Return the calls for each lock name, ordered by start time."""
         found: dict[str, list[Call]] = defaultdict(list)
         for call in sorted(self.calls.values(), key=lambda call: call.began):
             found[call.name].append(call)
         return found
 
     def counts(self) -> dict[str, Counter[str]]:
-        """Operation -> outcome -> how often."""
+        """Count the calls by operation and outcome."""
         found: dict[str, Counter[str]] = defaultdict(Counter)
         for call in self.calls.values():
             found[call.op][call.outcome] += 1
@@ -127,7 +128,8 @@ class History:
         return offered - {call.name for call in self.calls.values() if call.finishes}
 
     def gaps(self, since: float, until: float, instants: Iterable[float]) -> list[float]:
-        """Longest time without any grant that began within half a second after each of ``instants`` or spans it."""
+        """Return, for each instant, the longest interval without a grant that spans it or starts within 0.5 s after
+        it."""
         grants = {call.ended for call in self.calls.values() if call.granted and since <= call.ended <= until}
         times = sorted({since, until} | grants)
         return [
@@ -137,12 +139,13 @@ class History:
 
 
 def believed_until(grant: Call, release: Call | None, *, taken: bool, killed: float = inf) -> float:
-    """The end of the time for which the holder of ``grant`` certainly believed; it began when the acquire returned.
+    """Return the time until which the holder of ``grant`` definitely relied on the lock.
 
-    ``release``: its first release, called right after a look. ``taken``: somebody asked to take the name away, so that
-    belief may have ended before the deadline without a line written. Then the last look counts. Else a holder that was
-    killed or stopped would have believed until its deadline, and nobody could know better. Only an agent,
-    or a router that holds the lock for a connection, releases it as soon as the process is ``killed``.
+    ``release`` is the grant's first release, which is called right after a check of the lock. ``taken`` is true if
+    another client tried to steal or break the lock. The holder may then have stopped relying on it early without
+    recording an event, so its last check counts. Otherwise, a holder that was killed or paused counts as relying on the
+    lock until its deadline. The exception is a lock held through an agent or a router connection, which is released as
+    soon as the process is ``killed``.
     """
     seen, until = grant.ended, grant.ended
     over = release is not None or taken

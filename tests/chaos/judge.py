@@ -1,17 +1,18 @@
-"""What no run may show. Each rule is a function from the calls of one name to broken promises, in words.
+"""The history checker. Each rule takes the calls for one lock name and yields a description of each violation.
 
-1. One holder, by what the holders themselves believed; sharing and capacity likewise. A call with ``now`` excuses
-   the one holder that it robbed, and no grant that was requested after it.
-2. Linearizable (``linearizable``).
-3. Tokens rise, and none is granted twice.
-4. No acknowledged grant is lost while it is believed.
-5. What failed for certain had no effect, and no call had one twice.
-6. A free lock is not refused.
-7. A holder that listens hears of its loss when another client has the lock, at the latest.
+1. At most one client relies on an exclusive lock, and shared locks and semaphores respect their limits. A call with
+   ``now`` exempts the one holder that it took the lock from, but no grant that was requested after it.
+2. The calls are linearizable (see ``linearizable``).
+3. Tokens increase, and none is granted twice.
+4. No acknowledged grant is lost while its holder relies on it.
+5. A call that definitely failed had no effect, and no call took effect twice.
+6. An acquire of a free lock is not refused.
+7. A holder that waits for notifications learns of its loss no later than when another client gets the lock.
 8. Work whose ``done`` was acknowledged is not started again.
 
-Agents are excused what their page says: the locks of a killed process are free at once, names that an agent kept stay
-closed while a fault keeps it from answering, and so do those that were held through one that was killed.
+Agents have the documented exceptions. The locks of a killed process are free immediately. A name that is delegated to
+an agent may be unavailable while a fault makes the agent unresponsive, and so may a name that was held through a killed
+agent.
 """
 
 from __future__ import annotations
@@ -28,30 +29,34 @@ from .history import Call, History, believed_until
 from .linearizable import Grant, Read, fault_in
 
 EXCUSED_S = 60.0
-"""For so long what was not released may keep others out: until its lease has run out, and longer than that."""
+"""The time for which an unreleased lock may block other clients. It is longer than any lease."""
 KEPT_S = 2.5
-"""An agent keeps a free lock for a third of the longest TTL of a run at most, and looks once a second."""
+"""The longest time for which an agent keeps an unused lock: a third of the longest TTL, plus its one-second check
+interval."""
 BACK_S = 4.0
-"""After its absence an agent answers again within this, or the longest lease of a run has ended."""
+"""The time after a fault within which an agent responds again or the longest lease of a run expires."""
 CLOSED_S = 10.0
-"""After a kill of an agent its leases end within this, even if an election prolongs them."""
+"""The time within which a killed agent's leases expire, even if an election extends them."""
 SILENCES_MAX = round(1.0 / LISTENING_S)
-"""A report may need a second on a busy machine. Silences are counted, not timed: a stopped process records none."""
+"""The number of ``Silent`` events allowed after a loss, since a report can take a second on a busy machine.
+
+The events are counted rather than timed, because a paused process records none.
+"""
 
 
 @dataclass(slots=True)
 class Belief:
-    """``acquire`` returned, and its holder believed until ``until_s`` at least."""
+    """A successful ``acquire`` whose holder relied on the lock until at least ``until_s``."""
 
     acquire: Call
     until_s: float
     release: Call | None
     closed_until_s: float
-    """A release need not free the name before this."""
+    """The time before which a release is not required to free the lock."""
 
 
 def violations(history: History) -> list[str]:
-    """Every broken promise; empty when there is none."""
+    """Return a description of every violation in the history."""
     return [found for calls in history.by_name().values() for found in _of_name(calls, history)]
 
 
@@ -80,7 +85,7 @@ def _of_name(calls: list[Call], history: History) -> Iterator[str]:
 
 
 def _beliefs(calls: list[Call], history: History) -> list[Belief]:
-    """In the order of tokens."""
+    """Return the periods in which holders relied on the lock, ordered by token."""
     # A steal that got nothing may have made a holder let go all the same.
     takers = [call for call in calls if call.takes and (call.op == Op.ACQUIRE or call.outcome != Outcome.FAILED)]
     releases: dict[str, Call] = {}
@@ -99,7 +104,8 @@ def _beliefs(calls: list[Call], history: History) -> list[Belief]:
 
 
 def _closed_until(acquire: Call, release: Call | None, absences: list[Absent]) -> float:
-    """What was claimed from the successor of a killed agent stays closed until the old lease would have ended."""
+    """Return how long a lock that was reclaimed after an agent's kill may stay unavailable: until the old lease
+    expires."""
     if not acquire.agent or release is None:
         return -inf
     kills = [absent for absent in absences if absent.killed and absent.agent == acquire.agent]
@@ -110,7 +116,7 @@ def _closed_until(acquire: Call, release: Call | None, absences: list[Absent]) -
 def _closed_by_agents(
     calls: list[Call], beliefs: list[Belief], absences: list[Absent]
 ) -> Iterator[tuple[float, float]]:
-    """From when to when an agent may have had this name and not answered a recall."""
+    """Yield the intervals in which an agent may have held this name without responding to a recall."""
     released = {belief.acquire.id: belief.release.ended for belief in beliefs if belief.release is not None}
     asked = [call for call in calls if call.agent and call.mode == Mode.EXCLUSIVE and call.outcome != Outcome.FAILED]
     for absent in absences:
@@ -126,7 +132,7 @@ def _meets(call: Call, times: list[tuple[float, float]]) -> bool:
 
 
 def _one_holder(beliefs: list[Belief], forced: list[Call]) -> Iterator[str]:
-    """A sweep over who believed, in the order in which belief began."""
+    """Check for conflicting holders by sweeping over the holds in the order in which they started."""
     believing: list[Belief] = []
     victims: dict[str, Belief] = {}
     for belief in sorted(beliefs, key=lambda belief: belief.acquire.ended):
@@ -149,9 +155,10 @@ def _one_holder(beliefs: list[Belief], forced: list[Call]) -> Iterator[str]:
 
 
 def _excused(one: Belief, other: Belief, forced: list[Call], victims: dict[str, Belief]) -> bool:
-    """Return whether a call with ``now`` may have robbed the earlier of the two holders.
+    """Return whether a call with ``now`` may have taken the lock from the earlier of the two holders.
 
-    Such a call robs one exclusive holder at most, even if its outcome is unknown. ``victims`` records which.
+    Such a call takes the lock from at most one exclusive holder, even if its outcome is unknown. ``victims`` records
+    which one.
     """
     first, second = sorted((one, other), key=lambda belief: belief.acquire.token)
     robbers = [call for call in forced if call.ended >= first.acquire.began and call.began <= second.acquire.ended]
@@ -166,7 +173,8 @@ def _excused(one: Belief, other: Belief, forced: list[Call], victims: dict[str, 
 
 
 def _losses_reported(beliefs: list[Belief]) -> Iterator[str]:
-    """Holders that listen have exclusive names, which no call takes with ``now``."""
+    """Check that losses were reported in time. Listening holders use exclusive locks that no call takes with
+    ``now``."""
     for belief, following in pairwise(beliefs):
         late = [at for at in belief.acquire.silences if at > following.acquire.ended]
         if len(late) > SILENCES_MAX:
@@ -174,7 +182,7 @@ def _losses_reported(beliefs: list[Belief]) -> Iterator[str]:
 
 
 def _done_once(beliefs: list[Belief]) -> Iterator[str]:
-    """A name is offered once, and a job has one success in each window."""
+    """Check that finished work is not restarted. Each name is offered once, and a job succeeds once per window."""
     done: dict[float, Call] = {}
     for belief in beliefs:
         acquire, release = belief.acquire, belief.release
@@ -185,7 +193,7 @@ def _done_once(beliefs: list[Belief]) -> Iterator[str]:
 
 
 def _tokens_rise(beliefs: list[Belief]) -> Iterator[str]:
-    """Only grants that do not overlap in real time are ordered: one asked for after the other was had."""
+    """Check that tokens are unique and increase. Only grants whose calls do not overlap in real time are compared."""
     by_token: dict[int, Call] = {}
     for belief in beliefs:
         acquire = belief.acquire
@@ -206,7 +214,7 @@ def _tokens_rise(beliefs: list[Belief]) -> Iterator[str]:
 
 
 def _grants_kept(beliefs: list[Belief], calls: list[Call], forced: list[Call]) -> Iterator[str]:
-    """A sweep over the reads, in the order in which they were called; both lists hold whoever believes then."""
+    """Check that reads show every grant that a holder relies on, by sweeping over the reads in order of their start."""
     coming = sorted(beliefs, key=lambda belief: belief.acquire.ended, reverse=True)
     believing: list[Belief] = []
     for read in calls:
@@ -245,7 +253,7 @@ def _no_effect_of_failures(calls: list[Call]) -> Iterator[str]:
 
 
 def _free_is_free(calls: list[Call], closed: list[tuple[float, float]]) -> Iterator[str]:
-    """A try that was refused met a holder or a waiter, or somebody who may have been one."""
+    """Check that every refused non-blocking acquire may have conflicted with a holder or a waiter."""
     released: dict[str, float] = {}
     for call in calls:
         if call.op == Op.RELEASE and call.outcome == Outcome.OK:
@@ -270,7 +278,7 @@ def _in_the_way_until(acquire: Call, released: dict[str, float]) -> float:
 
 
 def _grants(beliefs: list[Belief], calls: list[Call], forced: list[Call]) -> list[Grant]:
-    """Grants that were answered, and those that only a read showed."""
+    """Return the acknowledged grants and those that only a read revealed."""
     grants: dict[int, Grant] = {}
     for belief in beliefs:
         acquire, ended_min = belief.acquire, belief.until_s
@@ -300,7 +308,7 @@ def _unanswered(shown: Shown, acquire: Call | None, read: Call) -> Grant:
 
 
 def _reads(calls: Iterable[Call]) -> Iterator[Read]:
-    """Answers that say who held at some moment of the call."""
+    """Yield the responses that reveal who held the lock at some moment during the call."""
     for call in calls:
         began, ended = call.began, call.ended
         if call.outcome == Outcome.OK and call.op == Op.GET:
@@ -314,5 +322,5 @@ def _reads(calls: Iterable[Call]) -> Iterator[Read]:
 
 
 def _nobody_held(call: Call) -> bool:
-    """Refused by the service, for that token, or nobody at all, held the lock."""
+    """Return whether the service rejected the call because the token, or any client at all, did not hold the lock."""
     return call.op in (Op.RELEASE, Op.FORCE) and call.outcome == Outcome.FAILED and call.error == "NotHeld"

@@ -1,5 +1,4 @@
-"""All that is needed to understand a run, in one folder. Logs, journals and the clients' own histories are there
-already; what is put together from them is added."""
+"""Saves a run's results in its directory, next to the logs, journals and client histories that are already there."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from .timeline import timeline
 
 
 def keep(plan: Plan, report: Report) -> None:
-    """``history.jsonl`` (calls by their beginning), ``faults.json``, ``summary.txt`` and ``timeline.html``."""
+    """Write ``history.jsonl`` (calls ordered by start time), ``faults.json``, ``summary.txt`` and ``timeline.html``."""
     calls = sorted(report.history.calls.values(), key=attrgetter("began"))
     encode = msgspec.json.Encoder().encode
     (plan.directory / "history.jsonl").write_bytes(b"".join(encode(call) + b"\n" for call in calls))

@@ -1,24 +1,24 @@
-"""Whether the calls of one name can be put in an order that a lock could have had, each within its real-time bounds.
+"""Checks whether the calls for one lock name can be ordered validly within their real-time bounds.
 
-Linearizability is that of Herlihy and Wing ("Linearizability: a correctness condition for concurrent objects", TOPLAS
-1990). The search is that of Wing and Gong ("Testing and verifying concurrent objects", JPDC 1993) in the form of Lowe
-("Testing for linearizability", CCPE 2017): states that were seen are not searched again, and nothing is put in order
-before something returns ("just in time"). Locks of different names are judged apart (Horn and Kroening, "Faster
-linearizability checking via P-compositionality", FORTE 2015). No maintained Python library does this: Porcupine is Go,
-Knossos is Clojure.
+Linearizability is defined by Herlihy and Wing ("Linearizability: a correctness condition for concurrent objects",
+TOPLAS 1990). The search is that of Wing and Gong ("Testing and verifying concurrent objects", JPDC 1993) as improved by
+Lowe ("Testing for linearizability", CCPE 2017): visited states are not searched again, and operations are ordered only
+when one returns ("just in time"). Each lock name is checked separately (Horn and Kroening, "Faster linearizability
+checking via P-compositionality", FORTE 2015). No maintained Python library does this: Porcupine is written in Go and
+Knossos in Clojure.
 
-What a lock adds to a register:
+A lock differs from a register in these ways:
 
-* A grant is two operations, its beginning and its end. The end is bounded from below by what its holder believed and
-  from above by an answered release; without one it may come at any later time, for so may the lease's end.
-* Tokens say in which order grants began. So of all grants only the next one can be the next, and the search does not
-  branch over orders, only over how long to wait.
-* A read changes nothing, so it is put in order as soon as it fits. A grant ends as soon as it may and no read under
-  way has still to see it: later is no better, for absence hinders nothing, and sooner leaves that read without a place.
-* So the one choice is when the next grant begins. There are about as many states at a moment as acquires under way,
-  and the search is linear in the number of calls.
-* What may have been granted to a caller who never heard of it, and what no read shows, needs no place: it only could
-  have kept others out, and nothing else is asked to have been kept out by it.
+* A grant is two operations, its start and its end. The end is no earlier than the time until which the holder relied
+  on the lock, and no later than an acknowledged release. Without a release, the lease may end at any later time.
+* Tokens determine the order in which grants started. The search therefore never branches over the order of grants,
+  only over how long to wait.
+* A read changes nothing, so it is ordered as soon as it fits. A grant ends as soon as it is allowed to and no pending
+  read still has to see it. Ending later gains nothing, and ending sooner would leave that read without a position.
+* The only choice is therefore when the next grant starts. The number of states at any moment is about the number of
+  pending acquires, and the search is linear in the number of calls.
+* A possible grant that its caller never received and that no read shows is ignored. It could only have blocked other
+  clients, and this check does not require any client to have been blocked.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .events import Mode
 
 @dataclass(slots=True)
 class Grant:
-    """Began within [began_min, began_max] and ended within [ended_min, ended_max], by real time."""
+    """A grant that started within [began_min, began_max] and ended within [ended_min, ended_max], in real time."""
 
     token: int
     mode: Mode
@@ -46,7 +46,10 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """At some moment within [began, ended] exactly ``exact`` held; or ``present`` did; or ``absent`` did not."""
+    """An observation made at some moment within [began, ended].
+
+    Either the holders were exactly ``exact``, or token ``present`` held the lock, or token ``absent`` did not.
+    """
 
     began: float
     ended: float
@@ -71,7 +74,7 @@ class Read:
 
 
 _State = tuple[int, frozenset[int], frozenset[int]]
-"""How many grants have begun, which of them are alive, which of the reads under way are done."""
+"""A search state: the number of started grants, the active grants, and the pending reads that are already ordered."""
 
 
 class _Step(Enum):
@@ -82,7 +85,7 @@ class _Step(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _Return:
-    """What must be in order by ``at``; ``number`` is that of the grant or of the read."""
+    """A grant or read, identified by ``number``, that must be ordered by time ``at``."""
 
     at: float
     step: _Step
@@ -90,7 +93,8 @@ class _Return:
 
 
 def fault_in(grants: Iterable[Grant], reads: Sequence[Read], capacity: int) -> str:
-    """Why no lock could have answered so, in words; empty when one could. Changes the bounds of ``grants``."""
+    """Return why the calls are not linearizable, or an empty string if they are. This modifies the bounds of
+    ``grants``."""
     return _Search(sorted(grants, key=lambda grant: grant.token), reads, capacity).fault()
 
 
@@ -123,7 +127,8 @@ class _Search:
         return ""
 
     def _tighten(self) -> str:
-        """A grant that a read shows began before the read returned, and ended after it was called."""
+        """Narrow the bounds of each grant that a read shows: it started before the read returned and ended after it
+        started."""
         for read in self._reads:
             for token in read.exact or ((read.present,) if read.present else ()):
                 grant = self._by_token.get(token)
@@ -165,7 +170,7 @@ class _Search:
         return found
 
     def _begin(self, state: _State) -> _State | None:
-        """The state after the next grant, if it may begin now."""
+        """Return the state after the next grant starts, or None if it cannot start now."""
         begun, alive, done = state
         if begun == len(self._grants):
             return None
@@ -181,7 +186,8 @@ class _Search:
         return grant.mode == Mode.SHARED or sum(holder.permits for holder in holders) + grant.permits <= self._capacity
 
     def _settle(self, state: _State) -> _State:
-        """Do what is never too early: reads that fit, and ends of what no read under way has still to see."""
+        """Apply the steps that are always safe: order the reads that fit, and end the grants that no pending read
+        needs."""
         begun, alive, done = state
         while True:
             fitting = [n for n, read in self._open.items() if n not in done and read.fits(alive)]

@@ -1,4 +1,5 @@
-"""Links that are cut, slow, or lose packets. Each is mended when it ends, also when the run is ended meanwhile."""
+"""Faults that cut or slow down links or drop packets. Each link is restored afterwards, even if the run is
+cancelled."""
 
 from __future__ import annotations
 
@@ -21,17 +22,17 @@ Links = list[tuple[int, int]]
 
 
 def both_ways(node: int, peer: int) -> Links:
-    """The node neither hears its peers nor is heard by them."""
+    """Return the links to cut so that the node can neither send to nor receive from the peer."""
     return [(node, peer), (peer, node)]
 
 
 def unheard(node: int, peer: int) -> Links:
-    """The node hears its peers, but they do not hear it."""
+    """Return the links to cut so that the node can receive from the peer but not send to it."""
     return [(node, peer)]
 
 
 def deaf(node: int, peer: int) -> Links:
-    """The peers hear the node, but it does not hear them."""
+    """Return the links to cut so that the node can send to the peer but not receive from it."""
     return [(peer, node)]
 
 
@@ -68,7 +69,7 @@ async def deafen_node(scene: Scene) -> None:
 
 
 async def cut_pair(scene: Scene) -> None:
-    """Two nodes lose sight of each other; both see the third."""
+    """Disconnect two nodes from each other while both can still reach the third."""
     node = await scene.node()
     peer = scene.chance.choice(scene.peers(node))
     scene.say(f"from node {peer}")
@@ -109,7 +110,7 @@ async def lossy_node(scene: Scene) -> None:
 
 
 async def cut_router_from_nodes(scene: Scene) -> None:
-    """A router and some nodes, one way or both, while the nodes hear each other."""
+    """Cut the links between a router and some nodes, in one or both directions, while the nodes stay connected."""
     router = scene.cluster.host_of(scene.router())
     nodes = scene.chance.sample(list(scene.cluster.nodes), scene.chance.randint(1, len(scene.cluster.nodes)))
     way = scene.chance.choice((both_ways, unheard, deaf))
@@ -120,7 +121,7 @@ async def cut_router_from_nodes(scene: Scene) -> None:
 
 
 async def cut_clients_from_router(scene: Scene) -> None:
-    """From the second, which is on a host of its own."""
+    """Disconnect the clients from the second router, which runs on its own host."""
     way = scene.chance.choice((both_ways, unheard, deaf))
     scene.say(way.__name__)
     async with cut(scene, way(SECOND_ROUTER, HUB)):

@@ -1,4 +1,4 @@
-"""Faults one after the other, chosen by a seed, until there were enough or the time is over."""
+"""Injects a sequence of faults chosen by a seed, until the requested number is reached or time runs out."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from .workers import Workers
 
 PAUSES_S = {Lane.NODES: (0.5, 4.0), Lane.ROUTERS: (2.0, 8.0), Lane.CLIENTS: (1.0, 6.0), Lane.AGENTS: (1.0, 6.0)}
 HURRIED = 0.3
-"""Of these pauses, where a number of faults is wanted and not a time."""
+"""The factor by which pauses are shortened when a run is limited by its number of faults rather than by time."""
 
 
 class Span(msgspec.Struct):
-    """A fault, from its beginning until all was well again; 0 while it is not."""
+    """The period from the start of a fault until recovery. The end is 0 while the fault is active."""
 
     lane: str
     fault: str
@@ -31,7 +31,8 @@ class Span(msgspec.Struct):
 
 
 class Nemesis:
-    """The same seed makes the same choices in each lane, as far as the cluster gives it the same to choose from."""
+    """The fault injector. The same seed makes the same choices in each lane, as long as the cluster offers the same
+    options."""
 
     def __init__(
         self, cluster: ChaosCluster, workers: Workers, faults: Sequence[Fault], seed: str, enough: int = 0
@@ -44,7 +45,7 @@ class Nemesis:
         self.spans: list[Span] = []
 
     async def run(self, until: float) -> None:
-        """Ends when every fault is over that began before ``until``, and everything is mended."""
+        """Inject faults until ``until``, then wait for the active faults to end and be repaired."""
         async with asyncio.TaskGroup() as lanes:
             for lane in Lane:
                 if any(fault.lane == lane for fault in self._faults):

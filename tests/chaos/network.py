@@ -1,8 +1,8 @@
-"""Hosts on links of their own, which can be cut both ways or one way, be slow or lose packets; needs root, and Linux.
+"""Hosts whose links can be cut in one or both directions, slowed down or made lossy. This requires Linux and root.
 
-Each host is a network namespace. A link is cut where packets are sent (a blackhole route), so that one direction can
-fail alone; it is slow behind a narrow token bucket (tc tbf: packets wait, and those that would wait too long are lost),
-and loses packets by an nftables rule.
+Each host is a network namespace. A link is cut at the sender with a blackhole route, so that each direction can fail
+separately. A token bucket (tc tbf) slows a link by delaying packets and dropping those that would wait too long. An
+nftables rule drops packets at random.
 """
 
 from __future__ import annotations
@@ -13,53 +13,53 @@ import subprocess
 from typing import Protocol
 
 HUB = 0
-"""This process's own namespace, as a host."""
+"""The host number of this process's own namespace."""
 OWN = os.getpid() % 100_000
-"""In the names of links, so that two test processes do not meet."""
+"""A number that is included in link names, so that two test processes do not collide."""
 _PREFIX = f"10.213.{OWN % 250}"
 _BRIDGE = f"hf{OWN}b"
 _TOOLS = ("ip", "tc", "nft")
 
 
 PORT = 7001
-"""Of every host's server."""
+"""The port on which each host's server listens."""
 
 
 class Links(Protocol):
-    """Hosts whose links can be harmed. A host is a number; 0 is the hub, on which this process runs."""
+    """A set of numbered hosts whose links can be faulted. Host 0 is the hub, on which this process runs."""
 
     def make(self) -> None: ...
 
     def unmake(self) -> None:
-        """May be called twice."""
+        """Tear down the hosts and links. It is safe to call this twice."""
 
     def listen(self, host: int) -> str:
-        """HOST:PORT at which the host's one server must listen."""
+        """Return the HOST:PORT on which the host's server must listen."""
 
     def reach(self, host: int) -> str:
-        """HOST:PORT at which others find it."""
+        """Return the HOST:PORT at which other hosts reach the host's server."""
 
     def prefix(self, host: int) -> list[str]:
-        """What goes before a command line so that it runs on the host."""
+        """Return the prefix that makes a command line run on the host."""
 
     def cut(self, source: int, target: int) -> None:
-        """What ``source`` sends to ``target`` does not arrive from now on."""
+        """Drop everything that ``source`` sends to ``target`` from now on."""
 
     def mend(self, source: int, target: int) -> None: ...
 
     def slow(self, host: int, rate_kbit: int = 400) -> None:
-        """What the host sends goes no faster."""
+        """Limit the rate at which the host sends."""
 
     def quicken(self, host: int) -> None: ...
 
     def lose(self, host: int, percent: int) -> None:
-        """So many of a hundred packets that the host sends are lost, at random."""
+        """Randomly drop ``percent`` percent of the packets that the host sends."""
 
     def keep(self, host: int) -> None: ...
 
 
 def missing() -> str:
-    """Why this process cannot make namespaces and bad links; empty when it can."""
+    """Return why this process cannot create namespaces and faulty links, or an empty string if it can."""
     if os.geteuid() != 0:
         return "needs root"
     absent = [tool for tool in _TOOLS if shutil.which(tool) is None]
@@ -78,7 +78,7 @@ def missing() -> str:
 
 
 class Network:
-    """Hosts 1 to ``count`` on one bridge, with the hub; only one network at a time in a process."""
+    """Hosts 1 to ``count`` and the hub, connected by one bridge. A process can have only one network at a time."""
 
     def __init__(self, count: int) -> None:
         self._hosts = range(1, count + 1)
@@ -110,7 +110,7 @@ class Network:
         self._run(source, "ip", "route", "del", "blackhole", f"{self.address(target)}/32")
 
     def slow(self, host: int, rate_kbit: int = 400, wait_max_ms: int = 250) -> None:
-        """What the host sends waits its turn in a bucket of that rate, and is lost if it would wait longer."""
+        """Limit the host's sending rate, and drop packets that would be delayed by more than ``wait_max_ms``."""
         bucket = ["tbf", "rate", f"{rate_kbit}kbit", "burst", "8kb", "latency", f"{wait_max_ms}ms"]
         self._run(host, "tc", "qdisc", "replace", "dev", _inside(host), "root", *bucket)
 
@@ -146,7 +146,8 @@ class Network:
             _run("ip", "-n", name, "link", "set", "lo", "up")
 
     def unmake(self) -> None:
-        """Also after a process of the same number that was killed. May be called twice."""
+        """Tear down the network, including leftovers of a killed process with the same id. It is safe to call this
+        twice."""
         for host in self._hosts:
             _run("ip", "route", "del", "blackhole", f"{self.address(host)}/32", check=False)
             _run("ip", "netns", "del", _space(host), check=False)

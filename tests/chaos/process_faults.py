@@ -1,4 +1,4 @@
-"""Processes that die, stop, or are told to end; and clocks that are not what they should be."""
+"""Faults that kill, pause or terminate processes, or change a clock."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .scene import Scene
 from .workload import TTLS_S
 
 STOP_S_MAX: Final = max(TTLS_S) + 2.0
-"""A holder that is stopped for as long has lost all its leases when it wakes."""
+"""The longest pause of a client. A holder that is paused for this long loses all its leases."""
 
 
 async def kill_node(scene: Scene) -> None:
@@ -53,7 +53,7 @@ async def stop_node(scene: Scene) -> None:
 
 
 async def stop_all_nodes(scene: Scene) -> None:
-    """As a machine that sleeps: nobody hears anybody, then all go on where they were."""
+    """Pause all nodes and then resume them, as if their machine had been suspended."""
     try:
         for node in scene.cluster.nodes:
             scene.cluster.kill(node, signal.SIGSTOP)

@@ -1,8 +1,8 @@
-"""Links where no network can be made (:mod:`.network`): hosts are mere processes, and links go through here.
+"""A TCP proxy that replaces :mod:`.network` on machines where network namespaces are not available.
 
-Every server listens where nobody looks for it and is reached through a port of the proxy, which asks the system whose
-connection it is, and holds back what the link between the two does not let through. What TCP makes of lost packets is
-imitated, not made: bytes come later, and in order.
+Each server listens on a private port and is reached through a port of the proxy. The proxy finds out which process
+opened a connection, and holds back the data that the link between the two hosts would not deliver. Packet loss is
+imitated by its effect on TCP: bytes arrive later, but in order.
 """
 
 from __future__ import annotations
@@ -22,16 +22,18 @@ from .network import HUB
 T = TypeVar("T")
 
 HOST_VARIABLE: Final = "CHAOS_HOST"
-"""In the environment of a process on a host other than the hub."""
+"""The environment variable that contains the host number of a process that does not run on the hub."""
 CHUNK_BYTES: Final = 8192
 LOOK_S: Final = 0.01
 RETRANSMISSION_S: Final = 0.2
-"""What a lost packet costs at least, as on Linux."""
+"""The minimum delay that a lost packet causes, as on Linux."""
 
 
 class Proxies:
-    """Hosts 1 to ``count``, one server on each. All methods are those of ``Network``. ``listen``: HOST:PORT of servers
-    that run already."""
+    """Hosts 1 to ``count`` with one server each, and the same methods as ``Network``.
+
+    ``listen`` gives the HOST:PORT of servers that are already running.
+    """
 
     def __init__(self, count: int, listen: Mapping[int, str] | None = None) -> None:
         self._hosts = range(1, count + 1)
@@ -42,7 +44,7 @@ class Proxies:
         self._cut: set[tuple[int, int]] = set()
         self._bytes_per_s: dict[int, float] = {}
         self._free: dict[int, float] = {}
-        """When a slow host has sent what it was given so far."""
+        """The time at which each slow host will have sent its queued data."""
         self._loss: dict[int, float] = {}
         self._chance = random.Random(0)
         self._servers: list[asyncio.Server] = []
@@ -156,7 +158,7 @@ class Proxies:
             writer.close()
 
     async def _pass(self, size_bytes: int, source: int, target: int) -> None:
-        """Until the link has let through so much."""
+        """Wait until the link has delivered ``size_bytes``."""
         rate = self._bytes_per_s.get(source)
         if rate is not None:
             now = self._loop.time()
@@ -169,7 +171,7 @@ class Proxies:
 
 
 def _host_behind(port: int) -> int:
-    """Of the process that connected from this port; the hub if that cannot be told any more."""
+    """Return the host of the process that connected from this port, or the hub if the process cannot be found."""
     for connection in psutil.net_connections("tcp4"):
         if connection.laddr and connection.laddr.port == port and connection.pid is not None:
             with contextlib.suppress(psutil.Error):

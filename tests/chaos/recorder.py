@@ -1,4 +1,4 @@
-"""The SDK's calls, each written down before it is made and after it was answered."""
+"""Wraps the SDK's calls to record an event before each call starts and after it returns."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ if TYPE_CHECKING:
     from .fronts import FrontLock
 
 LOCAL_TIMEOUT_S = 0.45
-"""So much later than asked for, the SDK itself ends a wait whose end it did not hear of. What it then takes back may
-be seen held until that has arrived: no definite failure."""
+"""The extra time after which the SDK ends a wait itself if the service has not reported a timeout.
+
+The lock may appear held until the SDK's cancellation arrives, so such a failure is not definite.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -39,7 +41,7 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What to acquire, and how. Seconds; ``wait`` None waits as long as it takes."""
+    """The parameters of an acquire. Times are in seconds, and a ``wait`` of None waits indefinitely."""
 
     name: str
     mode: Mode = Mode.EXCLUSIVE
@@ -53,7 +55,8 @@ class Wish:
 
 @dataclass(slots=True)
 class Recorder:
-    """``prefix`` makes the ids of calls unique among all recorders of a run. ``agent``: of its process, or 0."""
+    """Records calls. ``prefix`` makes their ids unique within a run, and ``agent`` is the process's agent number, or
+    0."""
 
     prefix: str
     write: Callable[[Event], None]
@@ -61,7 +64,7 @@ class Recorder:
     _numbers: count[int] = field(default_factory=lambda: count(1))
 
     async def acquire(self, client: holdfast.Client, wish: Wish, session: holdfast.Session | None = None) -> Grant:
-        """Raises what the SDK raises."""
+        """Acquire a lock and record the call. Errors from the SDK are re-raised."""
         call = self._new()
         self.write(Called(
             call, Op.ACQUIRE, wish.name, now(), wish.mode, wish.permits, wish.capacity, tries=wish.wait == 0,
@@ -97,7 +100,8 @@ class Recorder:
         return await self._granted(call, cast("Awaitable[holdfast.Lock]", lock.acquire(call)), wish)
 
     def recipe_granted(self, lock: holdfast.Lock, began: float, recipe: str, window: float = 0.0) -> Grant:
-        """Record an acquire after its grant, because a claim has no name before. Raises if it is lost already."""
+        """Record an acquire after its grant, because a claim has no name until then. Raise if the lock is already
+        lost."""
         returned, call = now(), self._new()
         grant = Grant(call, lock, lock.token, lock.id)
         way = f"{recipe} through an agent" if self.agent else recipe
@@ -146,21 +150,21 @@ class Recorder:
         return grant
 
     def look(self, grant: Grant) -> bool:
-        """Write down whether the holder believes, and until when it may."""
+        """Record and return whether the holder still relies on the lock. The event includes the current deadline."""
         at = now()
         remaining_s = grant.lock.remaining()
         self.write(Believed(grant.call, at, at + remaining_s if remaining_s else 0.0))
         return remaining_s > 0
 
     async def release(self, grant: Grant, client: holdfast.Client | None = None) -> None:
-        """With a ``client``, by its LockID."""
+        """Release the lock and record the call. If ``client`` is given, release the lock by its LockID."""
         self.look(grant)
         call = self._about(grant, Op.RELEASE)
         asked = grant.lock.release() if client is None else client.release(grant.lock_id)
         await self._answered(call, asked, definite=client is not None)
 
     async def end(self, session: holdfast.Session, grants: list[Grant]) -> None:
-        """End a session: a release of all that it holds. What was lost before is none of its answer's business."""
+        """End a session, and record a release for each lock that it still holds."""
         calls = [self._about(grant, Op.RELEASE) for grant in grants if self.look(grant)]
         try:
             await session.end()
@@ -204,7 +208,8 @@ class Recorder:
         await self._answered(call, client.force_release(name, reason="chaos", now=at_once), definite=True)
 
     async def _answered(self, call: str, asked: Awaitable[object], *, definite: bool) -> None:
-        """``definite``: a rejection says that the operation will not be carried out later either."""
+        """Await a call and record its outcome. If ``definite`` is true, a rejection means that the call never takes
+        effect."""
         try:
             await asked
         except BaseException as error:

@@ -1,4 +1,4 @@
-"""One run: a cluster, client processes, faults by a seed; then everything is mended, and what was seen is judged."""
+"""One chaos run: start a cluster and client processes, inject faults, repair everything and check the history."""
 
 from __future__ import annotations
 
@@ -33,19 +33,21 @@ from .workers import Workers
 from .workload import CAPACITY, HOME, LISTENED, NAMES
 
 HOSTS: Final = 4
-"""Three nodes and the second router."""
+"""The number of hosts: three nodes and the second router."""
 FINISH_S: Final = 45.0
-"""After the faults, whatever is under way has an answer within this: the longest wait, and a lease that runs out."""
+"""The time after the faults within which every pending call must return. It covers the longest wait and a lease
+expiry."""
 HAD_S: Final = 15.0
-"""And then every name can be had within this."""
+"""The time within which every lock must then be acquirable."""
 HAD_AT_ONCE: Final = 500
 EVEN_S: Final = 15.0
-"""And replicas have come to the same index within this."""
+"""The time within which all replicas must then reach the same index."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """``seed`` decides the faults and what the clients do: ``workers`` processes with ``callers`` callers each."""
+    """The parameters of a run, with ``workers`` processes of ``callers`` callers each. ``seed`` determines faults and
+    calls."""
 
     seconds: float
     seed: str
@@ -53,11 +55,11 @@ class Plan:
     workers: int = 4
     callers: int = 4
     proxies: bool = False
-    """Links through a proxy, as on a machine that has nothing better."""
+    """Whether to route links through a proxy even if network namespaces are available."""
     enough: int = 0
-    """So many faults end the run before its time, and follow each other sooner; 0 for as many as there is time for."""
+    """The number of faults after which the run ends early, with shorter pauses between them; 0 for no limit."""
     agents: int = 2
-    """Each has two more client processes, which use ``holdfast.sync``."""
+    """The number of agents. Each serves two additional client processes, which use ``holdfast.sync``."""
 
 
 @dataclass(slots=True)
@@ -68,23 +70,23 @@ class Report:
     spans: list[Span] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     missing: dict[Need, str] = field(default_factory=dict)
-    """What this machine does not have, and why."""
+    """The capabilities that this machine lacks, each with the reason."""
     added: dict[Set, int] = field(default_factory=dict)
-    """Elements whose adding was acknowledged."""
+    """The number of acknowledged additions to each set."""
     lost: dict[Set, int] = field(default_factory=dict)
-    """Those of them that the set does not have."""
+    """The number of acknowledged elements that are missing from each set."""
     by_agents: int = 0
-    """Grants that agents counted."""
+    """The number of grants that the agents counted."""
     local: int = 0
-    """Those of them for which the service was not asked."""
+    """The number of grants that the agents made locally, without a request to the service."""
 
     def gaps_s(self, lane: str) -> list[float]:
-        """The longest time without a grant at each fault of that lane."""
+        """Return the longest time without a grant for each fault in the lane."""
         return self.history.gaps(self.began, self.ended, [span.began for span in self.spans if span.lane == lane])
 
 
 def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
-    """Run it. What it leaves is in ``plan.directory``; ``progress`` is called now and then."""
+    """Execute the plan, writing its files to ``plan.directory`` and calling ``progress`` periodically."""
     missing = missing_needs()
     links = Proxies(HOSTS) if plan.proxies or Need.NETWORK in missing else Network(HOSTS)
     clients = plan.directory / "clients"
@@ -140,7 +142,7 @@ class _Run:
         self._report.violations.append(": ".join([what, *(str(part) or repr(part) for part in why)]))
 
     async def _come_to_an_end(self) -> None:
-        """Liveness: with all faults over, everybody gets an answer, every name is had, and replicas agree."""
+        """Check liveness after the faults: every call returns, every lock can be acquired, and the replicas agree."""
         try:
             await asyncio.to_thread(self._cluster.ready, READY_S, all_nodes=True)
         except ClusterError as error:
@@ -213,6 +215,6 @@ class _Run:
 
 
 def _even(status: ClusterStatus) -> bool:
-    """Whether all replicas of each group show their digest at the same index."""
+    """Return whether all replicas of each group report their digest at the same index."""
     places = {(group.group, group.digest_index) for node in status.nodes for group in node.groups}
     return len(places) == len({group for group, _ in places})

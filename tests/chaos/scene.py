@@ -1,4 +1,4 @@
-"""What faults are done to."""
+"""The cluster and client processes into which faults are injected."""
 
 from __future__ import annotations
 
@@ -20,16 +20,18 @@ from .workers import Workers
 
 READY_S: Final = 60.0
 SILENT_S: Final = 1.0
-"""A shorter silence leaves an agent time to answer a recall, even if TCP waits as long again to send it once more."""
+"""The shortest router outage that can keep an agent from responding to a recall in time, allowing for TCP
+retransmission."""
 
 
 class FaultFailed(Exception):
-    """A fault did not do what it must, such as a node that starts from a damaged journal."""
+    """A fault did not have its required effect, for example because a node started from a corrupted journal."""
 
 
 @dataclass(slots=True)
 class Scene:
-    """``chance`` decides everything that a fault may choose; ``say`` is told what it chose."""
+    """The targets of faults. ``chance`` makes every random choice, and ``say`` is called with a description of the
+    choice."""
 
     cluster: ChaosCluster
     workers: Workers
@@ -42,7 +44,7 @@ class Scene:
         return self.cluster.links
 
     async def node(self) -> int:
-        """A node at random, or the leader of a group."""
+        """Choose either a random node or the leader of a random group."""
         number = self.chance.choice(list(self.cluster.nodes))
         group = self.chance.randint(0, self.cluster.shape.groups)
         if self.chance.random() < 0.7:
@@ -68,7 +70,8 @@ class Scene:
 
     @contextmanager
     def silent_router(self) -> Iterator[None]:
-        """Any agent may be connected to it, and is then cut off until it notices."""
+        """Record that every agent may have been disconnected during the block, since any of them may use the faulty
+        router."""
         began = now()
         yield
         if now() - began >= SILENT_S:
@@ -76,7 +79,7 @@ class Scene:
                 self.workers.write(Absent(agent.number, began, now()))
 
     def slot(self) -> int:
-        """Of a client process."""
+        """Choose the slot of a random client process."""
         slot = self.chance.randrange(len(self.workers.running))
         self.say(self.workers.running[slot].name)
         return slot
@@ -93,14 +96,14 @@ class Scene:
         await self.ended(node)
 
     async def ended(self, node: int) -> int:
-        """Its exit code; minus the signal that killed it."""
+        """Wait for the node to exit, and return its exit code or the negated number of the signal that killed it."""
         async with asyncio.timeout(READY_S):
             while (code := self.cluster.nodes[node].exit_code()) is None:
                 await asyncio.sleep(0.01)
         return code
 
     async def restart(self, *nodes: int) -> None:
-        """Start nodes that have ended, and wait until all is well again."""
+        """Restart nodes that have exited, and wait until the cluster is ready."""
         for node in nodes:
             await asyncio.to_thread(self.cluster.restart, node)
         await self.ready()

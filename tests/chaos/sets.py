@@ -1,8 +1,10 @@
-"""Elements added to a set under a lock, as Jepsen's lock workloads do: read, work for a while, write what was read and
-one more. The set lives in a store outside the lock service, which knows nothing of leases.
+"""A workload that adds elements to a set under a lock, like Jepsen's lock workloads.
 
-A *guarded* set refuses whoever comes with a lower fencing token than it has seen, be it to read or to write. Reads
-count too: else a holder that was late could still write between its successor's read and write.
+A client reads the set, works for a while, and writes the set back with one more element. The set is in a store outside
+the lock service, which knows nothing about leases.
+
+A *guarded* set rejects any read or write whose fencing token is lower than the highest that it has seen. Reads must
+count too, or a stale holder could still write between its successor's read and write.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 
 BUSY_S = 60.0
-"""A process that is stopped inside a transaction keeps all others waiting."""
+"""The timeout for a busy database. It is long because a process that is paused in a transaction blocks all others."""
 
 
 class Set(StrEnum):
@@ -22,11 +24,11 @@ class Set(StrEnum):
 
 
 class StaleToken(Exception):
-    """A holder with a higher token has been here."""
+    """The set has already been accessed with a higher token."""
 
 
 class SetStore:
-    """One file, used by many processes."""
+    """A file that stores the sets and is shared by many processes."""
 
     def __init__(self, path: Path) -> None:
         self._database = sqlite3.connect(path, timeout=BUSY_S, isolation_level=None)
@@ -35,7 +37,7 @@ class SetStore:
         )
 
     def read(self, name: Set, token: int) -> list[str]:
-        """Raises :class:`StaleToken`."""
+        """Return the set's elements, or raise :class:`StaleToken`."""
         return self._visit(name, token, None)
 
     def write(self, name: Set, token: int, members: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""A run in a page of text: operations by kind and outcome, faults by kind, gaps, and what was wrong."""
+"""Formats a run as text: operations by kind and outcome, faults by kind, gaps between grants, and violations."""
 
 from __future__ import annotations
 

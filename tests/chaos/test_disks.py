@@ -1,4 +1,4 @@
-"""Journals that are not what was written: a change of what was synced is refused, what was never synced is cut off."""
+"""Tests that a node refuses to start if synced journal data is corrupted, and truncates data that was never synced."""
 
 from __future__ import annotations
 

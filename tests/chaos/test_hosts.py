@@ -1,4 +1,4 @@
-"""The faults of links and clocks themselves: what is said to be cut, slow, lossy, fast or off is so."""
+"""Tests that the link and clock faults have their intended effects."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ def network() -> Iterator[Network]:
 
 
 def _arrive(network: Network) -> tuple[int, float]:
-    """How many datagrams from the host reach the hub, and for how long after the last was sent."""
+    """Return how many of the host's datagrams reach the hub, and for how long they keep arriving after the last is
+    sent."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
         receiver.bind((network.address(HUB), 0))
         receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)

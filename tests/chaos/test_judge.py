@@ -1,4 +1,4 @@
-"""The judge itself: histories that no lock could have made are refused, tricky ones that a lock could are not."""
+"""Tests that the history checker rejects invalid histories and accepts tricky valid ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def grant(
     takes: bool = False,
     now: bool = False,
 ) -> Call:
-    """Had at ``had``, looked at until ``seen``, and believed then until ``until`` at least."""
+    """Return an acquire that was granted at ``had``, last checked at ``seen``, and valid until at least ``until``."""
     looks = [(seen, max(until, seen + 0.001))] if seen else []
     return Call(
         call, Op.ACQUIRE, NAME, asked, had, Outcome.OK, mode=mode, permits=permits, capacity=3, token=token,
@@ -41,7 +41,7 @@ def release(of: Call, began: float, ended: float = inf, outcome: Outcome = Outco
 
 
 def asked(call: str, began: float, ended: float = inf, outcome: Outcome = Outcome.UNKNOWN, error: str = "") -> Call:
-    """An acquire that was not granted, as far as its caller knows."""
+    """Return an acquire that was not granted, as far as its caller knows."""
     return Call(call, Op.ACQUIRE, NAME, began, ended, outcome, error, capacity=3)
 
 
@@ -83,7 +83,7 @@ def bad_two_holders_behind_a_short_hold() -> list[Call]:
 
 
 def bad_two_holders_of_whom_one_was_killed() -> list[Call]:
-    """It looked at 1.1 for the last time, but might have believed until 4."""
+    """The killed holder last checked its lock at 1.1, but could have relied on it until 4."""
     return [grant(*A, seen=1.1, until=4.0), grant(*B, seen=2.5)]
 
 
@@ -156,13 +156,13 @@ def bad_believed_grant_is_not_shown() -> list[Call]:
 
 
 def bad_stale_read() -> list[Call]:
-    """Released for certain, and shown afterwards."""
+    """A read shows a lock after its release was acknowledged."""
     first = grant(*A)
     return [first, release(first, 2.0, 3.0), get(4.0, 5.0, first)]
 
 
 def bad_release_is_undone() -> list[Call]:
-    """Nobody, and then the old holder again; no answer of the release is known."""
+    """After a release with an unknown outcome, one read shows no holder and a later read shows the old holder again."""
     first = grant(*A)
     return [first, release(first, 2.0, outcome=Outcome.UNKNOWN), get(3.0, 4.0), get(5.0, 6.0, first)]
 
@@ -212,14 +212,14 @@ def bad_failed_force_took_the_lock() -> list[Call]:
 
 
 def bad_later_token_seen_before_the_earlier_one() -> list[Call]:
-    """The reads turn the order of the tokens around."""
+    """Two reads show the tokens in reverse order."""
     first, second = asked("a", 0.0), asked("b", 0.0)
     first.token, second.token = 1, 2
     return [first, second, get(1.0, 2.0, second), get(3.0, 4.0, first)]
 
 
 def bad_readers_seen_together_that_never_were() -> list[Call]:
-    """Each is seen without the other, in between both: one of them would have had to come twice."""
+    """Reads show two shared holders in a combination that would require one of them to be granted twice."""
     one, other = shared("a", 1, 0.0, 1.0, seen=0.0), shared("b", 2, 0.0, 1.0, seen=0.0)
     return [one, other, get(2.0, 2.1, one), get(3.0, 3.1, one, other)]
 
@@ -278,7 +278,7 @@ def good_failed_acquire_was_granted_and_taken_back_within_its_call() -> list[Cal
 
 
 def good_stolen() -> list[Call]:
-    """The victim heard of it after its last look, without a line written; its deadline would have been later."""
+    """The victim learned of the steal after its last check and before its deadline, without recording an event."""
     return [grant(*A, seen=1.2, until=9.0), grant(*B, seen=2.5, takes=True)]
 
 
@@ -296,7 +296,7 @@ def good_readers_together() -> list[Call]:
 
 
 def good_readers_change_while_they_are_looked_at() -> list[Call]:
-    """One is let go of as the other comes: together, apart, and either alone, all within one moment of overlap."""
+    """One shared holder leaves as another arrives, and overlapping reads show both holders or either one alone."""
     one, other = shared("a", 1, 0.0, 1.0, seen=2.0), shared("b", 2, 2.0, 6.0, seen=0.0)
     looks = [get(2.5, 5.0, one, other), get(2.6, 5.1, other), get(2.4, 4.9, one)]
     return [one, other, release(one, 2.5, 5.5), *looks]

@@ -1,4 +1,4 @@
-"""What the judge excuses for agents, and that it excuses no more."""
+"""Tests that the history checker allows the documented exceptions for agents, and no others."""
 
 from __future__ import annotations
 

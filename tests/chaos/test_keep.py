@@ -1,4 +1,4 @@
-"""What is left of a run: enough to see what was wrong without running it again."""
+"""Tests that a run saves enough data to diagnose a violation without running it again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The search beside one that is too simple to be wrong: Wing and Gong's, which tries every order and remembers none."""
+"""Compares the linearizability check with Wing and Gong's naive search, which tries every order without memoization."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _points(grants: list[Grant], reads: list[Read]) -> Iterator[_Point]:
 
 
 def _possible(left: list[_Point], alive: frozenset[int], begun: int, grants: dict[int, Grant]) -> bool:
-    """Whether some order of what is left fits, no one before another that was over before it began."""
+    """Return whether the remaining operations have a valid order that respects real time."""
     if all(point.most == inf for point in left):
         return True
     soonest = min(point.most for point in left)
@@ -68,7 +68,7 @@ def _after(
 
 @st.composite
 def _grants(draw: st.DrawFn) -> list[Grant]:
-    """As the judge makes them: what was answered was over as a call before it can have ended as a grant."""
+    """Generate grants as the checker does: an acknowledged acquire returns before its grant can end."""
     modes = draw(st.sampled_from([[Mode.EXCLUSIVE], [Mode.SHARED], [Mode.PERMITS], [Mode.EXCLUSIVE, Mode.SHARED]]))
     found = []
     for token in range(1, draw(st.integers(1, 3)) + 1):
@@ -116,7 +116,7 @@ def test_linearizability_check_agrees_with_reference_search_on_many_histories(da
 
 
 def test_thousand_grants_with_lost_responses_are_checked_quickly() -> None:
-    """Every release is unanswered, so that each end could be at any later time; half of them are seen by a read."""
+    """No release gets a response, so each grant could end at any later time. A read shows half of the grants."""
     grants = [
         Grant(token, Mode.EXCLUSIVE, 1, 10.0 * token, 10.0 * token + 3, 10.0 * token + 4, inf)
         for token in range(1, 1001)

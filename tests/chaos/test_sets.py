@@ -1,4 +1,4 @@
-"""What a lease alone cannot promise, and what the fencing token adds: a holder that is stopped past its TTL."""
+"""Tests that a fencing token protects a set from a holder that is paused past its TTL, while a lease alone does not."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 async def _add_while_the_holder_is_stopped(cluster: LocalCluster, path: Path, name: Set) -> tuple[str, list[str]]:
-    """One process reads and is stopped past its TTL; another adds an element; the first one wakes and writes.
+    """Pause a holder past its TTL between its read and its write, while another client adds an element.
 
-    What the store said to the first, and the set in the end.
+    Return the store's response to the late write, and the final set.
     """
     store = SetStore(path)
     late = await asyncio.create_subprocess_exec(
@@ -89,7 +89,7 @@ async def test_fenced_set_keeps_acknowledged_element(cluster: LocalCluster, tmp_
 
 
 def test_read_with_higher_token_blocks_write_with_lower_token(tmp_path: Path) -> None:
-    """Else what it writes would be lost to the reader's own write."""
+    """Otherwise the reader's own write would overwrite the earlier holder's write."""
     store = SetStore(tmp_path / "sets")
     store.write(Set.GUARDED, 1, ["a"])
     assert store.read(Set.GUARDED, 2) == ["a"]

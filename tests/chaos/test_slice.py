@@ -1,4 +1,4 @@
-"""Sixteen faults, by a seed. ``make chaos`` does the same for longer, with another seed each time."""
+"""A short chaos run with sixteen faults. ``make chaos`` runs for longer and uses a new seed each time."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""A run as a picture: one self-contained page, with what is wrong in words, and below it one drawing for each name.
+"""Renders a run as a self-contained HTML page that lists the violations and draws a timeline for each lock name.
 
-Faults are grey bands. A bar is a hold, from its grant to the end of its belief, a thin line the call that asked for it,
-a red tick a call that was not ok. Of a long run, what surrounds the first violation is drawn, else its last minute; of
-the names, those that a violation names.
+Faults are grey bands. A bar is a hold, from its grant until the holder stopped relying on it. A thin line is the
+acquire call, and a red tick is an unsuccessful call. For a long run, the page shows the time around the first
+violation, or the last minute if there is none. If there are violations, it shows the names that they mention.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def timeline(report: Report) -> str:
 
 
 def _window(report: Report) -> tuple[float, float]:
-    """The first moment that a violation names, and what surrounds it."""
+    """Return the time range to draw: around the first moment that a violation mentions, or else the end of the run."""
     for text in report.violations:
         moments = [float(found) for found in _MOMENT.findall(text)]
         if moments:
@@ -52,7 +52,7 @@ def _window(report: Report) -> tuple[float, float]:
 
 
 def _over(call: Call) -> float:
-    """The end of a call, or of the belief that it began."""
+    """Return when a call ended or, for a grant, when its holder stopped relying on the lock."""
     if call.granted:
         return believed_until(call, None, taken=False)
     return call.ended

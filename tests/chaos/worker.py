@@ -1,4 +1,4 @@
-"""One client process: ``python -m tests.chaos.worker``. Its history is all that it leaves; TERM ends it politely."""
+"""A client process (``python -m tests.chaos.worker``) that records its history and shuts down cleanly on SIGTERM."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client processes of a run: started, killed, stopped, replaced, and asked to come to an end."""
+"""Starts, kills, pauses, replaces and shuts down the client processes of a run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _WORKER: Final = "tests.chaos.worker"
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """Of :mod:`.forker`. ``held``: the parent's lock. ``child``: the one that makes calls."""
+    """The processes of :mod:`.forker`. ``held`` is the parent's lock, and ``child`` is the child that makes calls."""
 
     parent: ServerProcess
     held: str
@@ -32,7 +32,8 @@ class Family:
 
 
 class Workers:
-    """``directory`` gets a history and a log of each. Blocking; the slots are numbered from 0."""
+    """The client processes, in slots numbered from 0. Their histories and logs go to ``directory``. All methods
+    block."""
 
     def __init__(
         self,
@@ -63,9 +64,10 @@ class Workers:
         self._fallen: list[str] = []
 
     def start(self, workers: int) -> None:
-        """Start so many without an agent, one without the SDK, and two for each agent.
+        """Start ``workers`` processes without an agent, one without the SDK, and two for each agent.
 
-        One of those two turns to the routers while its agent is gone."""
+        One of each agent's two processes falls back to the routers while its agent is down.
+        """
         self._ways = [(self._url, 0, _WORKER)] * workers + [(self._url, 0, "tests.chaos.front_worker")]
         for agent in self.agents:
             self._ways += [(url, agent.number, _WORKER) for url in (agent.url, f"{agent.url},{self._url}")]
@@ -88,7 +90,7 @@ class Workers:
         return Family(parent, said["held"], psutil.Process(said["child"]))
 
     def kill_family(self, family: Family) -> None:
-        """Whoever is left of it. The calls in its history are the child's."""
+        """Kill the family's remaining processes. The calls in its history are those of the child."""
         parent = family.parent
         if not family.child.is_running() or family.child.status() == psutil.STATUS_ZOMBIE:
             self._fallen.append(f"the child of {parent.name} ended by itself{parent.log_tail()}")
@@ -97,7 +99,7 @@ class Workers:
         parent.kill()
 
     def replace(self, slot: int) -> None:
-        """Another one for one that was killed, with a history of its own."""
+        """Start a new process, with its own history, in the slot of a killed one."""
         self.running[slot] = self._spawn(*self._ways[slot])
         self._await([self.running[slot]])
 
@@ -105,7 +107,8 @@ class Workers:
         self.running[slot].signal(number)
 
     def finish(self, timeout_s: float) -> list[str]:
-        """Tell all to come to an end; what is wrong with those that do not, or that had ended by themselves."""
+        """Shut down all processes. Return an error message for each one that does not exit cleanly or had already
+        exited."""
         for worker in self.running:
             worker.signal(signal.SIGCONT)
             worker.signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""What the callers of one client process do, over and over: every operation of the SDK, in all its forms."""
+"""The calls that a client process repeats, which cover every operation of the SDK in all its forms."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from .recorder import Grant, Recorder, Wish
 from .sets import Set, SetStore, StaleToken
 
 LOOK_S: Final = 0.02
-"""A holder looks so often whether it still believes."""
+"""The interval at which a holder checks whether it still holds its lock."""
 CAPACITY: Final = 3
 TAKEN: Final = "taken"
-"""What may be taken with ``now``, the one thing that can make two believe; the other names never are."""
+"""The only lock name that may be taken with ``now``, which can make two clients rely on a lock at the same time."""
 NAMES: Final = (
     *((f"exclusive/{number}", Mode.EXCLUSIVE) for number in range(8)),
     *((f"shared/{number}", Mode.SHARED) for number in range(4)),
@@ -33,12 +33,13 @@ SET_WORK_S: Final = 2.0
 TTLS_S: Final = (0.5, 1.0, 2.0, 4.0)
 WAITS_S: Final = (0, 0.2, 1.0, 5.0, 20.0)
 HOME: Final = "home"
-"""Names that come back to one agent, always with the same TTL, so that it keeps them and grants them itself."""
+"""The prefix of names that one agent's callers reuse with the same TTL, so that the agent grants them locally."""
 HOME_NAMES: Final = 16
 HOME_S: Final = 2.0
-"""Then there are new ones, because an agent does not keep a name again for a long time after a recall."""
+"""The time after which the reused names are replaced, because an agent does not keep a name for a long time after a
+recall."""
 VISITS: Final = 0.3
-"""So many of the other callers' choices are such names, which makes the service recall them."""
+"""The probability that another caller chooses one of the reused names, which makes the service recall it."""
 LISTENED: Final = tuple(f"listened/{number}" for number in range(4))
 """Names of holders that only listen. There are fewer names than holders, so a lost lock has a new holder at once."""
 LISTEN_S: Final = 4.0
@@ -46,7 +47,7 @@ LISTEN_S: Final = 4.0
 
 @dataclass(slots=True)
 class Caller:
-    """One sequence of calls. ``agents``: how many the run has."""
+    """A caller that makes one call after another. ``agents`` is the number of agents in the run."""
 
     client: holdfast.Client
     recorder: Recorder
@@ -81,7 +82,7 @@ class Caller:
             await asyncio.sleep(self.chance.random() * 0.05)
 
     async def run_at_home(self) -> None:
-        """One name again and again, then another: two callers that want the same at a time cause a recall."""
+        """Acquire one name repeatedly, then switch to another. Two callers that want the same name cause a recall."""
         while not self.stopping.is_set():
             wish = Wish(self._home_name(self.recorder.agent), ttl=max(TTLS_S), wait=self.chance.choice(WAITS_S))
             with contextlib.suppress(HoldfastError):  # is in the history
@@ -131,7 +132,7 @@ class Caller:
         await self.recorder.release(grant)
 
     async def _abandon(self) -> None:
-        """Neither renewed nor released: it runs out."""
+        """Acquire a lock and let it expire without renewing or releasing it."""
         grant = await self.recorder.acquire(self.client, replace(self._wish(renew=False), ttl=TTLS_S[0]))
         await self._keep(grant, 2 * TTLS_S[0])
 
@@ -176,7 +177,7 @@ class Caller:
         return min(self.chance.expovariate(1 / 0.05), 2.0)
 
     async def _keep(self, grant: Grant, seconds: float) -> None:
-        """Hold it for a while, looking; the service is asked now and then whether it agrees."""
+        """Hold the lock for ``seconds``, checking it regularly and occasionally verifying it with the service."""
         ends = now() + seconds
         while self.recorder.look(grant) and now() < ends:
             asked = self.chance.random()
@@ -221,7 +222,8 @@ class Listener:
 
 @dataclass(slots=True)
 class Adder:
-    """Adds to one of the two sets, one element after the other. ``added`` is told what the store acknowledged."""
+    """A caller that adds elements to one of the two sets, and calls ``added`` for each one that the store
+    acknowledges."""
 
     client: holdfast.Client
     recorder: Recorder
@@ -244,7 +246,8 @@ class Adder:
             await asyncio.sleep(self.chance.random() * 0.1)
 
     async def _add(self, grant: Grant) -> None:
-        """Whether the lock is still held is looked at by nobody but the guard: that is what is tried here."""
+        """Add an element without checking that the lock is still held, so that only the store's token check protects
+        the set."""
         members = self.store.read(self.name, grant.token)
         ends = now() + self.chance.random() * SET_WORK_S
         while now() < ends:

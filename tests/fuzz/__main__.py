@@ -1,7 +1,8 @@
-"""``python -m tests.fuzz``: libFuzzer over every codec, led by coverage (https://github.com/google/atheris).
+"""Runs libFuzzer over every codec (``python -m tests.fuzz``), using https://github.com/google/atheris.
 
-The first byte says which target. Options of libFuzzer are passed on: ``-runs=N`` or ``-max_total_time=S`` bound it.
-What crashes a target is left as a file, named in the output, and is tried again by giving that file as the argument.
+The first byte of an input selects the target. Options are passed on to libFuzzer; ``-runs=N`` or ``-max_total_time=S``
+limits the run. An input that crashes a target is saved to a file that the output names. Pass that file as the argument
+to replay it.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ READERS = (
     "holdfast_router.grpc.admin_translation", "holdfast_router.grpc.translation", "holdfast_router.http.request",
     "holdfast_router.operations.signed_text",
 )  # fmt: skip
-"""What the targets lead to. To instrument all that this imports would take longer than a short run."""
+"""The modules to instrument. Instrumenting every imported module would take longer than a short run."""
 
 
 def others() -> list[str]:
-    """All other modules."""
+    """Return the names of the modules that are not instrumented."""
     paths = [path.relative_to(ROOT / folder) for folder in SOURCES.values() for path in (ROOT / folder).rglob("*.py")]
     names = [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in paths]
     assert all(any(name.startswith(reader) for name in names) for reader in READERS), "one has another name by now"

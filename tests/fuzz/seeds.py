@@ -1,4 +1,4 @@
-"""Where the fuzzer begins: the vectors of docs/internals/protocol.md, and one good example of every form besides."""
+"""The fuzzer's initial inputs: the vectors in docs/internals/protocol.md, and a valid example of every other format."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ PAGE: Final = Path(__file__).parents[2] / "docs" / "internals" / "protocol.md"
 
 
 def vectors() -> list[bytes]:
-    """Every hex string of the page."""
+    """Return the bytes of every hex string on the protocol page."""
     return [bytes.fromhex(found) for found in re.findall(r"`((?:[0-9a-f]{2}){8,})`", PAGE.read_text())]
 
 
 def _coordination() -> list[Op]:
-    """Every operation of level 4, for a tenant without tokens. It leaves a mark, a claim and tree locks."""
+    """Return every level 4 operation, for a tenant without tokens. They leave a mark, a claim and tree locks."""
     return [
         Op(Kind.MARK, 1, "{t}/a", MarkKind.OFFER),
         Op(Kind.CLAIM, 2, "{t}/"),
@@ -50,7 +50,7 @@ def _coordination() -> list[Op]:
 
 
 def _machine() -> LockMachine:
-    """One with a row of every kind."""
+    """Return a state machine that has a row of every kind."""
     cluster = Cluster()
     one, two = cluster.client(), cluster.client(2)
     lease = one.open(b"s" * 16, metadata=b"m")
@@ -85,7 +85,7 @@ def _snapshot() -> bytes:
 
 
 def seeds() -> dict[str, list[bytes]]:
-    """By target; what a seed is good for is tried with every other target too by whoever mutates them."""
+    """Return the seed inputs for each target. Mutated seeds are also tried with the other targets."""
     register = OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], {})
     body = frame(1, section(1, 1, [Op(Kind.ACQUIRE, 1, "a", options=Options(mode=1))]))
     beat: list[peers.Message] = [peers.Append(1, 1, 0, 0, 0, [(1, b"x")]), peers.Beat([(1, 1, 0, 0)])]

@@ -1,6 +1,6 @@
-"""Everything that reads bytes of others, each as a function of any bytes: it raises only what it documents.
+"""A fuzz target for each decoder of untrusted bytes. A decoder may raise only its documented errors.
 
-What is read is written and read again and must be the same. Nothing here is random: the same bytes do the same.
+A decoded value is encoded and decoded again and must be unchanged. All targets are deterministic.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def _msgpack(decode: Callable[[bytes], Any]) -> Target:
 
 
 def admin_result(data: bytes) -> None:
-    """As the answer to each administrators' request."""
+    """Decode the bytes as the response to each kind of administrative request."""
     for kind in get_args(administration.AdminResult):
         try:
             found = administration.decode_result(data, kind)
@@ -68,7 +68,7 @@ def admin_result(data: bytes) -> None:
 
 
 def lock_id(data: bytes) -> None:
-    """Once as text, once as the body of a text whose signature is right."""
+    """Parse the bytes as a LockID, and then as the body of a correctly signed LockID."""
     key = b"key"
     for text in (data.decode("latin-1"), PREFIX + signed(key, b"lock id", data)):
         try:
@@ -80,7 +80,7 @@ def lock_id(data: bytes) -> None:
 
 
 def frame_request(data: bytes) -> None:
-    """However late it is looked at, each section that came is kept or named as left out."""
+    """Check that each batch of a group request is either kept or reported as skipped, however late it is processed."""
     try:
         came, senders = read_group_request(None, 1, data, 0.0)
     except (BadMessage, TooLarge):
@@ -94,7 +94,8 @@ def frame_request(data: bytes) -> None:
 
 
 def stream(data: bytes) -> None:
-    """However the bytes are cut, the same messages come of them; nothing is kept but one unfinished message."""
+    """Check that any split of the bytes yields the same messages, and that at most one incomplete message is
+    buffered."""
     for limit in (MESSAGE_BYTES_MAX, 8):
         whole, kept = _split([data], limit)
         middle = len(data) // 2
@@ -106,7 +107,7 @@ def stream(data: bytes) -> None:
 
 
 def _split(parts: list[bytes], limit: int) -> tuple[list[Any], int]:
-    """The messages, None at their end when the stream is out of step, and how many bytes are kept."""
+    """Return the messages, followed by None if the stream is invalid, and the number of buffered bytes."""
     splitter = Splitter(limit)
     found: list[Any] = []
     try:
@@ -126,7 +127,8 @@ def entry(data: bytes) -> None:
 
 
 def machine(data: bytes) -> None:
-    """As an entry, as a frame of one, and as a frame of reads; whatever came of it can be written and read."""
+    """Apply the bytes as an entry, as a group request and as reads, and check that the state can be saved and
+    restored."""
     locks = LockMachine(GENESIS)
     # Operations of an unknown client would reach no handler.
     locks.apply(1, 1, build_entry(1, 0, [frame(1, section(0, 0, [Op(frames.Kind.REGISTER)]))]))
@@ -164,7 +166,7 @@ def meta_rows(data: bytes) -> None:
 
 
 def snapshot_file(data: bytes) -> None:
-    """As it is, and with the checksum at its end made right."""
+    """Verify the bytes as a snapshot file, both unchanged and with a correct trailer checksum."""
     for content in (data, data + zlib.crc32(data).to_bytes(4, "little")):
         disk = SimDisk()
         name = "snapshot-1-0000000000000001.snap"
@@ -194,7 +196,7 @@ def checkpoint(data: bytes) -> None:
 
 
 def journal(data: bytes) -> None:
-    """As the bytes of one segment or two, and as the fields of whole records."""
+    """Recover a journal that uses the bytes as one segment, as two segments, and as the fields of valid records."""
     middle = len(data) // 2
     for files in ([data], [data[:middle], data[middle:]], [b"".join(_records(data))]):
         disk = SimDisk()
@@ -212,7 +214,7 @@ def journal(data: bytes) -> None:
 
 
 def _records(data: bytes) -> Iterator[bytes]:
-    """A segment of whole records, whose kinds, groups, indices and payloads come from the bytes. Index 0 is none."""
+    """Yield valid records whose kinds, groups, indices and payloads are taken from the bytes. Index 0 is not used."""
     kinds = [b"HFRS", b"HFRE", b"HFRT", b"HFRV", b"HFRB", b"HFRR", b"HFRC", b"HFRM", b"HFR?"]
     at = 0
     for number, piece in enumerate(_pieces(data), start=1):
@@ -225,7 +227,7 @@ def _records(data: bytes) -> Iterator[bytes]:
 
 
 def _pieces(data: bytes) -> list[bytes]:
-    """The bytes as pieces, each behind its length."""
+    """Split the bytes into length-prefixed pieces."""
     found: list[bytes] = []
     at = 0
     while at + _LENGTH.size <= len(data):
@@ -278,4 +280,4 @@ TARGETS: Final[dict[str, Target]] = {
     "checkpoint": checkpoint,
     "journal": journal,
 }
-"""By name; the order is the fuzzer's, whose first byte says which."""
+"""The targets by name. The first byte of a fuzzer input is an index into this order."""

@@ -1,4 +1,4 @@
-"""What reads the bytes of an agent's processes: each request is answered, and none harms what others ask for."""
+"""Fuzzes the agent's request decoder. Every request must get a response, and none may affect other processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What reads the bytes of callers of HTTP and gRPC: whatever they say is refused in words, or can be sent on."""
+"""Fuzzes the HTTP and gRPC request decoders. Every request must be rejected with an error or be valid to forward."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SIGNER: Final = TextSigner("secret")
 
 
 def http_request(data: bytes) -> None:
-    """As the body of every endpoint, and with it as every name in a path and parameter of a query."""
+    """Use the bytes as the body of every endpoint, and as every path and query parameter."""
     text = data.decode("latin-1")
     for endpoint in ENDPOINTS:
         named = dict.fromkeys(endpoint.query.__struct_fields__, text) if endpoint.query is not None else {}
@@ -60,7 +60,7 @@ TRANSLATIONS: Final[dict[type[Message], Callable[[Any], Any]]] = {
 
 
 def grpc_request(data: bytes) -> None:
-    """As the message of every rpc that has one to translate."""
+    """Parse the bytes as the request of every RPC that has a translation."""
     for kind, translate in TRANSLATIONS.items():
         try:
             encode(translate(kind.FromString(data)))
@@ -69,7 +69,7 @@ def grpc_request(data: bytes) -> None:
 
 
 def signed_text(data: bytes) -> None:
-    """Sessions and cursors: once as text, once as the body of a text whose signature is right."""
+    """Verify the bytes as a session string and a cursor, both directly and as the body of a correctly signed string."""
     for kind, purpose, shape in ((SESSION, b"session", SessionKey), (CURSOR, b"cursor", Cursor)):
         for text in (data.decode("latin-1"), f"{kind}_{signed(SIGNER.key(1), purpose, data)}"):
             try:

@@ -1,4 +1,4 @@
-"""No bytes crash what reads them, and what it reads it writes again the same."""
+"""Tests that no input crashes a decoder, and that decoded values survive a round trip."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_target_handles_random_and_mutated_input(name: str, data: st.DataObject)
 @pytest.mark.parametrize("name", list(TARGETS))
 @pytest.mark.parametrize("what", list(HOSTILE))
 def test_oversized_length_field_causes_no_large_allocation(name: str, what: str) -> None:
-    """A target that asked for more would raise ``MemoryError``. To count what is allocated would take much longer."""
+    """A large allocation raises ``MemoryError`` under the limit. Tracing the allocations would take much longer."""
     good = SEEDS.get(name, EXAMPLES)[0]
     before = resource.getrlimit(resource.RLIMIT_AS)
     taken = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()

@@ -1,5 +1,5 @@
-"""Seeded bugs: every promise has at least one way of breaking it here, and something that notices.
+"""Deliberate bugs (mutants), with at least one for every guarantee, and the tests that must detect them.
 
-A mutant patches production code by name, from outside; ``make mutants`` shows which test, or which seed of the
-simulator, catches each. A mutant that survives is a hole in the tests.
+A mutant monkeypatches production code. ``make mutants`` shows which test or simulator seed catches each one. A mutant
+that survives reveals a gap in the tests.
 """

@@ -1,4 +1,4 @@
-"""``python -m tests.mutants``: put every mutant before its catchers, and show who caught it."""
+"""Run each mutant against its tests and show which test caught it: ``python -m tests.mutants``."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ T = TypeVar("T")
 
 TABLE = ROOT / "load-reports" / "mutants.md"
 WIDTH_UNSEEN = 200
-"""Columns when nobody looks: a log wraps by itself."""
+"""The output width when stdout is not a terminal."""
 
 
 def main() -> int:
-    """0 when all were caught; 1 when one survived, or a test fails without any; 2 for wrong arguments."""
+    """Return 0 if all mutants were caught, 1 if one survived or a test fails without a mutant, and 2 for bad
+    arguments."""
     arguments = _arguments()
     try:
         mutants = [mutant(name) for name in arguments.only] or list(MUTANTS)

@@ -1,4 +1,4 @@
-"""Bugs of quotas at the routers, and of how the SDK bears them."""
+"""Bugs in the routers' quota enforcement and in the SDK's handling of it."""
 
 from __future__ import annotations
 

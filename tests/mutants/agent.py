@@ -1,4 +1,4 @@
-"""Bugs of the agent: what it tells processes, and what it makes of their ends."""
+"""Bugs in the agent's responses to processes and in its handling of their exits."""
 
 from __future__ import annotations
 

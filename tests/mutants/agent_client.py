@@ -1,4 +1,4 @@
-"""Bugs of the SDK's client of the agent: its deadlines, its reclaims and its end."""
+"""Bugs in the deadlines, reclaims and shutdown of the SDK's agent client."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def _reclaims_only_young_locks(self: AgentCore, connection: Connection, in
 
 
 async def _does_not_ask(self: AgentHold, token: int) -> None:
-    """Take a deadline that has passed for a loss."""
+    """Treat a passed deadline as a loss without querying the agent."""
 
 
 async def _leaves_silently(self: AgentCore) -> None:

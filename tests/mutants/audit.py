@@ -1,4 +1,4 @@
-"""The rows of the engine's audit: each says itself how it is disabled; here the bug that returns gets a name."""
+"""Mutants that each disable the fix for one known defect of PySyncObj."""
 
 from __future__ import annotations
 

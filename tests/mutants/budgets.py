@@ -1,4 +1,4 @@
-"""Bugs of the budget of an entry, of the work that waits for later entries, and of the memory of one unit of quota."""
+"""Bugs in an entry's work budget, in deferred work, and in the memory used per unit of quota."""
 
 from __future__ import annotations
 

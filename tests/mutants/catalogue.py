@@ -1,4 +1,4 @@
-"""All mutants, by name. Each is defined once: what tests elsewhere seed themselves is taken from there."""
+"""The list of all mutants. Bugs that other tests define are imported from there, so that each is defined once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
 
 
 def mutant(name: str) -> Mutant:
-    """Raises LookupError for a name that no mutant has."""
+    """Return the mutant with this name, or raise ``LookupError``."""
     for each in MUTANTS:
         if each.name == name:
             return each

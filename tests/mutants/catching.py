@@ -1,4 +1,4 @@
-"""Puts mutants before their catchers, each in a process of its own."""
+"""Runs the tests or simulator seeds that should catch a mutant (its catchers), each in a separate process."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from .mutant import Catcher, Mutant, Selection
 
 ROOT = Path(__file__).parents[2]
 TEST_S_MAX = 120
-"""A test that a mutant keeps from ending has failed."""
+"""The timeout for one test. A test that hangs because of a mutant counts as failed."""
 RUN_S_MAX = 600
-"""For one catcher; one that is not done by then has caught nothing."""
+"""The timeout for one catcher. A catcher that times out has not caught the mutant."""
 
 
 class Verdict(msgspec.Struct):
-    """What one run of a catcher says; ``ran`` counts tests or seeds, ``failed`` names the first that failed."""
+    """The result of running one catcher. ``ran`` counts the tests or seeds, and ``failed`` names the first failure."""
 
     ran: int
     failed: str
@@ -33,9 +33,9 @@ class Verdict(msgspec.Struct):
 @dataclass(frozen=True, slots=True)
 class Catch:
     by: str
-    """The test or the seed."""
+    """The test or seed that caught the mutant."""
     after: str
-    """How many tests or seeds were run until then."""
+    """The number of tests or seeds that ran until the mutant was caught."""
     why: str
 
 
@@ -43,14 +43,14 @@ class Catch:
 class Result:
     mutant: Mutant
     catches: tuple[Catch, ...]
-    """None when it survived."""
+    """The catches, which are empty if the mutant survived."""
     survived: tuple[str, ...]
-    """What was run in vain."""
+    """The catchers that ran without catching the mutant."""
     seconds: float
 
 
 def catch(mutant: Mutant, *, every: bool = False) -> Result:
-    """Ask the mutant's catchers in order, until one has caught it; or ``every`` one of them."""
+    """Run the mutant's catchers in order until one catches it, or run all of them if ``every`` is true."""
     began = time.monotonic()
     catches: list[Catch] = []
     survived: list[str] = []
@@ -67,7 +67,7 @@ def catch(mutant: Mutant, *, every: bool = False) -> Result:
 
 
 def trouble_without_mutant(file: str) -> str:
-    """Why nothing can be caught with these tests: they fail, or there are none. Empty when all is well."""
+    """Return an error message if the file has no tests or fails without a mutant, and an empty string otherwise."""
     verdict = _run(Selection((file,)), "")
     if verdict.failed or verdict.mistakes or verdict.why:
         return f"{file} fails without any mutant: {verdict.failed or verdict.why or verdict.mistakes[0]}"

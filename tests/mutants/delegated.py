@@ -1,4 +1,4 @@
-"""Bugs of whoever has a delegated hold. Those of the group are beside its model, in ``tests/shard/machine``."""
+"""Bugs in the client side of delegated holds. The bugs in the group's side are in ``lock_machine``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _CORE = Selection(("tests/sdk/core/test_delegated.py",))
 
 
 def _gives_it_up(self: DelegatedHold) -> None:
-    """A recalled hold is released although somebody uses it."""
+    """Release a recalled hold even though it is in use."""
     self.release(None)
 
 

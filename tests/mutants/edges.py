@@ -1,4 +1,4 @@
-"""Bugs where strangers and silent peers are met: keys, clusters, connections."""
+"""Bugs in the handling of unknown and unresponsive peers: API keys, cluster ids and connections."""
 
 from __future__ import annotations
 

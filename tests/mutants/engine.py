@@ -1,4 +1,4 @@
-"""Bugs of the engine beside those of its audit: what counts, who leads, what is applied."""
+"""Bugs in Raft's commit rule, elections and log application, other than the known defects of PySyncObj."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ _SIMULATION = Simulation()
 
 
 def _counts_everybody(self: Replication, now: float) -> None:
-    """Its own disk is enough for the leader."""
+    """Commit an entry as soon as it is on the leader's own disk."""
     for peer in self.progress:
         self._replica.engine.acknowledged(peer, self._replica.durability.index, now)
         self._replica.count_soon()
 
 
 def _counts_every_term(self: Engine, now: float) -> bool:
-    """Commits by counting, whatever the term (Raft, figure 8)."""
+    """Commit by counting replicas, regardless of the entry's term (Raft paper, figure 8)."""
     if self.leading:
         counted = sorted((self._SyncObj__raftMatchIndex.get(peer, 0) for peer in self._nodes), reverse=True)
         # The library counts this leader's own log apart from those of the others.
@@ -47,7 +47,7 @@ def _counts_every_term(self: Engine, now: float) -> bool:
 
 
 def _believes_every_index(self: Replication, peer: int, index: int, now: float) -> None:
-    """Counts an acknowledgement of what is not in the log, once that has come there."""
+    """Accept an acknowledgement of an index beyond the log, and count it once the log reaches that index."""
     progress = self.progress.get(peer)
     if progress is not None and index > self._replica.log.last_index:
         progress.match = index
@@ -56,18 +56,18 @@ def _believes_every_index(self: Replication, peer: int, index: int, now: float) 
 
 
 def _misses_no_append(self: Follower, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
-    """Does not look whether what the leader has sent has come."""
+    """Skip the check that every entry that the leader sent has arrived."""
     return _ON_BEAT(self, peer, term, commit, 0, now)
 
 
 def _takes_any_previous(self: Follower, message: Append) -> tuple[int, int] | None:
-    """Does not compare the term of the entry before the new ones with its own."""
+    """Skip the check of the previous entry's term."""
     held = self._replica.log.term_at(message.previous_index)
     return _SKIP(self, message) if held is None else (message.previous_index, held)
 
 
 def _sends_again_what_was_acknowledged(self: Replication, peer: int, message: Reject, now: float) -> None:
-    """Takes the follower's word for it that it has less than it said."""
+    """Trust a follower that reports fewer entries than it has acknowledged."""
     progress = self.progress.get(peer)
     if progress is not None and progress.state is Sending.PROBE and message.previous_index <= progress.match:
         progress.match = 0
@@ -123,7 +123,7 @@ def _may_propose_while_handing_over(self: Replica, payload: bytes) -> None:
 
 
 def _counts_every_consent(self: Elections, peer: int, message: PreVote, now: float) -> None:
-    """Also one that was asked for in an earlier term, or before a leader was heard."""
+    """Count every pre-vote, even one that was requested in an earlier term or before a leader made contact."""
     if not self._replica.engine.leading:
         self._consents |= {self._replica.me, peer}
         self._consented(now)
@@ -166,7 +166,7 @@ def _lets_go_of_the_log_at_once(self: Compaction) -> Any:
 
 
 def _keeps_any_tail(self: Log, index: int, term: int) -> None:
-    """What follows the snapshot's index stays, also when it belongs to another history."""
+    """Keep the entries after a snapshot's index, even if they conflict with the snapshot."""
     if self.last_index < index:
         _RESTART(self, index, term)
         return

@@ -1,4 +1,4 @@
-"""Bugs of what is over: in whose turn it is freed, what a snapshot makes of it, and how long a loss is shown."""
+"""Bugs in freeing ended holds: the order between tenants, their state in snapshots, and how long a loss is listed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs where requests come again, and where callers come too often."""
+"""Bugs in the handling of retried requests and of callers that send too many requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs that the contract suite for holders has to see in real processes."""
+"""Bugs that the suite in ``tests/system/holders`` must detect with real processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of the state machine's clock and entries. Those of its rows are in ``lock_machine``."""
+"""Bugs in the state machine's clock and entries. The bugs in its rows are in ``lock_machine``."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _takes_base_at_a_restore(self: LockMachine, chunks: Iterable[bytes]) -> None
 
 
 def _counts_on_from_what_is_held(self: LockMachine, chunks: Iterable[bytes]) -> None:
-    """Tokens that were released before the snapshot are given again after it."""
+    """Restart tokens from the highest held one after a restore, so that released tokens are granted again."""
     _RESTORE(self, chunks)
     lock_table = self._lock_table
     for tenant in lock_table.tenants.values():
@@ -61,7 +61,7 @@ def _clock_moves_back(self: BaseMachine, elapsed_ms: int) -> int:
 
 
 def _repeats_what_waits(self: Dispatcher, client: Client, stamped: Stamped) -> Answers:
-    """The answer of an acquire that waits is not kept: a second copy is carried out again."""
+    """Discard the stored response of a queued acquire, so that a duplicate is executed again."""
     answers = _OPERATE(self, client, stamped)
     for seq in [seq for seq, answer in client.answers.items() if answer[0] == QUEUED]:
         del client.answers[seq]
@@ -69,7 +69,7 @@ def _repeats_what_waits(self: Dispatcher, client: Client, stamped: Stamped) -> A
 
 
 def _digest_of_the_index(self: BaseMachine, index: int, term: int, payload: bytes | None) -> Any:
-    """The digest says where a replica is, and not what it has."""
+    """Compute the digest from a replica's index instead of its state."""
     result = _OUTER_APPLY(self, index, term, payload)
     self.digest = index.to_bytes(16, "little")
     return result

@@ -1,4 +1,4 @@
-"""What a seeded bug is, and what may catch it."""
+"""The types that describe a mutant and the tests or simulations that should catch it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Apply = Callable[[pytest.MonkeyPatch], None]
 
 
 class Promise(enum.StrEnum):
-    """What the service as a whole promises. The rows of the engine's audit are promises too, by their own names."""
+    """The guarantees of the service. A mutant can also name a known defect of PySyncObj instead."""
 
     ONE_HOLDER = "one exclusive holder at a time, by the clients' own belief"
     SHARING = "holders share only what their modes and the capacity allow"
@@ -46,9 +46,9 @@ class Promise(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Tests: files, folders or node ids, run in a process of their own in this order.
+    """Test files, folders or node ids, which run in this order in a separate process.
 
-    With ``children`` the bug is seeded in every process that those tests start, too.
+    With ``children``, the mutant is also injected into every process that the tests start.
     """
 
     tests: tuple[str, ...]
@@ -56,13 +56,13 @@ class Selection:
 
     @property
     def files(self) -> tuple[str, ...]:
-        """What must pass without any mutant, for a failure with one to mean something."""
+        """The test files, which must pass without a mutant for a failure to be meaningful."""
         return tuple(dict.fromkeys(test.partition("::")[0] for test in self.tests))
 
 
 @dataclass(frozen=True, slots=True)
 class Simulation:
-    """The deterministic simulator of the whole system, over seeds from ``first`` on until one shows a violation."""
+    """A run of the simulator over the seeds from ``first``, until one of them shows a violation."""
 
     seeds_max: int = 30
     first: int = 0
@@ -73,7 +73,10 @@ Catcher = Selection | Simulation
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """``breaks`` is a :class:`Promise`, or the name of a row of the engine's audit. Catchers are asked in order."""
+    """A deliberate bug and its catchers, which run in order.
+
+    ``breaks`` is a :class:`Promise` or the name of a known defect of PySyncObj.
+    """
 
     name: str
     breaks: str
@@ -82,7 +85,8 @@ class Mutant:
 
 
 def patch(owner: Any, name: str, replacement: Any) -> Apply:
-    """Replace one attribute; what is not there cannot be replaced, and raises AttributeError when applied."""
+    """Return a patch that replaces one attribute. Applying it raises ``AttributeError`` if the attribute does not
+    exist."""
 
     def apply(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(owner, name, replacement)

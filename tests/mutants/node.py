@@ -1,4 +1,4 @@
-"""Bugs of the node's service: what a leader answers, and when."""
+"""Bugs in the content and timing of a leader's responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _EMPTY = b"\x90"
 
 
 def _answers_when_proposed(self: GroupService, now: float) -> None:
-    """Foresees what the entry will do and says so before anybody else has it."""
+    """Predict the result of an entry and respond before the entry is replicated."""
     payloads: list[bytes] = []
     propose = self._propose
 
@@ -51,7 +51,7 @@ def _has_answered_already(self: GroupService, entry: Applied, now: float) -> Non
 
 
 def _reads_the_stopwatch_early(self: GroupService, now: float) -> None:
-    """The frame is open from its first operation on, and keeps the reading of that moment."""
+    """Read the clock when an entry's first operation arrives instead of when the entry is proposed."""
     if self._pending and self not in _OPENED:
         _OPENED[self] = now
     _TURN(self, now)
@@ -69,7 +69,7 @@ def _answers_reads_at_once(self: GroupService, frame: GroupRequest) -> None:
 
 
 def _takes_reads_along(self: GroupService, frame: GroupRequest) -> None:
-    """Joins an entry that was proposed before the read came."""
+    """Attach a read to an entry that was proposed before the read arrived."""
     if self._replica.ready and self._in_flight:
         next(reversed(self._in_flight.values())).reads.append(frame)
     else:
@@ -108,7 +108,7 @@ def _gives_no_stamp(self: GroupService) -> Control | None:
 
 
 def _calls_what_is_under_way_rejected(self: GroupService) -> None:
-    """Leads no more: refuses what was proposed like what was not."""
+    """After losing leadership, reject requests that were already proposed as if they had not been."""
     _REFUSE_PENDING(self)
     for proposed in self._in_flight.values():
         for frame in (*proposed.group_requests, *proposed.reads):

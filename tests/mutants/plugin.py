@@ -1,7 +1,8 @@
-"""A pytest plugin that seeds one bug into a run and writes down who noticed it.
+"""A pytest plugin that injects one mutant into a test run and records which test detected it.
 
-``python -m pytest -p tests.mutants.plugin --mutant NAME --verdict FILE TESTS``; without a name it shows that the tests
-pass. Tests that seed bugs themselves (marker ``seeds_bugs``) are left out: they judge tests, not the code.
+Run it with ``python -m pytest -p tests.mutants.plugin --mutant NAME --verdict FILE TESTS``. Without a name, it checks
+that the tests pass. Tests that inject bugs themselves (marker ``seeds_bugs``) are skipped, because they check other
+tests rather than the code.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.mutants.catalogue import mutant
 
 _HERE = Path(__file__).parent
 _MISTAKES = (TypeError, AttributeError, NameError, ImportError)
-"""What a badly written mutant raises: no proof that any test looks at what the mutant was meant to break."""
+"""The exceptions that a badly written mutant raises. They do not prove that a test checks the mutated behaviour."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -55,7 +56,7 @@ class _Judge:
         items[:] = kept
 
     def pytest_collection_finish(self) -> None:
-        """Only now, so that a mutant that breaks the import of a test is not taken for one that was caught."""
+        """Apply the mutant after collection, so that a broken import is not mistaken for a catch."""
         if self._name:
             mutant(self._name).apply(self._monkeypatch)
         if self._children:
@@ -88,7 +89,7 @@ class _Judge:
 
 
 def _all_of(error: BaseException | None) -> Iterator[BaseException]:
-    """The error, those that it stands for, and those that led to it."""
+    """Yield the error, the members of any exception group, and the errors that caused them."""
     while error is not None:
         yield error
         if isinstance(error, BaseExceptionGroup):

@@ -1,4 +1,4 @@
-"""Bugs of the recipes. The simulator is asked first, from a seed on that is known to show the bug."""
+"""Bugs in the recipes. The simulator runs first, starting at a seed that is known to reveal the bug."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _CANDIDATES, _NEXT, _SEND = Election.candidates, Observing.__anext__, Finish._se
 
 
 def _nothing(*_: object) -> None:
-    """In the place of a step that is forgotten."""
+    """Do nothing, in place of a required step."""
 
 
 async def _skipped(*_: object) -> None:
-    """Likewise."""
+    """Do nothing, in place of a required asynchronous step."""
 
 
 async def _trusts_its_look(self: Once, window_ms: int) -> None:
@@ -112,7 +112,7 @@ def _mutant(name: str, breaks: Promise, apply: Apply, seed: int) -> Mutant:
 
 
 SEEDS_MAX = 100
-"""Enough to find most of the bugs again when a change of the code has changed the runs."""
+"""The number of seeds to try. It is enough to find most bugs again after a code change has altered the runs."""
 _FAILURES = "tests/sdk/recipes/test_failures.py"
 _TESTS = {
     "once": "test_once.py", "claim": "test_claims.py", "lock_all": "test_lock_set.py", "election": "test_election.py",

@@ -1,4 +1,4 @@
-"""Bugs of the router: what it calls rejected, whom it believes, what it lets through."""
+"""Bugs in the router's handling of refusals, queueing and request checks."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def _forgets_copies_called_back(self: GroupDispatch, in_flight: InFlight) -> Non
 
 
 def _believes_any_refusal(self: GroupDispatch, request: int, refusal: Refusal, now: float) -> None:
-    """An unknown outcome is taken for a leader's word that nothing happened."""
+    """Treat an unknown outcome as a definite rejection by the leader."""
     code = Code.NOT_LEADER if refusal.code == Code.OUTCOME_UNKNOWN else refusal.code
     _REFUSED(self, request, Refusal(code, refusal.message, refusal.retry_after_ms, refusal.leader), now)
 
@@ -88,13 +88,13 @@ _ROLE = GroupDispatch.role
 
 
 def _one_for_all(self: FairQueue, batch: PendingBatch) -> None:
-    """One queue for all tenants, first come first served."""
+    """Use a single first-come, first-served queue for all tenants."""
     self._returned[batch] = None
     self._count(batch, 1)
 
 
 def _free_of_charge(self: FairQueue) -> PendingBatch:
-    """Whoever empties its queue has nothing on the slate."""
+    """Reset a tenant's accumulated cost whenever its queue is empty."""
     batch = _POP(self)
     flow = self._flows.get(batch.tenant)
     if flow is not None and not flow.batches:
@@ -103,7 +103,7 @@ def _free_of_charge(self: FairQueue) -> PendingBatch:
 
 
 def _room_for_all(self: FairQueue, batch: PendingBatch) -> bool:
-    """Whoever comes first fills the queue."""
+    """Let a single tenant fill the whole queue."""
     return self.waiting < QUEUE_BATCHES_MAX and self.bytes + len(batch.body) <= QUEUE_BYTES_MAX
 
 
@@ -116,13 +116,13 @@ def _only_grows(self: ConcurrencyLimit, factor: float, now: float) -> None:
 
 
 def _measures_under_load(self: ConcurrencyLimit, sample: Sample, took_s: float, now: float) -> None:
-    """What group requests take at any load passes for what they take without."""
+    """Use the latency measured under load as the unloaded baseline."""
     self._base_s = took_s if self._base_s == inf else self._base_s + (took_s - self._base_s) / 8
     self.target_s = max(TARGET_S_MIN, TARGET_BASES * self._base_s)
 
 
 def _lets_all_through(self: Breaker, now: float) -> float:
-    """Half open for everybody."""
+    """Let every request through while the circuit breaker is half open."""
     return self._probe_at - now if self.open and now < self._probe_at else 0.0
 
 
@@ -131,7 +131,7 @@ def _no_budget(self: ResendBudget, now: float) -> bool:
 
 
 def _priority_alone(self: SendQueue) -> FairQueue | None:
-    """While what holders need waits, nothing else leaves."""
+    """Send nothing else while priority operations are waiting."""
     return next((queue for queue in (self._priority, self._others) if queue.waiting), None)
 
 
@@ -160,7 +160,7 @@ _POP, _PUSH, _SEND = FairQueue.pop, FairQueue.push, GroupDispatch._send
 
 
 def _slots_of_any_group(self: RequestChecker, tenant: int, group: int, kinds: bytes, names: list[str]) -> bytes:
-    """Stamps whatever slot the name has, whoever owns it."""
+    """Accept a name's slot regardless of which group owns it."""
     wanted, self._groups = self._groups, [group.to_bytes(2, "little")] * len(self._groups)
     try:
         return _SLOTS(self, tenant, group, kinds, names)

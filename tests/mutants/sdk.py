@@ -1,4 +1,4 @@
-"""Bugs of the SDK's core: how long it believes, what it sends again, what it lets go."""
+"""Bugs in the SDK's core that affect lease validity, retries and releases."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ _ANSWERED, _SEND, _GRANTED, _HELD, _HOLD_ANSWERED = (
 def _takes_changed_for_unchanged(
     self: Lease, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
 ) -> None:
-    """The keepalive finds out about a lost event, and nobody looks."""
+    """Ignore a CHANGED response to a keepalive, so that a lost event goes unnoticed."""
     status = Status.OK if status == Status.CHANGED else status
     _LEASE_ANSWERED(self, kind, int(status), token, deadline_ms, detail, seq, sent_ms)
 
@@ -150,7 +150,7 @@ def _numbers_every_copy_anew(self: ReadChannel, batch: Batch, now_ms: float) -> 
 
 
 def _forgets_releases(self: ReadChannel, batches: Iterable[Batch]) -> None:
-    """A release under way is thought to have arrived."""
+    """Assume that an in-flight release has arrived."""
     for batch in list(batches):
         if set(batch.kinds) <= {int(Kind.RELEASE)}:
             self._forget(batch)
@@ -161,12 +161,12 @@ def _forgets_releases(self: ReadChannel, batches: Iterable[Batch]) -> None:
 
 
 def _watermark_of_the_youngest(self: WriteChannel) -> int:
-    """Tells the group that it may forget answers that were never heard."""
+    """Allow the group to discard responses that the client never received."""
     return self.next_seq
 
 
 def _goes_on_under_the_old_number(self: GroupClient) -> None:
-    """Believes what it had, although the group has forgotten it."""
+    """Keep relying on existing locks after the group has forgotten the client."""
     queue = list(self.writes.queue)
     for batch in queue:
         self.writes.queue.remove(batch)
@@ -204,17 +204,17 @@ def _forgets_a_release_without_an_answer(self: Hold, error: HoldfastError) -> No
 
 
 def _keeps_a_grant_that_came_too_late(self: GroupClient, name: str, token: int) -> None:
-    """Does not give it back."""
+    """Skip the release of a grant that arrived too late."""
 
 
 def _gives_no_ticket_back(self: Hold) -> None:
-    """The time to wait is over, and nobody tells the group."""
+    """Time out a wait without cancelling its ticket in the group."""
     self._drop_ticket()
     self._fail(LockTimeout(self.name, self.wait_s))
 
 
 def _never_gives_up(self: ReadChannel, now_ms: float) -> None:
-    """Whoever waits for an answer waits for ever."""
+    """Wait for a response forever."""
 
 
 _GIVE_UP = Hold.give_up

@@ -1,4 +1,4 @@
-"""A mutant put before the simulator: ``python -m tests.mutants.searching NAME FIRST SEEDS_MAX VERDICT``."""
+"""Runs the simulator with a mutant: ``python -m tests.mutants.searching NAME FIRST SEEDS_MAX VERDICT``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.search import first_failure
 
 
 def search(name: str, first: int, seeds_max: int) -> dict[str, object]:
-    """What the plugin writes for tests: ``ran`` is seeds, ``failed`` the one that showed a violation."""
+    """Return a verdict in the plugin's format, where ``ran`` counts seeds and ``failed`` names the violating seed."""
     found = first_failure(range(first, first + seeds_max), mutant(name).apply)
     if found is None:
         return {"ran": seeds_max, "failed": "", "why": "", "mistakes": []}

@@ -1,4 +1,4 @@
-"""Bugs of the quota shares: of how totals are split over groups, and of how what a group says is taken."""
+"""Bugs in how quota totals are split between groups and in how the groups' usage reports are processed."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _MOVE = quota_shares._move
 
 
 def _promises_only_the_target(shares: list[Share], resource: int, total: int, anew: bool) -> None:
-    """A group that was told of less counts for less at once, though it may not have heard of it."""
+    """Count a group's reduced share immediately, although the group may not have received the change."""
     _MOVE(shares, resource, total, anew)
     for share in shares:
         share.reserved[resource] = share.target[resource]
 
 
 def _takes_any_version(self: QuotaShares, share: Share, group: int, use: Usage) -> None:
-    """What was said under an older version is taken as said under the newest."""
+    """Treat a usage report for an older version of a share as if it were for the newest."""
     _NOTE(self, share, group, Usage(use.tenant, share.version, use.used, use.wanted))
 
 

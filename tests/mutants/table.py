@@ -1,4 +1,4 @@
-"""What ``make mutants`` shows: one line for each mutant."""
+"""Formats the report of ``make mutants``, with one row for each mutant."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _line(cells: Iterable[str]) -> str:
 
 
 def _plain(cell: str) -> str:
-    """Names of tests have brackets, which would be taken for styles."""
+    """Escape the brackets in a test name, which would otherwise be parsed as style markup."""
     return cell.replace("[", "\\[")
 
 

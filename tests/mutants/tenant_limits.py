@@ -1,4 +1,4 @@
-"""Limits on what one tenant costs the others, and the order of a client's writes."""
+"""Bugs in the limits that isolate tenants from each other, and in the order of a client's writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of the control plane: who may change what, what is still believed of keys, what is noted."""
+"""Bugs in the control plane's permissions, cached API keys and audit log."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _forgets_what_it_made(self: Tenancy, change: Change, version: int) -> tuple[
 
 
 def _believes_itself_fresh(self: Directory, beat: Beat) -> None:
-    """Also when there is a change that it was not told."""
+    """Treat the directory as up to date even if it has missed a change."""
     self.fresh_until = self._clock() + self.silence_s
 
 

@@ -1,4 +1,4 @@
-"""Every mutant finds what it patches, every promise has a mutant, and what is said to be caught is."""
+"""Tests that every mutant finds its patch target, every guarantee has a mutant, and catches are reported correctly."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from tests.shard.raft.regressions import ROWS
 
 QUICK = [each for each in MUTANTS if len(each.caught_by) == 1 and "simulation" not in str(each.caught_by)]
 SAMPLE = Random(20).sample(QUICK, 3)
-"""All of them take minutes: ``make mutants``. These have one catcher, which needs about a second."""
+"""Three mutants that each have one catcher of about a second. ``make mutants`` runs all of them, which takes
+minutes."""
 
 
 @pytest.mark.parametrize("each", MUTANTS, ids=lambda each: each.name)

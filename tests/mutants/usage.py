@@ -1,4 +1,4 @@
-"""Bugs of what tenants are shown about themselves: traces and usage."""
+"""Bugs in the traces and usage data that tenants can read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs by which a lock lies idle although somebody waits: the word of its grant, or of its loss, is lost on the way."""
+"""Bugs that leave a lock unused despite a waiter, because a grant or loss event is not delivered."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _tells_the_same_again(self: Groups, groups: list[int]) -> list[GroupRole]:
 
 
 def _misses_nothing(self: Routes, caller: ClientConnection, group: int) -> None:
-    """Events that a client did not take are forgotten."""
+    """Forget the events that a client did not receive."""
 
 
 def _knows_one_way(self: Listener, group: int, caller: Caller, senders: list[Sender]) -> None:

@@ -1,4 +1,4 @@
-"""Bugs of watches: changes that are missed, above all where one leader follows another, and those of others told."""
+"""Bugs that make watches miss changes, especially during a leader change, or report changes to the wrong watcher."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _SDK = Selection(("tests/sdk/core/test_watching.py", "tests/sdk/test_watch.py"))
 
 
 def _leaves_watches_where_they_are(self: router.Watches, group: int, node: int) -> None:
-    """A new leader is asked for new watches only."""
+    """Send only new watches to a new leader, and not the existing ones."""
     self._leaders[group] = node
 
 
 def _stands_at_once(self: router.Watches, watch: router._Watch) -> None:
-    """What changed before the new leader had heard of the watch is passed over."""
+    """Skip the changes that happened before the new leader received the watch."""
     stood = watch.active
     _PLACE(self, watch)
     watch.active = stood
@@ -53,7 +53,7 @@ def _tells_all_tenants(self: node.Watches, tenant: int, name: str) -> Iterator[n
 
 
 def _passes_over_the_deaf(self: node.Watches, listens: Callable[[object], bool]) -> None:
-    """Who does not listen now is told nothing of it later either."""
+    """Drop the pending updates of a watcher that is not reading right now."""
     _LOOK(self, listens)
     for watch in [watch for watch in self._due if not listens(watch.caller)]:
         del self._due[watch]

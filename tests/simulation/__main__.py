@@ -1,4 +1,4 @@
-"""``python -m tests.simulation``: many seeds, one seed again, or a failing one made small."""
+"""Run the simulator over many seeds, replay one seed, or shrink a failing seed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.simulation.shrink import shrink
 FAILURES = Path("sim-failures")
 TRACE_SHOWN = 60
 SAVED_EVERY = 20
-"""Seeds."""
+"""The number of seeds between two saves of the progress file."""
 
 app = typer.Typer(add_completion=False, no_args_is_help=True, help=__doc__)
 out = Console(soft_wrap=True)
@@ -37,9 +37,10 @@ def many(
     keep: Annotated[int, typer.Option(help="failures to stop at")] = 5,
     anew: Annotated[bool, typer.Option(help="do not go on where an interrupted run stopped")] = False,
 ) -> None:
-    """Run SEEDS seeds; fail when a promise is broken or a state is reached too seldom.
+    """Run SEEDS seeds, and fail if a guarantee is violated or a state is reached too rarely.
 
-    What was interrupted goes on where it stopped while the sources are the same (load-reports/sim-FIRST.json)."""
+    An interrupted run resumes from load-reports/sim-FIRST.json if the sources have not changed.
+    """
     progress = Progress(first)
     if anew:
         progress.tally = Tally(first, first)
@@ -79,7 +80,7 @@ def _run_all(progress: Progress, seeds: range, jobs: int, keep: int) -> None:
 
 @app.command()
 def replay(what: str) -> None:
-    """Run one seed, or the plan in a file, again, with its trace."""
+    """Replay a seed or a saved plan and print its trace."""
     verdict = run(_plan(what), trace=True)
     sys.stdout.write("\n".join(verdict.trace) + "\n")
     raise typer.Exit(bool(verdict.violation))
@@ -87,7 +88,7 @@ def replay(what: str) -> None:
 
 @app.command()
 def small(what: str) -> None:
-    """Make a failing seed or plan small."""
+    """Shrink a failing seed or plan to a smaller plan that still fails."""
     plan = _plan(what)
     verdict = run(plan)
     if not verdict.violation:

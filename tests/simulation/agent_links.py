@@ -1,4 +1,5 @@
-"""The transport of the SDK's agent client in the simulator: tasks in place of threads, calls in place of a socket."""
+"""The simulated transport of the SDK's agent client, which uses tasks instead of threads and calls instead of a
+socket."""
 
 from __future__ import annotations
 
@@ -142,7 +143,7 @@ class SimulatedLink:
         )
 
     def die(self, *, keeps_sockets: bool) -> None:
-        """End the program without a word to the agent."""
+        """End the program without notifying the agent."""
         for socket in self._sockets:
             if keeps_sockets:
                 socket.close = lambda: None

@@ -1,4 +1,4 @@
-"""Applications of many programs that hold their locks through the agent of their machine."""
+"""Applications that consist of several programs, which hold their locks through the agent on their machine."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ if TYPE_CHECKING:
     from tests.simulation.workload import Applier
 
 MORE_MS = (TIMEOUT_S + LATE_S) * 1000
-"""How much longer than an SDK's an acquire may take: the agent is more patient with the service."""
+"""The extra time that an acquire may take through an agent, which waits longer for the service than an SDK does."""
 RECALLS_LOST = 0.1
 STOP_S = 0.6
-"""An agent is stopped for up to four times as long: beyond short leases, and the time to answer a recall."""
+"""The unit of an agent's pauses. The longest pause is four units, which exceeds short leases and the recall timeout."""
 LISTENING = 0.75
 """The share of programs that listen for losses."""
 SETTLE_S = 0.001
@@ -66,7 +66,7 @@ async def with_agent(application: Applier, process: loop.Process) -> Callable[[s
 
 
 class Machine:
-    """An agent after the other."""
+    """A machine on which one agent process runs at a time."""
 
     def __init__(self, application: Applier, process: loop.Process) -> None:
         self.application = application
@@ -111,7 +111,7 @@ class Machine:
         return link
 
     def _lose_recalls(self, link: KeyLink) -> None:
-        """Some, though the connection lives."""
+        """Drop some RECALL events while the connection stays open."""
         heard, chance = link._message, self.watch.world.stream(f"recalls {self.runs} of {self.process.name}")
 
         def message(connection: object, kind: int, group: int, request: int, body: bytes) -> None:
@@ -138,7 +138,7 @@ class Machine:
         self._go_on()
 
     def _drop_link(self) -> None:
-        """As the end of its process does."""
+        """Drop the agent's connection to the router, as the exit of its process would."""
         link = self.link
         link.forked()
         if link._connection is not None:
@@ -147,7 +147,7 @@ class Machine:
             link._task.cancel()
 
     def _excuse_errands(self) -> None:
-        """What the agent was still taking back is left behind, as by any client that dies."""
+        """Exempt the acquires that the agent was still cancelling, which it leaves behind like any client that dies."""
         core = self.link.core
         sent = [caller for group in core.groups.values() for caller in group.writes.callers()]
         paused = [call.args[0].__self__ for _, _, call in core._later if getattr(call, "func", None) == core._repeat]
@@ -157,7 +157,7 @@ class Machine:
                 ask.runs_out |= self.watch.left.pop((name, who), None) is not None or ask.open
 
     def _excuse_requests(self) -> None:
-        """Nobody can release what the agent held or awaited before its lease ends."""
+        """Exempt the agent's holds and waiters, which no client can release before their leases expire."""
         for process in self.agent.processes.values():
             for lock in (*process.asked.values(), *process.held.values()):
                 if isinstance(lock, OwnLock):
@@ -181,7 +181,7 @@ class Machine:
         await self.start()
 
     async def stop(self, seconds: float) -> None:
-        """The agent alone: it hears nothing and its timers stand still, while its programs go on."""
+        """Pause the agent's messages and timers while its programs keep running."""
         link, connection = self.link, self.link._connection
         if not self.is_up.is_set() or connection is None or connection.transport is None:
             return
@@ -228,7 +228,7 @@ class Machine:
 
 
 class Program:
-    """One process with one lock at a time. It uses the SDK's lock objects and its client of the agent."""
+    """A process that holds one lock at a time, using the SDK's lock objects and agent client."""
 
     def __init__(self, machine: Machine, who: str) -> None:
         self._machine = machine
@@ -263,7 +263,7 @@ class Program:
         return lock
 
     def _retried(self, reason: str, operations: int) -> None:
-        """Give the repeated acquire its own metadata, so that the checks can tell it from what the first one left."""
+        """Give a retried acquire its own metadata, so that the checks can distinguish it from the first attempt."""
         first = self._asks[-1]
         lock, who = first.lock, f"{self._who}.again {len(self._asks)}.{self._what.removeprefix(self._who + '.')}"
         first.given_up = True
@@ -349,7 +349,8 @@ class Program:
         await self._hold(step)
 
     async def hold_again(self, step: Step) -> None:
-        """One after the other, of a name that others seldom want: most of them are granted by the agent itself."""
+        """Repeatedly acquire a name that other clients rarely want, so that the agent makes most of the grants
+        locally."""
         owner = "all agents" if step.flag else self._process.name
         step = replace(step, name=f"{step.name} of {owner}", hold=step.hold / 4)
         for _ in range(4 + step.number):
@@ -388,7 +389,7 @@ class Program:
         await self._hold(step, steal=True, reason="drill")
 
     async def die(self, step: Step) -> None:
-        """The program ends in the middle of its work. ``flag``: a child that it has forked keeps its sockets open."""
+        """Exit while holding a lock. With ``flag``, a forked child keeps the program's sockets open."""
         await self._stay(step, await self._acquire(self._ask(step)))
         for ask in self._asks:
             ask.has_died = True
@@ -399,14 +400,14 @@ class Program:
         self._start()
 
     async def kill_agent(self, step: Step) -> None:
-        """While the program holds a lock. ``flag``: the next agent is started late."""
+        """Kill the agent while the program holds a lock. With ``flag``, the next agent starts late."""
         lock = await self._acquire(self._ask(step))
         await self._machine.kill(STOP_S * step.number if step.flag and not self._application.hurry else 0.0)
         await self._stay(step, lock)
         await self._release(lock)
 
     async def reload_agent(self, step: Step) -> None:
-        """``flag``: when it has been stopped for a while."""
+        """Reload the agent while the program holds a lock. With ``flag``, pause the agent first."""
         lock = await self._acquire(self._ask(step))
         if step.flag and not self._application.hurry:
             await self._machine.stop(STOP_S * (1 + step.number))

@@ -1,4 +1,5 @@
-"""Applications without an SDK: they ask over HTTP and gRPC, send again under one id, and believe what they are told."""
+"""Applications that use HTTP and gRPC instead of an SDK. They retry with the same request id and rely on the
+responses."""
 
 from __future__ import annotations
 
@@ -18,28 +19,28 @@ if TYPE_CHECKING:
     from tests.simulation.workload import Applier
 
 COPIES_MAX = 4
-"""So often a request is sent, at most."""
+"""The maximum number of times that a request is sent."""
 ANSWER_S = 3.0
-"""How long an answer is awaited, besides what the lock is."""
+"""The time to wait for a response, in addition to the wait for the lock."""
 SOON_S = (0.002, 0.03, 0.5)
-"""After which a copy is sent though the one before may still be answered."""
+"""The delays after which a request is sent again although the previous copy may still get a response."""
 UNDESERVED = {
     "invalid-argument", "bad-request", "unauthenticated", "forbidden", "idempotency-key-reused", "not-found",
     "internal",
 }  # fmt: skip
-"""Codes that nobody here has earned."""
+"""The error codes that a well-behaved caller must never receive."""
 SUPERSEDED = "rejected"
-"""What a copy is told when a later one waits in its place."""
+"""The error code that a copy receives when a later copy has taken its place in the queue."""
 WORTH_ANOTHER = {"lock-timeout", "unavailable"}
-"""Refusals after which a client may try again under the same id."""
+"""The error codes after which a client may retry with the same request id."""
 RECENT = 4
-"""How many of its last requests a caller may repeat."""
+"""The number of its most recent requests that a caller may repeat."""
 NEVER = {"quota-exceeded", "already-held", "capacity-mismatch"}
-"""Refusals of what was never in the queue."""
+"""The error codes of acquires that never entered the queue."""
 
 
 Clocks = tuple[float, float]
-"""Milliseconds of CLOCK_BOOTTIME, and of the wall clock."""
+"""A reading of CLOCK_BOOTTIME and of the wall clock, both in milliseconds."""
 
 
 def clocks(process: Process) -> Clocks:
@@ -47,7 +48,7 @@ def clocks(process: Process) -> Clocks:
 
 
 class Lease:
-    """Until when a caller believes: while both clocks of its machine allow it, as ``docs/reference/http.md`` says."""
+    """A caller's view of its lease, which is valid only while both clocks allow it (``docs/reference/http.md``)."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -66,14 +67,14 @@ class Lease:
 
 
 class Grant:
-    """What a caller was told of a lock; ``token`` is 0 before."""
+    """A caller's view of a lock. ``token`` is 0 until the lock is granted."""
 
     def __init__(self, name: str, process: Process, session: Lease | None = None) -> None:
         self.name = name
         self.token = 0
         self.id = ""
         self.lease = Lease(process)
-        """As the lock's own answers tell."""
+        """The lease according to the responses for this lock."""
         self._session = session
         self.lost = False
 
@@ -96,7 +97,7 @@ class _Granted:
     who: str
     grant: Grant
     starts: tuple[int, ...]
-    """How often each router had been started."""
+    """The number of times that each router had been started."""
 
 
 class Caller:
@@ -112,7 +113,7 @@ class Caller:
         self._http = Http(machine.key)
         self._front: Front = self._http
         self._copies: list[Call] = []
-        """Of the acquire that this step makes."""
+        """The copies of the current step's acquire."""
         self._granted: deque[_Granted] = deque(maxlen=RECENT)
 
     async def do(self, step: Step, number: int) -> None:
@@ -142,8 +143,11 @@ class Caller:
     async def _ask(
         self, what: str, fields: Fields, *, again: bool, wait_s: float = 0.0, method: str = "POST", once: str = ""
     ) -> tuple[Fields, Clocks]:
-        """The answer, and when the copy left that it belongs to. With ``again`` it is sent again while there is none,
-        through any router, under the id ``once`` or a new one. Raises :class:`Refused`, :class:`NoAnswer`."""
+        """Send a request, and return the response and the time at which the copy that received it was sent.
+
+        With ``again``, the request is resent through any router until it gets a response, using the request id ``once``
+        or a new one. Raise :class:`Refused` or :class:`NoAnswer` on failure.
+        """
         self._watch.call()
         once = once or (self._request_id(what) if again else "")
         request = self._front.request(what, fields, once, method)
@@ -211,7 +215,7 @@ class Caller:
         return asked
 
     async def _release(self, grant: Grant) -> None:
-        """Through any router, again and again."""
+        """Release the lock through any router, with retries over HTTP."""
         release = self._watch.releases(grant.name, grant.token)
         grant.lost = True
         named = {"lock_id": grant.id} if self._chance.random() < 0.5 else {"name": grant.name, "token": grant.token}
@@ -230,7 +234,7 @@ class Caller:
         await self._release(grant)
 
     async def abandon(self, step: Step) -> None:
-        """Never released: whoever is next has it as soon as nobody may believe in it."""
+        """Acquire a lock and never release it, so that the next waiter gets it when the lease expires."""
         await self._acquire(Grant(step.name, self._process), step, again=step.flag or step.number < 2)
 
     async def take_shared(self, step: Step) -> None:
@@ -240,7 +244,7 @@ class Caller:
         await self._release(grant)
 
     async def prolong(self, step: Step) -> None:
-        """Held for longer than its first lease."""
+        """Hold a lock beyond its first lease by renewing it."""
         grant = Grant(step.name, self._process)
         await self._acquire(grant, step, again=True)
         fields = {"name": grant.name, "token": grant.token, "ttl_ms": int(step.ttl * 1000)}
@@ -253,7 +257,7 @@ class Caller:
             await self._release(grant)
 
     async def rob(self, step: Step) -> None:
-        """A steal; who is refused for certain has robbed nobody."""
+        """Steal a lock. A steal that is definitely rejected must not have taken the lock from its holder."""
         grant = Grant(step.name, self._process)
         await self._acquire(grant, step, again=step.flag or step.number < 2, steal=True, reason="drill")
         await self._stay(step)
@@ -286,7 +290,7 @@ class Caller:
             watch.violate("a request is granted once", f"a copy of {first.who}, which had token {token}, got {told}")
 
     async def dismiss(self, step: Step) -> None:
-        """A release of what somebody else has."""
+        """Release a lock that another client holds."""
         dismissal = self._watch.dismisses(step.name)
         if dismissal is not None:
             await self._ask("release", {"lock_id": dismissal.lock.id}, again=step.flag or step.number < 2)
@@ -294,7 +298,8 @@ class Caller:
 
 
 async def _answer_if_any(call: Call, host: str, port: int, request: bytes) -> bytes | None:
-    """As an error, a missing answer would count as unhandled when the caller is killed before it looks."""
+    """Return the response, or None. An exception would count as unhandled if the caller were killed before reading
+    it."""
     try:
         return await ask(call, host, port, request)
     except NoAnswer:

@@ -1,4 +1,4 @@
-"""One end of a simulated connection, and the way that what it writes takes."""
+"""One end of a simulated connection, and the network path that its data takes."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 DELAY_S = (20e-6, 300e-6)
-"""One way, most of the time."""
+"""The usual range of one-way delays."""
 SPIKE_CHANCE = 0.002
 SPIKE_S = 0.05
 UNACKNOWLEDGED_S = 30.0
-"""How long a kernel tries to send before it gives a connection up."""
+"""The time for which a kernel retransmits before it gives up on a connection."""
 HIGH_WATER_BYTES = 64 << 10
 SPLIT_CHANCE = 0.01
 
@@ -70,7 +70,7 @@ class Half(asyncio.Transport):
         self.mine = mine
         self.theirs = theirs
         self._noisy = noisy
-        """What is written may be lost or repeated singly: peers expect no more of a connection."""
+        """Whether individual writes may be lost or duplicated, which connections between nodes must tolerate."""
         self.peer: Half
         self.path = network.path(mine[0], theirs[0])
         self._protocol: asyncio.Protocol | None = None
@@ -79,21 +79,21 @@ class Half(asyncio.Transport):
         self._stalled: deque[Item] = deque()
         self._unsent_bytes = 0
         self.wrote = False
-        """Whether anything was ever written here, and may have arrived."""
+        """Whether this end has written any data, which may have arrived."""
         self.peer_wrote_at = 0.0
         """When the peer wrote the data that was delivered last."""
         self._ended_here = False
         """Whether this process closed the connection, or its kernel gave up on a silent peer."""
         self._held: deque[Item] = deque()
-        """Arrived while reading is paused."""
+        """The items that arrived while reading was paused."""
         self._reading = True
         self._over = False
-        """Nothing is delivered to the protocol any more."""
+        """Whether delivery to the protocol has ended."""
         self._ending = False
-        """Nothing more is written."""
+        """Whether writing has ended."""
         self._paused = False
         self._doomed_s: float | None = None
-        """A reset waits for the next write, to come in its midst; this much later the writer hears of it."""
+        """If set, the next write is interrupted by a reset, which the writer notices after this many seconds."""
 
     # What protocols use.
 
@@ -108,7 +108,7 @@ class Half(asyncio.Transport):
 
     @property
     def over(self) -> bool:
-        """Whether its process knows that it has ended."""
+        """Whether the process knows that the connection has ended."""
         return self._over
 
     @property
@@ -258,19 +258,19 @@ class Half(asyncio.Transport):
     # Faults.
 
     def end(self, error: Exception) -> None:
-        """The kernel has found that the connection is over."""
+        """Report to the process that the kernel has detected the end of the connection."""
         if not self._over and self.process.alive:
             self.process.call(self._lost, error)
 
     def tell(self) -> None:
-        """What was here is gone: the peer hears of that, and of nothing that still waited."""
+        """Send a reset to the peer, and discard the data that was still waiting to be sent."""
         self._stalled.clear()
         self._ending = False
         self._send(Item(RESET))
         self._ending = True
 
     def reset(self, after_s: float) -> None:
-        """Part of what is under way from here, or of what is written next, arrives, and nothing after it."""
+        """Reset the connection after delivering part of the data in flight, or part of the next write."""
         if self._flying:
             self._break_off(after_s)
         else:

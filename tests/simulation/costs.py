@@ -1,4 +1,4 @@
-"""Checks what each tenant costs a shard group. Work and memory are counted, so a seed always gives the same figures."""
+"""Checks each tenant's cost to a shard group. Work and memory are counted, so a seed always gives the same results."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 
 TENANTS = (TENANT, NEIGHBOUR)
 WEIGHED_EVERY = 128
-"""Entries between two measures of memory, which walk all rows of a tenant."""
+"""The number of entries between two memory measurements, each of which walks all rows of a tenant."""
 TENANT_BYTES = 20_000
 UNIT_BYTES = 2_500
-"""For each hold, mark, waiter and session, whatever the depth of its name."""
+"""The memory allowed for each hold, mark, waiter and session, regardless of the depth of its name."""
 OPERATION_BYTES = 400
-"""For what an operation may leave in the bounded lists of answers, request ids and past holds."""
+"""The memory allowed for an operation's records in the bounded lists of responses, request ids and past holds."""
 
 
 def work_by_tenant(machine: LockMachine) -> dict[int, int]:
@@ -25,17 +25,17 @@ def work_by_tenant(machine: LockMachine) -> dict[int, int]:
 
 
 class Costs:
-    """Sees each entry of one group once."""
+    """The cost checks for one group, which see each entry once."""
 
     def __init__(self, watch: Watch, group: int) -> None:
         self._watch = watch
         self._group = group
         self._operations: Counter[int] = Counter()
         self._units_max: Counter[int] = Counter()
-        """The most that each tenant has used, because tables keep their size when rows go."""
+        """The peak usage of each tenant, because tables do not shrink when rows are deleted."""
 
     def check(self, machine: LockMachine, index: int, operations: list[Operation], before: dict[int, int]) -> None:
-        """``before`` is the result of :func:`work_by_tenant` before the entry."""
+        """Check the costs of an entry. ``before`` is the result of :func:`work_by_tenant` before the entry."""
         counts = Counter(each.tenant for each in operations)
         self._operations += counts
         if machine._lock_table.work.deferred:

@@ -1,8 +1,8 @@
-"""A disk in memory that keeps of a crash only what was synced, and of the rest whatever it likes.
+"""An in-memory disk on which a crash preserves all synced data and an arbitrary part of the rest.
 
-Model: a sector (4 KiB) is written whole or not at all, and sectors that were not synced persist in any combination;
-names persist in the order in which they were changed, up to any point after the last `sync_directory`. After a failed
-sync the unsynced sectors may be gone although reading still shows them (fsyncgate).
+A sector (4 KiB) is written completely or not at all, and unsynced sectors persist in any combination. Directory changes
+persist in order, up to any point after the last `sync_directory`. After a failed sync, the unsynced sectors may be lost
+even though reads still return them (fsyncgate).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 from holdfast_shard.raft.disk import TEMPORARY_SUFFIX, DirectoryInUse, DiskError, DiskFull
 
 SECTOR_BYTES: Final = 4096
-"""Unless told otherwise."""
+"""The default sector size."""
 AHEAD_BYTES: Final = 10_000
 
 
@@ -27,7 +27,7 @@ class _File:
         self.durable = bytearray()
         self.dirty: set[int] = set()
         self.ahead = False
-        """Whether zeros stand behind `data`, which show when the process or the system dies."""
+        """Whether preallocated zeros follow `data`. They become visible when the process or the system dies."""
 
     def extend(self, data: bytes) -> None:
         before = len(self.data)
@@ -35,7 +35,7 @@ class _File:
         self.touch(before)
 
     def touch(self, offset: int) -> None:
-        """What is from there on is to be written."""
+        """Mark the sectors from `offset` onwards as dirty."""
         self.dirty.update(range(offset // self._sector_bytes, (len(self.data) - 1) // self._sector_bytes + 1))
 
     def sync(self) -> None:
@@ -48,12 +48,12 @@ class _File:
         self.sync()
 
     def lose(self, rng: random.Random) -> None:
-        """A failed sync: some sectors were written, the others count as clean all the same."""
+        """Simulate a failed sync: write some dirty sectors, and mark all of them as clean."""
         self._persist({sector for sector in sorted(self.dirty) if rng.random() < 0.5}, len(self.durable))
         self.dirty.clear()
 
     def crash(self, rng: random.Random) -> None:
-        """Now `data` is what a reader finds after the crash."""
+        """Set `data` to what a reader finds after a power failure."""
         if self.dirty:
             size = rng.choice((len(self.durable), len(self.data), rng.randint(len(self.durable), len(self.data))))
             share = rng.choice((0.0, 0.5, 0.9, 1.0))
@@ -65,7 +65,7 @@ class _File:
         self.dirty.clear()
 
     def kill(self) -> None:
-        """Now `data` is what a reader finds after the process died."""
+        """Set `data` to what a reader finds after the process has died."""
         if self.ahead:
             self.extend(bytes(AHEAD_BYTES))
             self.ahead = False
@@ -147,17 +147,19 @@ class SimDisk:
     def __init__(self, *, capacity_bytes: int | None = None, seed: int = 0, sector_bytes: int = SECTOR_BYTES) -> None:
         self._sector_bytes = sector_bytes
         self.rng = random.Random(seed)
-        """Decides what a failed sync loses."""
+        """The random source that decides which sectors a failed sync loses."""
         self.capacity_bytes = capacity_bytes
         self.failing = False
-        """Every operation that changes something fails."""
+        """Whether every modifying operation fails."""
         self.failing_syncs = 0
-        """So many syncs of files fail from now on."""
+        """The number of upcoming file syncs that will fail."""
         self.syncs = 0
         self.crashes = 0
         self.on_change: Callable[[Callable[[], None]], None] | None = None
-        """Called before each change and each sync with what does a part of it; what it raises ends the process in the
-        midst of its work."""
+        """A hook that is called before each change or sync, with a function that performs part of that operation.
+
+        If the hook raises, the process ends in the middle of the operation.
+        """
         self._names: dict[str, _File] = {}
         self._durable_names: dict[str, _File] = {}
         self._versions: list[dict[str, _File]] = []
@@ -238,7 +240,7 @@ class SimDisk:
     # Faults.
 
     def crash(self, rng: random.Random) -> None:
-        """Power loss. Files opened before must not be used any more."""
+        """Simulate a power failure. Files that were opened before must not be used afterwards."""
         self.crashes += 1
         self._locked = False
         self._names = dict(rng.choice((self._durable_names, *self._versions)))
@@ -247,14 +249,14 @@ class SimDisk:
         self.sync_directory_after_crash()
 
     def kill(self) -> None:
-        """The process dies and the system lives on: everything written is there, but not yet on the disk."""
+        """Simulate the death of the process. All written data stays readable, but unsynced data is not yet durable."""
         self.crashes += 1
         self._locked = False
         for file in self._names.values():
             file.kill()
 
     def repair(self) -> None:
-        """No fault that is still to come comes."""
+        """Cancel all pending faults."""
         self.failing = False
         self.failing_syncs = 0
         self.capacity_bytes = None

@@ -1,4 +1,4 @@
-"""Checks of the operations in each log entry against their answers and the rows after the entry."""
+"""Checks the operations in each log entry against their responses and the rows after the entry."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from holdfast_shard.machine.rows import DelegatedHold, Lock
 from tests.simulation.watch import TENANT, Watch
 
 Place = tuple[int, int]
-"""(client, seq) of an operation."""
+"""The (client, seq) that identifies an operation."""
 
 _PLAIN = Options()
 
 
 class Operation(NamedTuple):
-    """One operation of a log entry, with its answer."""
+    """One operation of a log entry, with its response."""
 
     tenant: int
     place: Place
     kind: int
     name: str
-    """For a claim that was granted, the name that it got."""
+    """The lock name. For a granted claim, this is the name that it received."""
     lease: int
     token: int
     wait: int
@@ -60,7 +60,7 @@ def operations_of(frames: list[bytes], result: EntryResult) -> Iterator[Operatio
 
 
 class Entries:
-    """Sees each entry of one group once, when the first replica has applied it."""
+    """The checks for one group, which see each entry once, when the first replica has applied it."""
 
     def __init__(self, watch: Watch, group: int) -> None:
         self._watch = watch
@@ -72,7 +72,7 @@ class Entries:
         """The tokens of each hold of a name before the entry."""
         self._last_token = 0
         self._have_robbed: set[bytes] = set()
-        """The request ids of steals that have robbed a holder at level 5 or later."""
+        """The request ids of steals that have taken a lock from its holder at level 5 or later."""
 
     def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
         self._check_repeated(index, operations)
@@ -87,7 +87,7 @@ class Entries:
             self._holds[name] = _tokens_of(row_of(machine, name))
 
     def _check_repeated(self, index: int, operations: list[Operation]) -> None:
-        """Check that a repeated operation gets its first answer, unless the client has cancelled it meanwhile."""
+        """Check that a repeated operation gets its original response, unless the client has cancelled it since."""
         for each in operations:
             answer = (each.status, each.answered_token)
             if not each.place[1] or each.status == Status.CANCELLED or each.status >= Status.UNREGISTERED:
@@ -100,7 +100,7 @@ class Entries:
                 self._watch.violate("an operation happens once", text)
 
     def _check_steals(self, machine: LockMachine, operations: list[Operation], events: list[Event]) -> None:
-        """Record the steals that have robbed a holder, and check that no copy of one robs another."""
+        """Record the steals that took a lock from a holder, and check that no copy of them takes it from another."""
         for name in sorted({event.name for event in events if event.reason == Reason.STOLEN}):
             accepted = (each for each in operations if each.name == name and each.status in (Status.OK, Status.QUEUED))
             steals = [each.options for each in accepted if each.options.steal]
@@ -126,7 +126,7 @@ class Entries:
                     self._watch.robberies.add(name, tokens)
 
     def _check_effect(self, machine: LockMachine, done: Operation) -> None:
-        """Check the operations of level 5. That ``FOR_OTHER`` only revokes is checked against the holder's belief."""
+        """Check the effects of level 5 operations. The holder checks verify that ``FOR_OTHER`` only revokes a hold."""
         if done.kind == Kind.SEAL:
             self._world.count("state: session sealed")
         elif done.kind == Kind.RELEASE and done.lease == FOR_OTHER:

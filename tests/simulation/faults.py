@@ -1,4 +1,4 @@
-"""What goes wrong, each kind in words of ``plan.Fault``; and who puts it right again, as operators and systemd do."""
+"""Injects each kind of ``plan.Fault``, and repairs the damage as operators and systemd would."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 RESTART_S = 0.4
-"""How soon a process that ended is started again."""
+"""The delay before a process that has exited is restarted."""
 LOOK_S = 0.1
 FLAKY_PER_S = 4.0
 
 
 class PowerLoss(BaseException):
-    """The plug is pulled while a process is in the middle of a change to its disk."""
+    """A power failure in the middle of a change to the disk."""
 
 
 class Nemesis:
@@ -38,7 +38,8 @@ class Nemesis:
         self._routers = routers
         self._applications = applications
         self._rotted: NodeMachine | None = None
-        """At most one disk of a run is damaged: more is beyond what replicas can mend."""
+        """The node whose disk was corrupted. A run corrupts at most one disk, because replication cannot repair
+        more."""
         world.at(LOOK_S, self._supervise)
 
     def schedule(self, faults: tuple[Fault, ...]) -> None:
@@ -57,7 +58,7 @@ class Nemesis:
     # Who puts it right.
 
     def _supervise(self) -> None:
-        """Whatever ended by itself is started again; a disk that cannot be read is replaced."""
+        """Restart the processes that have exited by themselves, and replace any disk that cannot be read."""
         self._after(LOOK_S, self._supervise)
         for node in self._nodes:
             if node.failure is not None and not node.running:
@@ -76,7 +77,8 @@ class Nemesis:
             machine.start()
 
     def _replace(self, lost: NodeMachine) -> None:
-        """``holdfast node replace``: all nodes stopped, a new identity, an empty disk."""
+        """Simulate ``holdfast node replace``: stop all nodes, and give the lost node a new identity and an empty
+        disk."""
         self._world.count("state: disk replaced")
         self._rotted = lost
         for node in self._nodes:
@@ -92,7 +94,7 @@ class Nemesis:
             self._after(RESTART_S, self._start, node)
 
     def end(self) -> None:
-        """No more faults: everything that is down is started, every link mended."""
+        """Stop injecting faults, restart all stopped processes and restore all links."""
         self._world.network.calm()
         for node in self._nodes:
             node.disk.repair()
@@ -106,7 +108,7 @@ class Nemesis:
         return self._nodes[fault.first % len(self._nodes)]
 
     def _leader(self, fault: Fault) -> NodeMachine:
-        """Of one of the lock groups, if it has any."""
+        """Return the leader of a lock group, or another node if the group has no leader."""
         leaders = [node for node in self._nodes for host in _hosts(node) if _leads(host, fault.second)]
         return leaders[0] if leaders else self._node(fault)
 
@@ -136,7 +138,7 @@ class Nemesis:
         self._kill([self._leader(fault)], fault, power=True)
 
     def power_two(self, fault: Fault) -> None:
-        """A majority at once: whatever was acknowledged has to be on their disks."""
+        """Cut the power of a majority at once. Every acknowledged entry must survive on their disks."""
         spared = self._node(fault)
         self._kill([node for node in self._nodes if node is not spared], fault, power=True)
 
@@ -150,7 +152,7 @@ class Nemesis:
         self._interrupt(self._leader(fault) if fault.amount < 0.5 else self._node(fault), fault.second, fault)
 
     def _interrupt(self, node: NodeMachine, changes: int, fault: Fault) -> None:
-        """After so many more changes to its disk, in the midst of one, the power goes."""
+        """Cut the node's power in the middle of a disk change, after ``changes`` more changes."""
 
         def lose_power() -> None:
             self._kill([node], fault, power=True)
@@ -173,8 +175,10 @@ class Nemesis:
         node.disk.on_change = change
 
     def power_in_election(self, fault: Fault) -> None:
-        """The leader is cut off. Whoever then writes down a term or a vote first loses its power in that, and when it
-        is back, it is another that it hears: one that may ask for the same term's vote again."""
+        """Isolate the leader, then cut the power of the first node that writes a term or a vote.
+
+        After its restart, that node is connected to a different node, which may request its vote for the same term.
+        """
         leader = self._leader(fault)
         others = [node for node in self._nodes if node is not leader]
         voter, other = others[fault.second % 2], others[1 - fault.second % 2]
@@ -233,7 +237,7 @@ class Nemesis:
         self._after(fault.seconds, self._start, application)
 
     def exit_client(self, fault: Fault) -> None:
-        """Its program ends, and closes nothing."""
+        """Make a client's program exit without closing its client."""
         application = self._application(fault)
         application.machine.end()
         self._after(2.0 + fault.seconds, self._start, application)
@@ -244,30 +248,30 @@ class Nemesis:
             machine.restart_agent(fault.seconds)
 
     def pause_client(self, fault: Fault) -> None:
-        """Often for longer than its leases last."""
+        """Pause a client, often for longer than its leases last."""
         self._pause(self._application(fault).machine, fault)
 
     def wall_clock(self, fault: Fault) -> None:
-        """One machine's jumps by up to two months, or by decades."""
+        """Make a machine's wall clock jump by up to two months, or by decades."""
         machine = self._machine(fault)
         if machine.process is not None and machine.process.is_frozen:
             return  # nobody sets a clock there, and to set it back would hide for how long it stood still
         machine.set_wall((fault.amount - 0.5) * (1e7 if fault.second % 4 else 4e9))
 
     def suspend(self, fault: Fault) -> None:
-        """A machine sleeps: what it measures leases with stands still, or runs on, as its clocks do."""
+        """Suspend a machine. CLOCK_MONOTONIC stops, while CLOCK_BOOTTIME keeps running."""
         machine = self._machine(fault)
         if machine.running and machine.process is not None:
             machine.process.suspend(fault.seconds)
 
     def freeze_client(self, fault: Fault) -> None:
-        """Its virtual machine stands still, and the clock that it measures leases with."""
+        """Freeze a client's virtual machine, including the clock with which it measures leases."""
         machine = self._application(fault).machine
         if machine.running and machine.process is not None:
             machine.process.freeze(fault.seconds + JUMP_MS / 1000)
 
     def slew(self, fault: Fault) -> None:
-        """A clock is set right by running faster or slower than before, within what is stated."""
+        """Change the rate of a clock, within the permitted drift."""
         self._machine(fault).slew(1 + DRIFT * (2 * fault.amount - 1))
 
     def _machine(self, fault: Fault) -> Machine:
@@ -275,7 +279,7 @@ class Nemesis:
         return machines[fault.first % len(machines)]
 
     def transfer(self, fault: Fault) -> None:
-        """The leader of a group hands it over."""
+        """Make a group's leader transfer its leadership."""
         node = self._leader(fault)
         for host in _hosts(node):
             for group, replica in host.replicas.items():
@@ -306,11 +310,11 @@ class Nemesis:
         self._isolate(self._node(fault).host, fault)
 
     def isolate_leader(self, fault: Fault) -> None:
-        """From its peers, at times also from routers."""
+        """Disconnect a leader from its peers, and sometimes also from the routers."""
         self._isolate(self._leader(fault).host, fault)
 
     def _cut_off(self, host: str, seconds: float) -> None:
-        """From all other nodes."""
+        """Disconnect a host from all other nodes."""
         others = [node.host for node in self._nodes if node.host != host]
         self._cut_for(seconds, [pair for other in others for pair in ((host, other), (other, host))])
 
@@ -324,14 +328,14 @@ class Nemesis:
         self._cut([(host, other) if fault.first % 2 else (other, host) for other in others], fault)
 
     def cut_pair(self, fault: Fault) -> None:
-        """Two nodes that do not hear each other, and a third that hears both."""
+        """Cut the link between two nodes while both can still reach a third."""
         one = self._node(fault).host
         others = [other for other in self._others(one) if other.startswith("node")]
         two = others[fault.second % len(others)]
         self._cut([(one, two), (two, one)][: 1 if fault.amount < 0.4 else 2], fault)
 
     def cut_all(self, fault: Fault) -> None:
-        """No node hears another; routers hear them all, and what they have sent stays without an answer."""
+        """Disconnect all nodes from each other. Routers still reach them, but their requests get no responses."""
         hosts = [node.host for node in self._nodes]
         self._cut([(one, two) for one in hosts for two in hosts if one != two], fault)
 
@@ -340,13 +344,14 @@ class Nemesis:
         self._cut([(router, node), (node, router)][: 1 if fault.amount < 0.4 else 2], fault)
 
     def isolate_router(self, fault: Fault) -> None:
-        """It reaches no node, while its clients reach it."""
+        """Disconnect a router from all nodes while its clients can still reach it."""
         router = self._router(fault).host
         hosts = [node.host for node in self._nodes]
         self._cut([pair for host in hosts for pair in ((router, host), (host, router))], fault)
 
     def deafen_router(self, fault: Fault) -> None:
-        """It is heard by all nodes and hears none: what it asked for is done, and others are told of it sooner."""
+        """Drop all traffic from the nodes to a router, so that its requests take effect but other routers learn of them
+        first."""
         router = self._router(fault).host
         self._cut([(node.host, router) for node in self._nodes], fault)
 
@@ -362,7 +367,7 @@ class Nemesis:
             self._after(fault.seconds, setattr, path, "slow_s", 0.0)
 
     def noise(self, fault: Fault) -> None:
-        """Writes between two nodes are lost and repeated."""
+        """Drop and duplicate writes between two nodes."""
         one = self._node(fault).host
         two = self._nodes[(fault.first + 1) % len(self._nodes)].host
         for pair in ((one, two), (two, one)):
@@ -376,7 +381,7 @@ class Nemesis:
             self._world.network.reset(source, target)
 
     def flaky(self, fault: Fault) -> None:
-        """All the time some connection of a router breaks, mostly to one of its clients."""
+        """Keep breaking random connections of the routers, mostly those to clients."""
         chance = self._world.stream(f"flaky {fault.at}")
         at = chance.expovariate(FLAKY_PER_S)
         while at < fault.seconds:
@@ -408,7 +413,7 @@ class Nemesis:
         self._after(fault.seconds, setattr, disk, "capacity_bytes", None)
 
     def rot(self, fault: Fault) -> None:
-        """A byte of a stopped node's journal changes: it refuses to start, and its disk is replaced."""
+        """Corrupt a byte in a stopped node's journal, so that the node refuses to start and its disk is replaced."""
         node = self._node(fault)
         if self._rotted is not None or any(other.failure or not other.running for other in self._nodes):
             return

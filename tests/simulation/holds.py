@@ -1,7 +1,7 @@
 """Clients of ``POST /v1/hold``, in both modes.
 
-They rely on the lock for as long as ``docs/reference/http.md`` allows: also after ``lost`` and after the end of the
-stream, until they release it or reach the last deadline that they were told.
+They rely on the lock for as long as ``docs/reference/http.md`` allows, even after ``lost`` or the end of the stream:
+until they release it or reach the last deadline that they received.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from tests.simulation.plan import Step
 
 RENEWED_S = 0.5
-"""How much longer some holders stay, so that short leases are renewed."""
+"""The extra time for which some holders keep the lock, so that short leases are renewed."""
 STOPPING_S = (0.0, 0.02, 0.2)
 """How long a holder needs to stop its work after ``lost``."""
 STREAMS_S = (0.01, 0.1, 1.0)
-"""How long a proxy lets the stream of a resumable hold live."""
+"""The times after which a proxy closes the stream of a resumable hold."""
 AGAIN_S = 0.02
 _EVENT = re.compile(rb"event: (\w+)\ndata: (.*)\n\n")
 
@@ -66,10 +66,10 @@ class _Hold(Grant):
         self._process = process
         self.stream: _Events
         self.secret = ""
-        """Only a resumable hold has one."""
+        """The holder's secret, which is empty unless the hold is resumable."""
 
     def remaining(self) -> float:
-        """The other mode rests on the assumption that only the holder ends the connection."""
+        """Return the remaining validity. A non-resumable hold assumes that only the holder closes the connection."""
         if self.token and not self.secret and self.stream.half is not None and self.stream.half.peer.seems_hung_up:
             return 0.0
         return super().remaining()
@@ -78,7 +78,8 @@ class _Hold(Grant):
         self.lease.extend(self.stream.sent if self.secret else self._written(), told)
 
     def _written(self) -> Clocks:
-        """The other mode also assumes that events arrive at once, so their delay is taken off here."""
+        """Return the clocks at the time when the router wrote the event, since a non-resumable hold assumes no
+        delay."""
         delay_ms = (self._process.world.now - self.stream.written_at) * 1000 * (1 + DRIFT)
         boottime_ms, wall_ms = clocks(self._process)
         return boottime_ms - delay_ms, wall_ms - delay_ms
@@ -86,11 +87,11 @@ class _Hold(Grant):
 
 class HoldCaller(Caller):
     async def keep(self, step: Step) -> None:
-        """Hold a lock by a connection, and hang up to release it."""
+        """Hold a lock through a connection, and close the connection to release it."""
         await self._hold(step, {})
 
     async def keep_resumable(self, step: Step) -> None:
-        """Hold a lock through one connection after the other. Below level 5 the router grants the other mode."""
+        """Hold a lock across a series of connections. Below level 5, the router grants a non-resumable hold instead."""
         await self._hold(step, {"resumable": True})
 
     async def _hold(self, step: Step, mode: Fields) -> None:

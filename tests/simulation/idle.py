@@ -1,7 +1,7 @@
-"""Locks that nobody uses although they are not free: who has to let go of them, and how long that may take.
+"""Checks that a lock that is held but unused is released in time.
 
-With leases of an hour a lock that is left behind would keep its name for longer than any run. What died with its
-holder, or was told to somebody who did not hear it, an operator breaks; whatever else holds a name is believed in.
+With one-hour leases, an abandoned lock would block its name for longer than any run. An operator therefore breaks the
+locks whose holder has died or never received the grant. Every other hold must have a holder that relies on it.
 """
 
 from __future__ import annotations
@@ -20,10 +20,9 @@ if TYPE_CHECKING:
 
 LOOK_S = 0.5
 IDLE_S = 8.0
-"""How long a lock may stand idle while nothing is in the way of those who would use it. Half a minute of a lease or an
-hour of it makes no difference."""
+"""The time for which a lock may stay unused while no fault is active, regardless of its TTL."""
 LEFT_S = 2.0
-"""After which the operator breaks what was left behind."""
+"""The time after which the operator breaks an abandoned lock."""
 
 
 class Idle:
@@ -32,15 +31,15 @@ class Idle:
         self._logs = logs
         self._servers = servers
         self._since: dict[tuple[str, int], float] = {}
-        """(name, token) -> for how long it stood idle."""
+        """The time for which each hold has been unused, by name and token."""
         self._left: dict[tuple[str, int], float] = {}
-        """For how long nobody has believed in what nobody can let go of."""
+        """The time for which each abandoned hold has been unused, by name and token."""
 
     def start(self) -> None:
         self._watch.world.at(LOOK_S, self._look)
 
     def left(self) -> list[tuple[str, int]]:
-        """(name, token) of what an operator breaks now; whoever renews it all the same has only the token."""
+        """Return the (name, token) of each hold that the operator should break now, and stop counting its holder."""
         left = [place for place, unused_s in self._left.items() if unused_s >= LEFT_S]
         for hold in self._logs.holds():
             if (hold.lock.name, hold.token) in left:
@@ -75,7 +74,7 @@ class Idle:
 
     @property
     def _calm(self) -> bool:
-        """Whether everybody can be reached, though connections may break."""
+        """Whether all servers are running and reachable. Individual connections may still break."""
         now = self._watch.world.now
         return not self._watch.world.network.troubled and all(
             server.process is not None and server.process.alive and server.process.paused_until < now
@@ -83,7 +82,7 @@ class Idle:
         )
 
     def _why_idle(self, ask: Ask, hold: Hold) -> str | None:
-        """None: it is in use, or nobody who is there can free it."""
+        """Return why the hold is unused, or None if it is in use or no running client can release it."""
         if not ask.process.alive or ask.process.paused_until > self._watch.world.now:
             return None
         if hold.kept is not None and hold.revocation is not None and hold.revocation.reason == Reason.RELEASED:

@@ -1,6 +1,6 @@
-"""How callers without an SDK ask a router: HTTP/1.1 through the front that serves it, and gRPC's calls without HTTP/2.
+"""Transports for callers without an SDK: HTTP/1.1 through the real front, and gRPC calls without HTTP/2.
 
-One request is one connection: who hangs up, times out or is cut off does so with that request alone.
+Each request has its own connection, so a disconnect or timeout affects only that request.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ HTTP_PORT = 8421
 
 
 class NoAnswer(Exception):
-    """The connection ended without one."""
+    """The connection ended without a response."""
 
 
 class Call(asyncio.Protocol):
-    """One request on a connection of its own; ``answer`` has all that came back until the connection ended."""
+    """One request on its own connection. ``answer`` resolves to all data received before the connection ended."""
 
     def __init__(self) -> None:
         self.half: Half | None = None
@@ -49,7 +49,7 @@ class Call(asyncio.Protocol):
 
     @property
     def told(self) -> bool:
-        """Whether an answer was sent, or may have been, that its caller might not have seen."""
+        """Whether the router may have sent a response, even if the caller did not receive it."""
         if self.half is None:
             return False
         router = self.half.peer
@@ -57,12 +57,12 @@ class Call(asyncio.Protocol):
 
     @property
     def left(self) -> bool:
-        """Whether the router knows that nobody listens."""
+        """Whether the router knows that the caller has disconnected."""
         return self.half is None or self.half.peer.over
 
 
 async def ask(call: Call, host: str, port: int, request: bytes) -> bytes:
-    """Raises :class:`NoAnswer`. Whoever is cancelled hangs up."""
+    """Send a request and return the response, or raise :class:`NoAnswer`. Cancellation closes the connection."""
     loop = asyncio.get_running_loop()
     try:
         await loop.create_connection(lambda: call, host, port)
@@ -116,7 +116,7 @@ class Stream(Call):
 
 
 class Refused(Exception):
-    """``definite``: nothing happened, for certain."""
+    """An error response. If ``definite`` is true, the request had no effect."""
 
     def __init__(self, code: str, definite: bool) -> None:
         super().__init__(code)
@@ -125,7 +125,7 @@ class Refused(Exception):
 
 
 Fields = dict[str, Any]
-"""Of a request or an answer, named as in HTTP's JSON."""
+"""The fields of a request or response, named as in the HTTP API."""
 
 
 class Http:
@@ -135,7 +135,7 @@ class Http:
         self._key = key
 
     def request(self, what: str, fields: Fields, once: str, method: str = "POST") -> bytes:
-        """``once``: the same for all copies of a request, if it may be sent again."""
+        """Encode a request. ``once`` is the idempotency key that all copies of a retryable request share."""
         body = msgspec.json.encode(fields)
         known = f"Idempotency-Key: {once}\r\n" if once else ""
         return (
@@ -144,7 +144,7 @@ class Http:
         ).encode() + body
 
     def answer(self, what: str, came: bytes) -> Fields:
-        """Raises :class:`Refused`, and :class:`NoAnswer` for one that was cut off."""
+        """Decode a response. Raise :class:`Refused` for an error, and :class:`NoAnswer` if it is truncated."""
         head, end, body = came.partition(b"\r\n\r\n")
         if not end:
             raise NoAnswer
@@ -214,12 +214,12 @@ def take_response(came: bytearray) -> bytes | None:
 
 
 def is_cut(exchange: Exchange) -> bool:
-    """In the place of a look at the socket: whether its process has heard that the caller hung up."""
+    """Return whether the router knows that the caller has disconnected. This replaces a check of the socket."""
     return exchange.gone or exchange._connection.transport.is_closing()
 
 
 async def listen(acceptor: Acceptor, host: str, port: int) -> tuple[str, int]:
-    """In the place of listening sockets."""
+    """Listen on the simulated network instead of a real socket."""
     server = await asyncio.get_running_loop().create_server(acceptor._connection, host, port)
     acceptor.close = server.close  # type: ignore[method-assign]
     return host, port

@@ -1,7 +1,7 @@
-"""The logs of all groups, laid beside each other: what one replica applied, every other has to have applied too.
+"""Compares the logs of all replicas: an entry that one replica has applied must be applied identically by all others.
 
-The first replica to apply an entry, whichever it is, shows what has been decided: its rows are checked then against
-what clients believe, against what they were told, and against the rows before.
+The first replica to apply an entry shows what was committed. Its rows are then checked against the locks that clients
+rely on, the responses that they received, and the rows before the entry.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from tests.simulation.processes import NodeMachine
 
 ROUNDING_MS = 1.001
-"""The group clock is whole milliseconds, rounded down."""
+"""The tolerance for the group clock, which is rounded down to whole milliseconds."""
 
 PASSED_OVER_MAX = 2
-"""Of two tenants each has every other turn."""
+"""The number of entries for which a tenant may be skipped, given that two tenants take turns."""
 
 
 @dataclass(slots=True)
@@ -50,25 +50,27 @@ class _Log:
     digests: dict[int, bytes] = field(default_factory=dict)
     term: int = 0
     lead_ms: float = float("-inf")
-    """Largest lead of real time, stretched by the drift, over the group clock: it may not shrink."""
+    """The largest lead of real time, scaled by the drift, over the group clock. The lead must not shrink."""
     queues: dict[str, list[Place]] = field(default_factory=dict)
     tokens: dict[str, set[int]] = field(default_factory=dict)
     """Every token that a name ever had."""
     places: dict[str, Place] = field(default_factory=dict)
-    """Which acquire got the name last."""
+    """The acquire to which each name was last granted."""
     neighbours: int = 0
-    """Locks that the other tenant has."""
+    """The number of locks that the other tenant holds."""
     over: int = 0
-    """Holds that are over, and still to be freed."""
+    """The number of holds that have ended but are not yet freed."""
     passed_over: int = 0
-    """Entries that have freed the other tenant's instead."""
+    """The number of entries that freed the other tenant's holds instead."""
     newest: LockMachine | None = None
     """The first replica that applied the last entry."""
 
 
 class _Owner:
-    """A replica as its engine knows it, with somebody who hears first when it becomes leader. The replica itself may be
-    compiled, and then lets nobody replace its methods."""
+    """A wrapper around a replica that calls a hook when the replica becomes leader.
+
+    The replica itself may be compiled, in which case its methods cannot be patched.
+    """
 
     def __init__(self, replica: Replica, heard: Callable[[], None]) -> None:
         self._replica = replica
@@ -87,19 +89,19 @@ class Logs:
         self._watch = watch
         self._total = total
         self._held: dict[int, int] = {}
-        """By group, after the last entry that anybody has applied."""
+        """The number of held locks in each group, after the last entry that any replica has applied."""
         self._world = watch.world
         self._logs: dict[int, _Log] = {}
         self._entries = {group: Entries(watch, group) for group in watch.levels}
         self._costs = {group: Costs(watch, group) for group in watch.levels}
         self._proposed: dict[tuple[int, int, int], float] = {}
-        """(group, term, index) -> when."""
+        """The time at which each entry was proposed, by (group, term, index)."""
         self._leaders: dict[tuple[int, int], int] = {}
-        """(group, term) -> the node that led."""
+        """The leader of each (group, term)."""
         self._copies: Counter[bytes] = Counter()
-        """Of each batch: how often a router got it and has not said for certain that nothing came of that."""
+        """For each batch, the number of copies that routers received and did not definitely reject."""
         self._refused: dict[bytes, str] = {}
-        """Batches of which nothing may come any more."""
+        """The batches that must never take effect."""
 
     # What nodes and routers do.
 
@@ -237,7 +239,7 @@ class Logs:
             check(machine, index)
 
     def _count(self, group: int, machine: LockMachine, index: int) -> None:
-        """A tenant's total is kept over all groups at every moment, not in each of them only."""
+        """Check that the tenant's total quota holds across all groups at every moment."""
         if not self._total:
             return
         tenant = machine._lock_table.tenant(TENANT)
@@ -251,7 +253,7 @@ class Logs:
             self._violate("totals are kept", f"{held} of {self._total} are held since entry {index} of group {group}")
 
     def _turns(self, group: int, log: _Log, machine: LockMachine, index: int) -> None:
-        """However much of another tenant is over, what is over of this one is freed between."""
+        """Check that this tenant's ended holds are freed in turn, however many of the other tenant's are pending."""
         lock_table = machine._lock_table
         neighbour = lock_table.tenants.get(NEIGHBOUR)
         before, log.neighbours = log.neighbours, neighbour.held if neighbour is not None else 0
@@ -269,7 +271,8 @@ class Logs:
             self._violate("tenants take turns", text)
 
     def _clock(self, group: int, log: _Log, machine: LockMachine, index: int, term: int) -> None:
-        """No lease ends earlier than its TTL / (1 + drift): group time passes no faster than that."""
+        """Check that the group clock runs no faster than the drift allows, so no lease ends before TTL / (1 +
+        drift)."""
         lead_ms = self._proposed[group, term, index] * 1000 * (1 + DRIFT) - machine.clock_ms
         if lead_ms < log.lead_ms - ROUNDING_MS:
             self._violate(
@@ -278,7 +281,7 @@ class Logs:
         log.lead_ms = max(lead_ms, log.lead_ms)
 
     def holds(self) -> list[Hold]:
-        """All that is held as of the last entries that anybody has applied."""
+        """Return all holds as of the last entries that any replica has applied."""
         return [
             hold
             for log in self._logs.values()
@@ -348,7 +351,7 @@ class Logs:
     # At the end.
 
     def settled(self, nodes: list[NodeMachine]) -> str | None:
-        """Why the replicas are not all alike; None when they are."""
+        """Return how the replicas differ, or None if they are equal."""
         for group, log in self._logs.items():
             for machine in nodes:
                 node = machine.node
@@ -368,7 +371,7 @@ class Logs:
         return any(item.metadata == metadata for item in items)
 
     def compare_rows(self, nodes: list[NodeMachine]) -> None:
-        """Row by row, and for what nobody may have left behind."""
+        """Compare the replicas row by row, and check that no rows were left behind."""
         for group in self._logs:
             states = [machine.node.engine.machines[group] for machine in nodes if machine.node is not None]
             if len({state.digest for state in states}) > 1 or len({state.rows_digest() for state in states}) > 1:

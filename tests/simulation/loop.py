@@ -1,7 +1,7 @@
-"""An asyncio event loop on simulated time: one per process, stepped by the world, over simulated connections.
+"""An asyncio event loop on simulated time and connections. Each process has one, and the world steps them all.
 
-What runs on it is the code that serves, unchanged: tasks, timers, protocols. A turn of the loop runs what was ready
-when it began, as asyncio's own loops do, so that whatever may happen between two turns may happen here.
+The production code runs on it unchanged. As in asyncio's own loops, one iteration runs the callbacks that were ready
+when it started, so every interleaving that is possible between two iterations is possible here.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 TIMER_SLACK_S = 1e-6
-"""Rounding between a process's clock and the world's: a timer never finds that its time has not come."""
+"""The tolerance for rounding between a process's clock and the world's, so that a timer never fires early."""
 WALL_S = 1.85e9
-"""Unix time at which runs begin."""
+"""The Unix time at which runs start."""
 TURN_COST_S = 40e-6
-"""Longest time that a turn of a loop takes."""
+"""The maximum duration of one loop iteration."""
 
 
 class Process:
-    """A process: an event loop, a clock with its own rate and offset, a machine it runs on, and a fate."""
+    """A simulated process on a machine, with an event loop and a clock that has its own rate and offset."""
 
     def __init__(self, world: World, name: str, host: str, *, rate: float = 1.0, offset_s: float = 0.0) -> None:
         self.world = world
@@ -34,29 +34,29 @@ class Process:
         self.paused_until = 0.0
         self._rate = rate
         self._since = world.now
-        """When the clock was last set right; from then on it runs at ``rate``."""
+        """The time at which the clock was last adjusted. It has run at ``rate`` since then."""
         self._shown_s = offset_s + world.now * rate
-        """What it showed then."""
+        """The clock's reading at the last adjustment."""
         self._asleep_s = 0.0
-        """For how long the machine was suspended, by its own clock."""
+        """The total time for which the machine was suspended, by its own clock."""
         self.asleep_until = 0.0
         self._frozen_until = self._frozen_s = 0.0
-        """For how long its host stopped it, and all its clocks but that of the wall, which was put right."""
+        """The end and total length of the virtual machine's freezes, which stop all clocks except the wall clock."""
         self.wall_offset_s = 0.0
-        """How wrong its wall clock is."""
+        """The error of the wall clock."""
         self._ready: deque[asyncio.Handle] = deque()
         self._scheduled = False
         self._chance = world.stream(f"turns of {name}")
         self.loop = SimLoop(self)  # type: ignore[abstract]
         self.on_turn: Callable[[], None] | None = None
-        """Called after each turn, for whoever watches."""
+        """A hook that is called after each loop iteration."""
 
     def clock_s(self) -> float:
-        """CLOCK_MONOTONIC, which stands still while the machine is suspended."""
+        """Return CLOCK_MONOTONIC, which stops while the machine is suspended."""
         return self._shown_s + (self.world.now - self._since) * self._rate - self._frozen_s - self._asleep_s
 
     def boottime_s(self) -> float:
-        """CLOCK_BOOTTIME."""
+        """Return CLOCK_BOOTTIME."""
         return self._shown_s + (self.world.now - self._since) * self._rate - self._frozen_s
 
     def boottime_ms(self) -> float:
@@ -72,11 +72,11 @@ class Process:
         self._shown_s, self._since, self._rate = self.boottime_s() + self._frozen_s, self.world.now, rate
 
     def until(self, clock_s: float) -> float:
-        """Seconds of real time until CLOCK_MONOTONIC shows that, unless something happens to it."""
+        """Return the real seconds until CLOCK_MONOTONIC reaches ``clock_s``, assuming that no fault intervenes."""
         return (clock_s - self.clock_s()) / self._rate
 
     def post(self, handle: asyncio.Handle) -> None:
-        """Run in the next turn."""
+        """Schedule a callback for the next loop iteration."""
         if self.alive:
             self._ready.append(handle)
             if not self._scheduled:
@@ -87,7 +87,7 @@ class Process:
         self.post(asyncio.Handle(callback, arguments, self.loop))
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Begin a task of this process from outside. Nobody awaits it, so what it raises goes unhandled."""
+        """Start a task in this process from outside. The task is not awaited, so any exception counts as unhandled."""
 
         async def watched() -> None:
             try:
@@ -98,11 +98,11 @@ class Process:
         self.call(lambda: self.loop.create_task(watched(), name=name))
 
     def pause(self, seconds: float) -> None:
-        """As of now, whatever comes meanwhile is found on waking: SIGSTOP, a long collection, a machine asleep."""
+        """Pause the process, as SIGSTOP or a long garbage collection would. Incoming data is processed afterwards."""
         self.paused_until = max(self.paused_until, self.world.now + seconds)
 
     def suspend(self, seconds: float) -> None:
-        """The machine sleeps: one of its clocks stands still."""
+        """Suspend the machine, which stops CLOCK_MONOTONIC but not CLOCK_BOOTTIME."""
         until = self.world.now + seconds
         self._asleep_s += max(until - max(self.world.now, self.asleep_until), 0.0) * self._rate
         self.asleep_until = max(self.asleep_until, until)
@@ -113,7 +113,7 @@ class Process:
         return self.world.now < self._frozen_until
 
     def freeze(self, seconds: float) -> None:
-        """The host of this virtual machine stops it."""
+        """Freeze the virtual machine on which the process runs."""
         until = self.world.now + seconds
         self._frozen_s += max(until - max(self.world.now, self._frozen_until), 0.0) * self._rate
         self._frozen_until = max(self._frozen_until, until)
@@ -153,7 +153,7 @@ class Process:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """What the code that serves uses of an event loop, and no more."""
+    """The subset of the event loop interface that the production code uses."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -161,10 +161,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.time = process.clock_s
 
     get_debug = bool
-    """False, without a frame: every handle and future asks."""
+    """Returns False without creating a Python frame, because every handle and future calls it."""
 
     def get_task_factory(self) -> None:
-        """Starlette streams a response in a task group of anyio, which asks for this."""
+        """Return None. anyio calls this when Starlette streams a response."""
 
     def is_running(self) -> bool:
         return self._process.alive

@@ -1,4 +1,4 @@
-"""Another tenant, which does all at once what it may: large sessions, trees with many waiters, many marks."""
+"""A second tenant that floods the groups with large sessions, trees with many waiters, and many marks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tests.simulation.loop import Process
 
 LOCKS = 24
-"""Of a session; with little freed by each entry it takes as long as thousands do."""
+"""The number of locks in a session. With a small budget per entry, freeing them takes as long as freeing thousands."""
 PAUSE_S = 0.4
 FLOODS = 8
 QUEUED_S = 0.1

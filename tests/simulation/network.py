@@ -1,10 +1,10 @@
-"""A simulated network: connections that deliver in order, late, in pieces, in part, or to a peer that has moved on.
+"""A simulated network whose connections deliver in order, but possibly late, fragmented or truncated.
 
-A connection is two halves; what one writes arrives at the other after the link's delay. While a link is cut what is
-written waits, as in a kernel's buffers, and arrives some time after the link is mended. A reset lets part of what is
-under way arrive, perhaps up to the middle of a message, and each end hears of it at a time of its own: a connection
-that was replaced may deliver for seconds beside the one that replaced it. Links between nodes may, beyond what TCP
-does, lose or repeat single writes: the engine promises to bear that.
+A connection has two halves, and data that one half writes arrives at the other after the link's delay. While a link is
+cut, written data is buffered as in a kernel, and arrives some time after the link is restored. A reset delivers part of
+the data in flight, possibly ending in the middle of a message, and each end notices it at a different time. An old
+connection may therefore keep delivering for seconds alongside its replacement. Unlike TCP, links between nodes may also
+drop or duplicate individual writes, which the Raft engine must tolerate.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 SYN_RETRY_S = 1.0
 RESET_SPREAD_S = 2.0
-"""How much later than the one end of a connection the other may hear of its end."""
+"""The maximum time between the two ends of a connection noticing a reset."""
 
 
 class Server:
@@ -42,7 +42,7 @@ class Network:
         self.world = world
         self.listeners: dict[tuple[str, int], tuple[Process, Callable[[], asyncio.Protocol]]] = {}
         self.down: set[str] = set()
-        """Machines without power: nothing there answers, not even to say that nobody listens."""
+        """The machines without power, which do not respond at all, not even with a reset."""
         self._paths: dict[tuple[str, str], Path] = {}
         self._halves: dict[Half, None] = {}
         self._unheard: dict[Half, None] = {}
@@ -104,7 +104,7 @@ class Network:
         return [half for half in self._halves if half.mine[0] == source and half.theirs[0] == target]
 
     def reset(self, source: str, target: str) -> None:
-        """End every connection between two machines, by what one of them writes."""
+        """Reset every connection between two machines, interrupting the data that ``source`` writes."""
         chance = self.path(source, target).chance
         for half in self.halves(source, target):
             half.reset(chance.random() * (RESET_SPREAD_S if chance.random() < 0.3 else 0.01))
@@ -115,7 +115,7 @@ class Network:
 
     @property
     def troubled(self) -> bool:
-        """Whether anything is cut, slow or lost; single connections may break all the same."""
+        """Whether any path is cut, slow or lossy. Individual connections may break even if this is false."""
         return any(path.cut or path.slow_s or path.loss for path in self._paths.values())
 
     def cut(self, source: str, target: str) -> None:
@@ -130,13 +130,13 @@ class Network:
                     half.mended()
 
     def calm(self) -> None:
-        """Everything arrives again, soon and once."""
+        """Restore all paths, so that data arrives promptly and exactly once."""
         for (source, target), path in self._paths.items():
             self.mend(source, target)
             path.slow_s = path.loss = path.repeats = 0.0
 
     def died(self, process: Process, *, power: bool) -> None:
-        """A process is gone. Its kernel says so to its peers, unless it went with it."""
+        """Close a dead process's connections. Its peers are notified unless the machine has lost power."""
         for address in [address for address, (owner, _) in self.listeners.items() if owner is process]:
             del self.listeners[address]
         for half in [half for half in self._halves if half.process is process]:
@@ -149,7 +149,7 @@ class Network:
             self.down.add(process.host)
 
     def boot(self, host: str) -> None:
-        """The machine has power again, and resets whatever it is sent on connections of before."""
+        """Restore a machine's power. The machine resets the connections that existed before."""
         self.down.discard(host)
         unheard, self._unheard = self._unheard, {}
         for half in unheard:
@@ -159,7 +159,7 @@ class Network:
                 half.peer.tell()
 
     def unheard(self, half: Half) -> None:
-        """Something arrived where nobody listens any more."""
+        """Handle data that arrived for a connection that no longer exists."""
         if half.theirs[0] in self.down:
             self._unheard[half] = None
         else:

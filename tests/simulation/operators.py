@@ -1,4 +1,4 @@
-"""Who runs the service: breaks what dead applications have left behind, and upgrades an older cluster."""
+"""The simulated operator, who breaks the locks of dead applications and upgrades an older cluster."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
 LOOK_S = 0.5
 UPGRADE_S = (1.0, 8.0)
-"""When an upgrade is asked for first."""
+"""The range of times at which the upgrade is first requested."""
 AGAIN_S = 0.3
 PATIENCE_S = 10.0
 
 
 class Operator:
     def __init__(self, machine: ClientMachine, idle: Idle, key: str, *, upgrades: bool) -> None:
-        """``key``: of the operator; the machine's is the tenant's."""
+        """Create an operator that uses the API key ``key``. The machine's own key is the tenant's."""
         self._machine = machine
         self._idle = idle
         self._front = Http(key)
         self.upgrades = upgrades
-        """Whether there is an upgrade that has not come to its end."""
+        """Whether an upgrade is still to be completed."""
 
     def start(self) -> None:
         process = self._machine.boot()
@@ -47,7 +47,7 @@ class Operator:
             await asyncio.sleep(LOOK_S)
 
     async def _upgrade(self) -> None:
-        """Again and again: every server has to be there, and what was broken off goes on where it stood."""
+        """Retry the upgrade until it succeeds. It needs every server to be up, and resumes after an interruption."""
         chance = self._machine.chance
         await asyncio.sleep(chance.uniform(*UPGRADE_S))
         request = self._front.request("admin", {"type": "cluster.upgrade"}, "")

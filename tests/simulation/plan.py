@@ -1,4 +1,4 @@
-"""What a run is to do: steps of clients and faults, drawn from the seed before it begins, so that it can be shrunk."""
+"""The plan of a run: client steps and faults, generated from the seed in advance so that the plan can be shrunk."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ CLIENTS = (4, 6)
 WORKERS = 2
 OPERATIONS_MIN = 500
 STEPS_PER_RUN = 300
-"""Each is one to eight calls of the SDK: nearly all runs make :data:`OPERATIONS_MIN`."""
+"""The number of steps in a run. Each makes one to eight SDK calls, so nearly all runs reach :data:`OPERATIONS_MIN`."""
 STEPS_UNDER_A_TOTAL = 390
-"""Of a tenant that may hold few locks: many end with the first call, refused."""
+"""The number of steps when the tenant has a low quota, which rejects the first call of many steps."""
 FAULTS = (6, 14)
 FAULTS_S = (4.0, 9.0)
-"""How long faults go on."""
+"""The range of durations of the fault phase."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Something that a worker of a client does. ``what`` names a method of ``workload.Worker``. Times are seconds."""
+    """One action of a client's worker. ``what`` names a method of ``workload.Worker``. Times are in seconds."""
 
     what: str
     name: str
@@ -33,15 +33,16 @@ class Step:
     flag: bool = False
     number: int = 0
     recipe: str = ""
-    """If set, ``what`` is a method of this one of ``recipes.workload.RECIPES``. Only these steps use what follows."""
+    """If set, the recipe in ``recipes.workload.RECIPES`` of which ``what`` is a method. Only such steps use the fields
+    below."""
     names: tuple[str, ...] = ()
     patience: float | None = None
-    """After this time the step is cancelled, wherever it is."""
+    """The time after which the step is cancelled."""
 
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """An application: the steps of each of its workers. Without the SDK it asks over HTTP and gRPC, or an agent."""
+    """An application and the steps of each of its workers. Without the SDK, it uses HTTP and gRPC or an agent."""
 
     sdk: bool
     workers: tuple[tuple[Step, ...], ...]
@@ -54,7 +55,7 @@ class Client:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that goes wrong. ``what`` names a method of ``faults.Nemesis``."""
+    """A fault to inject. ``what`` names a method of ``faults.Nemesis``."""
 
     at: float
     what: str
@@ -72,17 +73,23 @@ class Plan:
     clients: tuple[Client, ...]
     faults: tuple[Fault, ...]
     total: int = 0
-    """Locks that the tenant may hold over all groups; 0 for as many as it likes."""
+    """The number of locks that the tenant may hold across all groups, or 0 for no limit."""
     operations_min: int = 0
-    """Steps that are left when faults are over are done until there were so many calls; if they are too few, the first
-    client makes up for it. 0: all steps are done."""
+    """The number of calls that the run must make, or 0 to run every step.
+
+    After the faults, the remaining steps run until this number is reached. If they are not enough, the first client
+    makes additional calls.
+    """
     nodes: int = 3
     level: int = NEWEST
-    """The level at which the cluster begins."""
+    """The level at which the cluster starts."""
     freed_max: int = FREED_PER_ENTRY_MAX
-    """Holds and waiters that one entry frees."""
+    """The maximum number of holds and waiters that one entry frees."""
     listed_max: int = 0
-    """Holds and losses of a session that one answer lists; 0 for as many as ever. Stands for sessions of thousands."""
+    """The number of a session's holds and losses that one response lists, or 0 for the default.
+
+    A small value makes a small session behave like one with thousands of locks.
+    """
     neighbour: bool = False
     """Whether another tenant floods the same groups."""
     recipes: tuple[str, ...] = ()
@@ -109,19 +116,19 @@ CALLER_STEPS = {
     "take": 20, "abandon": 4, "take_shared": 6, "prolong": 4, "rob": 4, "dismiss": 4, "session": 5, "attach": 5,
     "revive": 2, "repeat": 8, "keep": 7, "keep_resumable": 10,
 }  # fmt: skip
-"""Of those without an SDK."""
+"""The weights of the steps of clients without an SDK."""
 
 AGENT_STEPS = {
     "hold": 30, "hold_again": 15, "hold_shared": 8, "renew": 5, "cancel": 6, "steal": 3, "die": 8, "kill_agent": 3,
     "reload_agent": 3,
 }  # fmt: skip
-"""Of programs that hold their locks through an agent."""
+"""The weights of the steps of programs that hold their locks through an agent."""
 
 AGENTS_SHARE = 0.15
-"""Of the clients, beside the first."""
+"""The fraction of clients, other than the first, that use an agent."""
 
 CALLERS_SHARE = 0.35
-"""Of the clients that have no SDK."""
+"""The fraction of clients that have no SDK."""
 
 FAULT_KINDS = {
     "kill_node": 8, "power_node": 8, "kill_leader": 8, "power_leader": 6, "power_all": 4, "power_two": 4,
@@ -134,12 +141,12 @@ FAULT_KINDS = {
 }  # fmt: skip
 
 TOTALS = (0, 0, 0, 0, 0, 3, 5)
-"""Locks that the tenant may hold: in most runs as many as it likes, in some so few that shares have to move."""
+"""The choices for the tenant's quota of held locks. Most are unlimited; the low ones force quota shares to move."""
 
 NODES = (1, *(3,) * 17, 5, 5)
 LEVELS = (1, 1, 2, 3, COORDINATING, COORDINATING, *(NEWEST,) * 9)
 UPGRADED_SHARE = 0.75
-"""The share of older clusters that rise to the newest level."""
+"""The fraction of older clusters that are upgraded to the newest level."""
 FREED_MAX = (1, 2, *(FREED_PER_ENTRY_MAX,) * 4)
 STEPS_MAX = (2, 5, *(STEPS_PER_ENTRY_MAX,) * 4)
 LISTED_MAX = (1, 2, 0, 0, 0, 0)
@@ -147,7 +154,7 @@ LISTED_MAX = (1, 2, 0, 0, 0, 0)
 NEIGHBOUR_SHARE = 0.2
 
 SIEGE_SHARE = 0.02
-"""Of the runs: a session is cut off for longer than a minute, while others take the locks of its long leases."""
+"""The fraction of runs in which a session is disconnected for over a minute while other clients take its locks."""
 SIEGE_S = 70.0
 
 ROBBED_AGENT_SHARE = 0.06
@@ -159,16 +166,16 @@ TUNNEL_SHARE = 0.3
 NEEDS_PEERS = {"cut_pair", "noise", "power_in_election", "rot", "transfer"}
 
 FLAKY_SHARE = 0.8
-"""Of the runs: connections of routers break all the time."""
+"""The fraction of runs in which the routers' connections keep breaking."""
 
 TTLS_S = ((0.3, 0.6, 1.0, 2.0), (0.3, 0.6, 1.0, 2.0), (1.0, 10.0, 30.0, 60.0, 3600.0))
-"""One of these sets for each run. Long leases show who is not told, for nothing runs out."""
+"""The sets of TTLs, of which each run uses one. Long leases expose missing notifications, because they never expire."""
 
 LEFT_BEHIND = {"abandon", "delayed", "overstay"}
-"""Steps that let others wait for a lease to run out: their leases are short."""
+"""The steps that make other clients wait for a lease to expire, and that therefore use short leases."""
 
 LASTING = {"hold", "hold_shared", "permits", "session", "block", "reentrant", "attach", "keep", "keep_resumable"}
-"""Steps some of which hold on for so long that their leases have to be renewed."""
+"""The steps that sometimes hold a lock for long enough to need a renewal."""
 
 LONG = {
     "power_two", "cut_all", "isolate_node", "isolate_leader", "cut_one_way", "cut_pair", "cut_router",
@@ -176,20 +183,21 @@ LONG = {
 }  # fmt: skip
 
 RECIPES_FROM = 30
-"""The seeds below have no recipes: the mutants of ordinary locks are searched among them."""
+"""The first seed that may use recipes. The mutants of ordinary locks are searched for with lower seeds."""
 RECIPES_SHARE = 0.5
 RECIPE_CLIENTS_MIN = 3
 RECIPE_STEPS_PER_RUN = 150
 CANCELLED_SHARE = 0.15
 MEDDLING_SHARES = (0.0, 0.1, 0.3)
-"""Of the ordinary steps, those of agents and negative caches included: they turn to the names of the recipes."""
+"""The possible fractions of ordinary steps, including those of agents and negative caches, that use the recipes'
+names."""
 SKEW_S = 1.0
 MARKS_ROOM = 3
-"""Added to a tight total, since marks count as held."""
+"""The amount added to a low quota, because marks count as held locks."""
 
 CONTENDED = ("name-0", "name-1", "name-0 of all agents", "part-0", "part-1")
 JOBS = {"job": (0.25, False), "name-1": (1.0, False), "job of all agents": (1.0, True), "retried": (0.5, True)}
-"""``every`` and ``retry`` of each."""
+"""The ``every`` and ``retry`` arguments of each job."""
 ORDERS = "orders/"
 OFFERED = (f"{ORDERS}0", f"{ORDERS}0 of all agents", *(f"{ORDERS}{number}" for number in range(1, 12)))
 ELECTION = "election"
@@ -278,7 +286,7 @@ def make_plan(seed: int) -> Plan:
 
 
 def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[float, ...]) -> Plan:
-    """More workers in each client with the SDK. A run has only a few of the recipes, so that their calls meet."""
+    """Add recipe workers to each SDK client. A run uses only a few recipes, so that their calls interact."""
     recipes = tuple(chance.sample(list(RECIPE_STEPS), chance.choice((1, 2, 3))))
     names = [name for recipe in recipes for _, names in RECIPE_STEPS[recipe].values() for name in names[:3]]
     meddling = chance.choice(MEDDLING_SHARES)
@@ -336,7 +344,7 @@ def _recipe_step(chance: random.Random, recipe: str, pace: float, ttls: tuple[fl
 
 
 def _of_agent(chance: random.Random, workers: tuple[tuple[Step, ...], ...]) -> tuple[tuple[Step, ...], ...]:
-    """Steps of an agent's programs in their place, on the same names."""
+    """Replace the steps with steps of an agent's programs that use the same names."""
 
     def step(one: Step) -> Step:
         if one.what == "permits":

@@ -1,4 +1,4 @@
-"""What runs in the world: nodes on disks of their own, routers, clients. Each starts, stops, dies and starts again."""
+"""The simulated nodes, routers and clients, which can be started, stopped, killed and restarted."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 DRIFT = 0.004
-"""What is stated of clocks: their rates differ from true by no more (``docs/internals/locks.md``, Group clock)."""
+"""The maximum error of a clock's rate that the service permits (``docs/internals/locks.md``, Group clock)."""
 NODE_PORT = 7000
 ROUTER_PORT = 8420
 
 SECTOR_BYTES = 512
-"""The smallest that any disk writes whole: most records cross some."""
+"""The smallest unit that any disk writes atomically. At this size, most records span several sectors."""
 TIMEOUT_S = 3.0
-"""Of a client: shorter than some outages, so that some outcomes stay unknown."""
+"""The clients' timeout. It is shorter than some outages, so that some outcomes stay unknown."""
 
 DAMAGE = (JournalDamaged, SnapshotDamaged, LogDamaged, FormationError)
 DISK_TROUBLE = (DiskError, JournalFailed)
@@ -46,11 +46,11 @@ CONFIG = ReplicaConfig(
     kept_tail_bytes=8 << 10, snapshot_log_bytes=24 << 10, segment_bytes=32 << 10, append_bytes=2 << 10,
     snapshot_chunk_bytes=1 << 10, snapshot_window_bytes=4 << 10, apply_bytes=4 << 10,
 )  # fmt: skip
-"""Small, so that logs are compacted, segments deleted and laggards sent snapshots within a run of seconds."""
+"""Small limits, so that a run of a few seconds compacts logs, deletes segments and sends snapshots."""
 
 
 def clock_of(chance: random.Random) -> tuple[float, float]:
-    """(rate, offset in seconds) of a machine's clock."""
+    """Return a random (rate, offset in seconds) for a machine's clock."""
     return 1 + chance.choice((-DRIFT, 0.0, DRIFT, chance.uniform(-DRIFT, DRIFT))), chance.uniform(0, 1e6)
 
 
@@ -80,7 +80,7 @@ class Machine:
         return self.process
 
     def set_wall(self, offset_s: float) -> None:
-        """How wrong its wall clock is from now on."""
+        """Set the error of the machine's wall clock."""
         self._wall_offset_s = offset_s
         if self.process is not None:
             self.process.wall_offset_s = offset_s
@@ -91,20 +91,20 @@ class Machine:
             self.process.slew(rate)
 
     def kill(self, *, power: bool = False) -> None:
-        """kill -9, or with ``power`` the machine's plug."""
+        """Kill the process as SIGKILL would or, with ``power``, cut the machine's power."""
         if self.process is not None and self.process.alive:
             self.process.die()
             self.world.network.died(self.process, power=power)
 
     def terminate(self) -> None:
-        """TERM: the process ends when it sees fit."""
+        """Send SIGTERM, which lets the process shut down gracefully."""
         process = self.process
         if process is not None and process.alive and signal.SIGTERM in process.loop.signals:
             process.call(process.loop.signals[signal.SIGTERM])
 
 
 class NodeMachine(Machine):
-    """A node and its disk. ``on_start`` is called when a process is put together, before it listens."""
+    """A node and its disk. ``on_start`` is called after a process has been constructed and before it listens."""
 
     def __init__(
         self, world: World, number: int, formation: Formation, on_start: Callable[[NodeMachine], None]
@@ -115,7 +115,7 @@ class NodeMachine(Machine):
         fill_directory(self.disk, formation, number)
         self.node: Node | None = None
         self.failure: BaseException | None = None
-        """Why the last process ended by itself."""
+        """The error with which the last process exited by itself."""
         self._on_start = on_start
 
     def start(self) -> None:
@@ -187,7 +187,7 @@ class RouterMachine(Machine):
 
 
 class ClientMachine(Machine):
-    """An application with the SDK in it."""
+    """A machine that runs an application with the SDK."""
 
     def __init__(self, world: World, host: str, routers: list[RouterMachine], key: str) -> None:
         super().__init__(world, host)
@@ -209,7 +209,7 @@ class ClientMachine(Machine):
         return Connecting(self._link)
 
     def end(self) -> None:
-        """As programs do: tasks are cancelled, and then the SDK says goodbye over a new connection."""
+        """Exit as a real program does: cancel the tasks, then let the SDK clean up over a new connection."""
         process, link = self.process, self._link
         if process is None or link is None or not process.alive:
             self.kill()
@@ -234,7 +234,7 @@ async def known_by_name(host: str, port: int) -> list[str]:
 
 
 async def forever_connect(machine: ClientMachine, process: Process) -> holdfast.Client:
-    """An application that waits for the service."""
+    """Connect to the service, retrying until it is available."""
     while True:
         try:
             return await machine.connect(process)

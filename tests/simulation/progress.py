@@ -1,4 +1,4 @@
-"""How far a set of runs has come, in a file: one that was interrupted goes on where it stopped."""
+"""Saves the progress of a set of runs in a file, so that an interrupted set can be resumed."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ class _Saved(msgspec.Struct):
 
 
 class Progress:
-    """Of the seeds from ``first`` on, with the sources as they are now."""
+    """The progress through the seeds from ``first``, for the current version of the sources."""
 
     def __init__(self, first: int) -> None:
         self._file = FOLDER / f"sim-{first}.json"
         self._sources = _digest()
         self.outdated = False
-        """Whether there was another, of other sources."""
+        """Whether saved progress was discarded because the sources have changed."""
         self.tally = Tally(first, first)
         if self._file.exists():
             saved = msgspec.json.decode(self._file.read_bytes(), type=_Saved)

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from tests.simulation.watch import Ask, Watch
 
 LATE_S = (GRAIN_MS + 4) / 1000
-"""How long a report may take: the resolution of the SDK's timers, and some turns of the event loop."""
+"""The time allowed for a report: the resolution of the SDK's timers plus a few event loop iterations."""
 RULE = "a loss is reported"
 
 
 class LossReport:
-    """Listens to one grant as an application does. It only reads the deadline, so the SDK has to notice a loss."""
+    """A listener for the loss of one grant. It reads only the deadline, so the SDK must detect the loss itself."""
 
     def __init__(self, watch: Watch, ask: Ask, lock: holdfast.Lock, after_pause_s: float) -> None:
         self._after_pause_s = after_pause_s
@@ -46,12 +46,12 @@ class LossReport:
 
     @property
     def _left_s(self) -> float:
-        """Unlike ``remaining()``, this stays above 0 while a lock is only in doubt after a jump of the wall clock."""
+        """The time until the deadline. Unlike ``remaining()``, it stays above 0 after a jump of the wall clock."""
         return (self._lock._hold.until_ms - self._ask.process.boottime_ms()) / 1000
 
     @property
     def _silent(self) -> str:
-        """The way of reporting that is still silent, if any. A release by the owner only sets ``lost``."""
+        """The name of the notification that has not fired yet, if any. A release by the owner only sets ``lost``."""
         if not self._lost.is_set():
             return "lost"
         return "on_lost" if self._lock.loss and not self._called else ""

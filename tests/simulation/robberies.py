@@ -1,4 +1,5 @@
-"""Which grants were taken away with ``now=True``. Only their holders may rely on a lock that another client has."""
+"""Tracks the grants that were taken with ``now=True``. Only their holders may rely on a lock that another client
+holds."""
 
 from __future__ import annotations
 
@@ -34,7 +35,8 @@ class Robberies:
             self._world.count("state: granted after a hold was taken at once")
 
     def is_robbed(self, name: str, token: int) -> bool:
-        """Return whether this grant was robbed. A grant that an agent makes from a robbed range afterwards was not."""
+        """Return whether this grant was taken with ``now``. An agent's later grants from the same range do not
+        count."""
         requested_at = self._requested.get((name, token), -inf)
         return any(
             token in robbery.tokens and (len(robbery.tokens) == 1 or requested_at <= robbery.at)

@@ -46,7 +46,7 @@ def take_frame(came: bytearray) -> list[Any] | None:
 
 
 class _Context:
-    """What handlers use of ``grpc.aio.ServicerContext``."""
+    """The subset of ``grpc.aio.ServicerContext`` that the handlers use."""
 
     def __init__(self, key: str, messages: AsyncIterator[object]) -> None:
         self._key = key
@@ -58,7 +58,7 @@ class _Context:
         return await anext(self._messages)
 
     def time_remaining(self) -> None:
-        """Callers set no deadline; they hang up."""
+        """Return None, because simulated callers disconnect instead of setting a deadline."""
 
     def peer(self) -> str:
         return "ipv4:10.0.0.1:5000"

@@ -1,4 +1,4 @@
-"""One run from its plan to its verdict."""
+"""Executes one plan and returns its verdict."""
 
 from __future__ import annotations
 
@@ -61,23 +61,23 @@ LISTED = (
     "holdfast_shard.machine.inspection.HOLDS_PAGE_MAX",
     "holdfast_shard.machine.lease_table.REMEMBERED_MAX",
 )
-"""How much of a session one answer lists, as those who ask and those who answer know it."""
+"""The limits, in clients and servers, on how many of a session's locks one response lists."""
 ANSWERED_S = 25.0
-"""After the last fault, everything that was asked is answered within this time."""
+"""The time after the last fault within which every call must return."""
 RESTARTED_S = 2.5
-"""After the last fault, every process that it ended runs again within this time."""
+"""The time after the last fault within which every stopped process is running again."""
 SETTLED_S = 20.0
-"""After the last operation, all replicas are alike within this time."""
+"""The time after the last operation within which all replicas must be equal."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
     seed: int
     violation: str
-    """Empty when every promise was kept."""
+    """The description of the violation, or an empty string if there was none."""
     rule: str
     seconds: float
-    """Simulated."""
+    """The simulated duration of the run."""
     counts: Counter[str]
     trace: list[str]
 
@@ -88,8 +88,10 @@ class _ReadsTheMachine(AssertionError):
 
 @contextmanager
 def _only_simulated_clocks(world: World) -> Iterator[None]:
-    """Whoever reads a clock of this machine in a run ends it, but for CLOCK_BOOTTIME, which is that of the simulated
-    machine; the wall clock jumps, for nothing may depend on it."""
+    """Fail the run if the code reads a real clock.
+
+    CLOCK_BOOTTIME is replaced by the simulated machine's clock. The wall clock jumps, because nothing may depend on it.
+    """
 
     def forbidden(*_: Any) -> NoReturn:
         raise _ReadsTheMachine("the code under simulation reads a clock of this machine")
@@ -113,7 +115,7 @@ def _only_simulated_clocks(world: World) -> Iterator[None]:
 
 @cache
 def formation_of(count: int, groups: int, total: int, level: int) -> Formation:
-    """The same at every run: what is drawn when a real one is formed, its identities and its key, is set."""
+    """Return a formation with fixed identities and keys in place of random ones, so that runs are reproducible."""
     formation, *_ = new_formation([f"node{number}:{NODE_PORT}" for number in range(1, count + 1)], groups, count, 0)
     nodes = tuple(NodeRecord(node.node, node.address, f"identity-{node.node}") for node in formation.nodes)
     keys = {
@@ -189,7 +191,7 @@ class Run:
 
     @contextmanager
     def simulated(self) -> Iterator[None]:
-        """Within it nothing is read of this machine, and what routers are given is watched."""
+        """Isolate the code from the real machine, and monitor the batches that routers receive."""
         dispatch = mock.patch("holdfast_router.dispatch.groups.GroupDispatch", self._dispatch)
         drawn = mock.patch(
             "holdfast_router.operations.local_link.SystemRandom", return_value=self.world.stream("routers' own draws")
@@ -288,7 +290,7 @@ class Run:
 
 
 def run(plan: Plan, *, trace: bool = False) -> Verdict:
-    """Never raises for what the run finds."""
+    """Execute a plan. Violations are returned in the verdict rather than raised."""
     disabled = logging.root.manager.disable
     logging.disable(logging.WARNING)
     collects = gc.isenabled()

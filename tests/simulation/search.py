@@ -1,4 +1,4 @@
-"""Many runs: the first that breaks a promise, or what all of them reached."""
+"""Runs many seeds, either to find the first violation or to count the states that they reach."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.simulation.plan import FAULT_KINDS, OPERATIONS_MIN, RECIPE_STEPS, mak
 from tests.simulation.run import Verdict, run
 
 FAULTS_MIN = 5
-"""A run with less proves too little to count."""
+"""The minimum number of faults for a run to count."""
 SHARE_MIN = 0.01
-"""Each state is reached in at least this share of the runs."""
+"""The minimum fraction of runs that must reach each state."""
 COLLECT_EVERY = 10
 
 STATES = (
@@ -122,7 +122,7 @@ STATES = (
     "work done without waiting",
     *(f"{recipe} checked after the faults" for recipe in RECIPE_STEPS),
 )
-"""What a set of runs has to reach, besides every kind of fault."""
+"""The states that a set of runs must reach, in addition to every kind of fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ class Found:
 
 
 def first_failure(seeds: Iterable[int], apply: Callable[[pytest.MonkeyPatch], None] | None = None) -> Found | None:
-    """The first seed that breaks a promise, with ``apply``'s patch in force."""
+    """Return the first seed that violates a guarantee, with the patch ``apply`` in effect."""
     with pytest.MonkeyPatch.context() as patch:
         if apply is not None:
             apply(patch)
@@ -151,7 +151,7 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 class Tally(msgspec.Struct):
-    """What the seeds from ``first`` up to ``following`` came to."""
+    """The combined results of the seeds from ``first`` up to ``following``."""
 
     first: int
     following: int
@@ -159,7 +159,7 @@ class Tally(msgspec.Struct):
     minutes: float = 0.0
     counts: dict[str, int] = {}
     reached: dict[str, int] = {}
-    """In how many runs."""
+    """The number of runs that reached each state."""
     failed: list[Failure] = []
 
     @property
@@ -176,7 +176,7 @@ class Tally(msgspec.Struct):
             self.failed.append(Failure(verdict.seed, verdict.rule, verdict.violation))
 
     def missed(self) -> list[str]:
-        """States that too few runs reached; none while there are too few runs to tell."""
+        """Return the states that too few runs reached, or an empty list if there are too few runs to judge."""
         if self.seeds < 5 / SHARE_MIN:
             return []
         wanted = [f"state: {state}" for state in STATES] + [f"fault: {kind}" for kind in (*FAULT_KINDS, "flaky")]
@@ -184,7 +184,7 @@ class Tally(msgspec.Struct):
 
 
 def search(seeds: range, jobs: int) -> Iterator[Verdict]:
-    """Their verdicts, in order."""
+    """Run the seeds and yield their verdicts in order."""
     if jobs == 1:
         yield from map(_run, seeds)
         return
@@ -193,7 +193,7 @@ def search(seeds: range, jobs: int) -> Iterator[Verdict]:
 
 
 def _spare_collections() -> None:
-    """Modules stay for good; without this every collection would look at them."""
+    """Freeze the imported modules, so that garbage collections do not have to scan them."""
     gc.freeze()
 
 

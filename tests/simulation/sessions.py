@@ -1,5 +1,5 @@
-"""Sessions over HTTP and gRPC, kept alive by keepalives or by ``Attach``, as ``docs/reference/http.md`` and ``grpc.md``
-say."""
+"""Sessions over HTTP and gRPC, kept alive with keepalives or ``Attach`` (``docs/reference/http.md`` and
+``grpc.md``)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tests.simulation.plan import Step
 
 KEEPALIVES_S = (0.001, 0.05, 0.3)
-"""Pauses between two keepalives: far shorter than needed, so that they meet whatever else happens to the session."""
+"""The pauses between keepalives. They are very short, so that keepalives race with other operations on the session."""
 MESSAGES = (1, 3, 8)
 """How many messages a client sends on one ``Attach`` stream."""
 UNREAD_SHARE = 0.5
@@ -26,7 +26,7 @@ UNREAD_SHARE = 0.5
 SESSION_LOST = "session-lost"
 
 Key = tuple[str, int]
-"""Name and token: two names may have the same token."""
+"""A name and a token. The token alone is not unique across names."""
 
 
 @dataclass(slots=True)
@@ -36,14 +36,14 @@ class _Session:
     seen: str = ""
     grants: dict[Key, Grant] = field(default_factory=dict)
     lost: set[Key] = field(default_factory=set)
-    """Also grants whose responses have yet to arrive."""
+    """The lost locks, including grants whose responses have not arrived yet."""
 
     def add(self, grant: Grant) -> None:
         self.grants[grant.name, grant.token] = grant
         grant.lost = (grant.name, grant.token) in self.lost
 
     def drop(self, keys: Iterable[Key]) -> bool:
-        """Stop relying on these locks. Return whether that was news."""
+        """Stop relying on these locks. Return whether the caller still relied on any of them."""
         self.lost.update(keys)
         dropped = [grant for key, grant in self.grants.items() if key in self.lost and not grant.lost]
         for grant in dropped:
@@ -57,7 +57,7 @@ class SessionCaller(Caller):
         await self._hold_in_session(step, self._keep_alive)
 
     async def attach(self, step: Step) -> None:
-        """Do the same, changing between ``Attach`` streams and keepalives."""
+        """Hold several locks in a session, alternating between ``Attach`` streams and keepalives."""
 
         async def keep(session: _Session) -> None:
             await self._attached(session)

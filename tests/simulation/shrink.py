@@ -1,4 +1,4 @@
-"""A failing plan made small: fewer faults, fewer clients, fewer steps, and still the same promise broken."""
+"""Shrinks a failing plan to fewer faults, clients and steps that still violate the same guarantee."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TRIALS_MAX = 300
 
 
 def shrink(plan: Plan, rule: str, trials_max: int = TRIALS_MAX) -> Plan:
-    """Smallest plan found within so many runs that breaks ``rule``."""
+    """Return the smallest plan found within ``trials_max`` runs that still violates ``rule``."""
     left = trials_max
     shrunk = True
     while shrunk and left > 0:
@@ -46,7 +46,7 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
 
 
 def _less(items: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
-    """Without the second half, without the first, …, without each single one."""
+    """Yield copies of ``items`` with one chunk removed, from halves down to single items."""
     size = len(items) // 2
     while size:
         for at in range(len(items) - size, -1, -size):

@@ -1,4 +1,4 @@
-"""A router that reaches no node, while its clients reach it: they have to find the other one."""
+"""Tests that clients switch to another router when theirs is reachable but cannot reach any node."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.simulation.processes import ClientMachine
 from tests.simulation.run import KEY, Run
 
 NOTICED_S = 4.0
-"""In which a silent link is given up."""
+"""The time within which an unresponsive connection is closed."""
 SERVED_S = 4.0
-"""A client dials another router, and its application asks again."""
+"""The time within which a client connects to another router and its application retries."""
 
 
 class Scene:
-    """Three nodes, two routers, one client; no faults but what the test makes."""
+    """Three nodes, two routers and one client, with no faults except those that the test injects."""
 
     def __init__(self, seed: int) -> None:
         self.run = Run(Plan(seed, groups=1, routers=2, clients=(), faults=()))

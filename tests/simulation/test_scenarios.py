@@ -11,7 +11,7 @@ from tests.simulation.plan import Client, Fault, Plan, Step, with_robbed_agent
 from tests.simulation.run import run
 
 START_S = 1.0
-"""The cluster serves by then."""
+"""The time by which the cluster is ready."""
 
 
 def _client(*steps: Step, sdk: bool = False) -> Client:

@@ -1,4 +1,4 @@
-"""A seeded slice of the simulation, and what makes it worth believing: it repeats itself, and it catches bugs."""
+"""Runs a few simulator seeds, and tests that the simulator is deterministic and catches bugs."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.simulation.shrink import shrink
 SHORT = 5
 """A seed whose run takes half as long as most."""
 WITH_RECIPES = (38, 41, 67)
-"""Together they have all recipes."""
+"""Three seeds that together use all recipes."""
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
 def test_simulated_run_violates_no_guarantee(seed: int) -> None:
-    """Each run is 500 operations and 5 faults at least. More of it: ``make sim``."""
+    """Each run has at least 500 operations and 5 faults. ``make sim`` runs many more seeds."""
     assert first_failure([seed]) is None
 
 
@@ -85,7 +85,7 @@ def _believe_too_long(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 def test_violation_is_found_shrunk_and_replayed_from_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many more seeded bugs: ``make mutants``."""
+    """``make mutants`` checks many more injected bugs."""
     found = first_failure(range(SHORT, SHORT + 3), _believe_too_long)
     assert found is not None
     plan = make_plan(found.seed)

@@ -1,4 +1,4 @@
-"""Whoever waits has the lock soon after it is free, also when the word of its grant was lost on the way."""
+"""Tests that a waiter gets a lock soon after it becomes free, even if the grant event is lost."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.simulation.processes import ClientMachine, forever_connect
 from tests.simulation.run import KEY, Run
 
 IDLE_S = 3.0
-"""How long a free lock may lie idle while somebody waits, whatever its TTL."""
+"""The time for which a free lock may stay unused while a client is waiting, regardless of its TTL."""
 TTL_S = 3600.0
 
 
 class Scene:
-    """One group; a holder and a waiter, each with a router of its own."""
+    """One group, with a holder and a waiter that use different routers."""
 
     def __init__(self, seed: int) -> None:
         self.run = Run(Plan(seed, groups=1, routers=2, clients=(), faults=()))
@@ -77,7 +77,7 @@ class Scene:
 
     @contextlib.contextmanager
     def not_read(self, writer: str, reader: str) -> Iterator[None]:
-        """What ``writer`` sends is not taken, as its transport says."""
+        """Apply backpressure to ``writer`` during the block, as if ``reader`` had stopped reading."""
         (half,) = self.network.halves(writer, reader)
         assert half._protocol is not None
         half.process.call(half._protocol.pause_writing)
@@ -111,7 +111,7 @@ def test_waiter_gets_lock_after_router_to_leader_connection_reset(scene: Scene) 
 def test_waiter_using_first_sdk_release_gets_lock_after_connection_reset(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They ask for their tickets only when they hear of another term or node than before."""
+    """Clients of the first release query their tickets only when the leader's term or node changes."""
     known: dict[GroupClient, tuple[int, int]] = {}
 
     def role(self: GroupClient, role: GroupRole) -> None:
@@ -206,7 +206,7 @@ def test_waiter_gets_lock_when_event_route_table_is_full(scene: Scene, monkeypat
 
 @seeds
 def test_waiter_gets_lock_after_late_duplicate_arrives_via_old_router(scene: Scene) -> None:
-    """The node hears the client through its new router first, and of the old one last."""
+    """The node receives the request through the client's new router first, and through the old router afterwards."""
     mover = ClientMachine(scene.world, "client3", scene.run.routers, KEY)
     had: list[float] = []
     ready: list[holdfast.Client] = []

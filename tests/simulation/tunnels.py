@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from tests.simulation.loop import Process
 
 AGENT_PORT = 8419
-"""Stands for the agent's Unix socket."""
+"""The port that stands in for the agent's Unix socket."""
 
 
 class TunnelMachine(ClientMachine):
-    """The agent pauses and dies with its application, and can also be restarted alone."""
+    """A client machine with an agent that pauses and dies with its application, and can also be restarted alone."""
 
     def boot(self) -> Process:
         process = super().boot()
@@ -33,7 +33,7 @@ class TunnelMachine(ClientMachine):
         return Address(((self.host, AGENT_PORT),), tls=False)
 
     def restart_agent(self, seconds: float) -> None:
-        """End all tunnels, and every new one for ``seconds``."""
+        """Close all tunnels, and keep closing new ones for ``seconds``."""
         if self.process is not None and self.running:
             self._down_until = self.world.now + seconds
             self.world.count("state: tunnel ended by its agent")

@@ -1,4 +1,4 @@
-"""Who promised what, and whether it was kept: looked at after every turn of a client and every entry of a log."""
+"""Tracks the locks that clients rely on, and checks the guarantees after every client step and log entry."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 TENANT = 1
 NEIGHBOUR = 2
 TASKS = 3
-"""So many share a lock object in one step."""
+"""The number of tasks that share a lock object in one step."""
 LATE_S = TIMEOUT_S + 1.0
-"""How much longer than its wait an acquire may take: until it is certain that no answer comes."""
+"""The time that an acquire may take beyond its wait, until it is certain that no response will arrive."""
 
 
 class Belief(Protocol):
-    """What a holder has: the SDK's lock object, or what a caller without an SDK was told."""
+    """A holder's view of its lock: the SDK's lock object, or the responses that a caller without an SDK received."""
 
     @property
     def name(self) -> str: ...
@@ -50,18 +50,18 @@ class Belief(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """How a lock is asked for."""
+    """The parameters with which a lock is requested."""
 
     mode: str = "exclusive"
     permits: int = 1
     capacity: int = 1
     wait_ms: float = WAIT_MS_MAX
     confirms: bool = True
-    """Whether its holder is told when it is taken away, and lets go."""
+    """Whether the holder is notified when the lock is revoked, and then releases it."""
 
 
 class Ask:
-    """One acquire of a client, from the call until nothing of it is believed any more."""
+    """One acquire, tracked from the call until the client no longer relies on the lock."""
 
     def __init__(self, watch: Watch, process: Process, lock: Belief, terms: Terms, who: str, floor: int) -> None:
         self._watch = watch
@@ -70,19 +70,19 @@ class Ask:
         self.terms = terms
         self.who = who
         self.open = True
-        """The call has not returned."""
+        """Whether the call is still pending."""
         self.given_up = False
-        """Its holder lets go of it in a way that the lock object does not know of."""
+        """Whether the holder has given up the lock in a way that the lock object does not know about."""
         self.is_told = terms.confirms and watch.levels[watch.group_of(lock.name)] >= 2
-        """Whether nobody else can free it before its holder knows."""
+        """Whether other clients are unable to free the lock before its holder has been notified."""
         self.runs_out = False
-        """Whether nobody can free it before its lease ends, for the client that had it is gone."""
+        """Whether the lock can be freed only by expiry, because the client that held it is gone."""
         self.has_died = False
         """Whether its program has ended, although the simulated process that ran it lives on."""
         self.report: LossReport | None = None
         self._since = watch.world.now
         self._floor = floor
-        """Highest token of this name that anybody was told before the call."""
+        """The highest token of this name that any client had received before the call."""
 
     @property
     def believed(self) -> bool:
@@ -115,20 +115,20 @@ class Ask:
         self._returned()
 
     def dismissed(self) -> None:
-        """Somebody else released it, and was told that this is done."""
+        """Record that another client released the lock and received an acknowledgement."""
         self._watch.world.count("state: released by another")
         if not self.is_told:
             self._watch.released.add((self.lock.name, self.lock.token))
 
     def taken_back(self, copies: Sequence[Call] = ()) -> None:
-        """The caller has nothing and will have nothing: it was told so, or has hung up on all ``copies``."""
+        """Record that the acquire will never succeed, because it failed or the caller disconnected all ``copies``."""
         self._returned()
         self._watch.left[self.lock.name, self.who] = copies
         if copies:
             self._watch.hung_up[self.lock.name, self.who] = self._watch.world.now
 
     def rejected(self) -> None:
-        """The caller was told that nothing ever came of it."""
+        """Record that the caller was told that the acquire had no effect."""
         self._returned()
         self._watch.never.add((self.lock.name, self.who))
 
@@ -139,21 +139,21 @@ class Watch:
         self._owners = unpack_slots(formation.slots)
         self.first_level = formation.first_level
         self.levels = {record.group: formation.first_level for record in formation.groups}
-        """By group, as of the last entry that anybody has applied."""
+        """The level of each group, as of the last entry that any replica has applied."""
         self._asks: dict[str, list[Ask]] = {}
-        """By name of the lock."""
+        """The tracked acquires, by lock name."""
         self._of: dict[Process, list[Ask]] = {}
         self.tops: Counter[str] = Counter()
         self.asked: dict[tuple[str, str], Ask] = {}
-        """The latest of each worker's step, by name and metadata."""
+        """The latest acquire of each worker's step, by name and metadata."""
         self.left: dict[tuple[str, str], Sequence[Call]] = {}
-        """Acquires of which nobody wants anything any more, with the copies that their callers hung up on."""
+        """The abandoned acquires, each with the copies whose connections the caller closed."""
         self.ended: dict[str, Process] = {}
-        """Calls of recipes that are over. Their process gives back what they asked for, unless it dies first."""
+        """The recipe calls that have ended. Their process must release their locks unless it dies first."""
         self.on_entry: list[Callable[[LockMachine, int], None]] = []
         """Further checks of the rows after each entry, with its index."""
         self.hung_up: dict[tuple[str, str], float] = {}
-        """When the callers of those went, over HTTP or gRPC."""
+        """The time at which the HTTP or gRPC caller of each abandoned acquire disconnected."""
         self.robbers: set[str] = set()
         """Acquires that took a lock from its holder."""
         self.granted_once: dict[tuple[str, str], int] = {}
@@ -161,9 +161,9 @@ class Watch:
         self.never: set[tuple[str, str]] = set()
         self.released: set[tuple[str, int]] = set()
         self.delegated: dict[str, list[int | None]] = {}
-        """By name, after each entry that touched it: the first token of its delegated hold, if it had one."""
+        """For each name, the first token of its delegated hold (or None) after each entry that touched the name."""
         self.recalled: dict[tuple[str, int], float] = {}
-        """By name and first token of a delegated hold: when the entry that recalled it was proposed."""
+        """The time at which each delegated hold's recall was proposed, by name and first token."""
         self.robberies = Robberies(world)
 
     def violate(self, rule: str, text: str) -> None:
@@ -206,18 +206,18 @@ class Watch:
         return ask
 
     def asks_of(self, name: str, who: str) -> list[Ask]:
-        """Of the step that says so in its metadata; one for each of its tasks where they share a lock object."""
+        """Return the acquires of the step ``who``: one, or one per task if its tasks share a lock object."""
         one = self.asked.get((name, who))
         tasks = (self.asked.get((name, f"{who} task {number}")) for number in range(TASKS))
         return [one] if one is not None else [task for task in tasks if task is not None]
 
     def has_died(self, who: str) -> bool:
-        """Whether the process of that step has: in the middle of a steal, of which nothing is known before it ends."""
+        """Return whether the process of the step ``who`` has died, for example in the middle of a steal."""
         name = who.rpartition(".")[2]
         return any(process.name == name and not process.alive for process in self._of)
 
     def releases(self, name: str, token: int, *, reentrant: bool = False) -> Callable[[], None]:
-        """Called before a release by the holder; the result when it was acknowledged."""
+        """Record the start of a release by the holder. Return a function to call when the release is acknowledged."""
         self.call()
 
         def released() -> None:
@@ -228,14 +228,14 @@ class Watch:
         return released
 
     def is_void(self, name: str, who: str) -> bool:
-        """Whether nothing may be left of this acquire: nobody wants it, and nobody was told of it on the way."""
+        """Return whether this acquire must have left nothing behind, because it was abandoned before any response."""
         if who in self.ended:
             return self.ended[who].alive
         copies = self.left.get((name, who))
         return copies is not None and not any(call.told for call in copies)
 
     def changed_nothing(self, who: str) -> None:
-        """Its caller was told so."""
+        """Check a response that told the caller that its request had no effect."""
         if who in self.robbers:
             self.violate("errors are honest", f"{who} was told that nothing happened, and had robbed a holder")
 
@@ -248,7 +248,8 @@ class Watch:
             self.violate(rule, text)
 
     def dismisses(self, name: str) -> Ask | None:
-        """Somebody is about to release what another has. Who has no object to be told has agreed to it."""
+        """Choose a hold that another client is about to release. A holder that cannot be notified counts as having
+        agreed."""
         self.call()
         ask = self.surely_held(name)
         if ask is not None and not ask.is_told:

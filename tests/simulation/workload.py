@@ -1,4 +1,4 @@
-"""Applications: workers that take locks through the public SDK, each step in words of ``plan.Step``."""
+"""Applications whose workers take locks through the public SDK, following the steps in ``plan.Step``."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ POOL_CAPACITY = 3
 TROUBLE = (
     AlreadyHeld, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Overloaded, QuotaExceeded, SessionLost, Unavailable,
 )  # fmt: skip
-"""What may happen to an application that does nothing wrong; anything else ends the run."""
+"""The errors that a correct application may receive. Any other error fails the run."""
 
 
 class Applier:
-    """One client's workers over all of its starts: who dies goes on, after a restart, with the next step."""
+    """Runs one client's workers across restarts. After a restart, each worker continues with its next step."""
 
     def __init__(
         self,
@@ -47,14 +47,13 @@ class Applier:
         begin: Callable[[Applier, Process], Awaitable[Callable[[str], Worker]]],
         operations_min: int,
     ) -> None:
-        """``begin`` makes workers, by their names, for a process that has just started. ``operations_min``: as in
-        ``plan.Plan``."""
+        """``begin`` creates the named workers of a newly started process. See ``plan.Plan`` for ``operations_min``."""
         self._begin = begin
         self._operations_min = operations_min
         self.machine = machine
         self.watch = watch
         self.hurry = False
-        """Faults are over: no more thinking."""
+        """Whether the faults are over, after which workers no longer pause between steps."""
         self._steps = steps
         self._next = [0] * len(steps)
         self._over = [False] * len(steps)
@@ -77,7 +76,7 @@ class Applier:
         process.spawn(self._main(process), "main")
 
     def make_up(self, steps: tuple[Step, ...]) -> None:
-        """All is done, and was too little: the first worker does these, too."""
+        """Give the first worker additional steps, because the plan made too few calls."""
         self._steps = (self._steps[0] + steps, *self._steps[1:])
         self._over[0] = False
         process = self.machine.process
@@ -106,7 +105,8 @@ class Applier:
         self._over[number] = True
 
     def _is_enough(self) -> bool:
-        """Calls without faults show little: when these are over, the run has to make its least number, and no more."""
+        """Whether the faults are over and the run has made its minimum number of calls. Further calls would show
+        little."""
         return self.hurry and 0 < self._operations_min <= self.watch.world.counts["operations"]
 
 
@@ -117,7 +117,7 @@ class Worker(Protocol):
 
 
 class Mine:
-    """What one of several tasks has through a lock object that they share."""
+    """One task's view of a lock object that several tasks share."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -242,7 +242,7 @@ class SdkWorker:
         await self._hold(step, self._lock(step, wait=0))
 
     async def block(self, step: Step) -> None:
-        """``async with``, as most applications use it."""
+        """Hold a lock with ``async with``, as most applications do."""
         lock = self._lock(step)
         ask = self._ask(lock)
         try:
@@ -259,7 +259,7 @@ class SdkWorker:
             raise
 
     async def together(self, step: Step) -> None:
-        """Tasks that share one lock object; one of them may be cancelled at any moment."""
+        """Share one lock object between several tasks, one of which may be cancelled at any moment."""
         lock = self._lock(step)
         tasks = [asyncio.ensure_future(self._turn(step, lock, number)) for number in range(TASKS)]
         if step.flag:
@@ -289,7 +289,7 @@ class SdkWorker:
             mine.lock = None
 
     async def renew(self, step: Step) -> None:
-        """A lease that the application renews itself, now and then."""
+        """Hold a lock and renew its lease manually."""
         lock = self._lock(step, renew=False)
         await self._acquire(lock)
         try:
@@ -302,18 +302,18 @@ class SdkWorker:
             await self._release(lock)
 
     async def overstay(self, step: Step) -> None:
-        """A lease that is not renewed, and a holder who notices late."""
+        """Keep a lock past its TTL without renewing it, then release it."""
         lock = self._lock(step, renew=False)
         await self._acquire(lock)
         await asyncio.sleep(step.ttl * 1.2)
         await self._release(lock)
 
     async def abandon(self, step: Step) -> None:
-        """Never released: it runs out."""
+        """Acquire a lock and let it expire."""
         await self._acquire(self._lock(step, renew=False))
 
     async def cancel(self, step: Step) -> None:
-        """Given up while it is asked or awaited; nothing may be left behind."""
+        """Cancel a pending acquire, which must leave nothing behind."""
         lock = self._lock(step, wait=None)
         ask = self._ask(lock)
         task = asyncio.ensure_future(lock.acquire())
@@ -337,7 +337,7 @@ class SdkWorker:
             await self._release(lock)
 
     async def session(self, step: Step) -> None:
-        """Several locks under one lease."""
+        """Hold several locks under one lease."""
         names = sorted({step.name, f"name-{step.number}", f"name-{(step.number + 1) % 3}"})
         taken: list[holdfast.Lock] = []
         async with self._client.session(ttl=step.ttl) as session:
@@ -407,7 +407,7 @@ class SdkWorker:
         await self.hold(step)
 
     async def end_session(self, step: Step) -> None:
-        """A session that somebody else ends."""
+        """Hold a lock in a session, then end the session by its id."""
         session = self._client.session(ttl=step.ttl)
         lock = session.lock(step.name, wait=step.wait, metadata=self._what)
         await self._acquire(lock)
@@ -433,12 +433,12 @@ class SdkWorker:
                 await asyncio.sleep(0.1)
 
     async def delayed(self, step: Step) -> None:
-        """A name that stays closed for a while after its lease ran out."""
+        """Acquire a lock with a lock delay and let it expire."""
         lock = self._lock(step, renew=False, lock_delay=0.2)
         await self._acquire(lock)
 
     async def release_elsewhere(self, step: Step) -> None:
-        """By its LockID, not by the object that has it: nothing is believed from then on."""
+        """Release a lock by its LockID, and check that the lock object no longer reports it as held."""
         lock = self._lock(step)
         await self._acquire(lock)
         release = self._watch.releases(lock.name, lock.token)
@@ -448,7 +448,7 @@ class SdkWorker:
             self._watch.violate("one holder", f"{self._what} released {lock!r} by its LockID and goes on believing")
 
     async def dismiss(self, step: Step) -> None:
-        """A release of what somebody else has."""
+        """Release a lock that another client holds."""
         dismissal = self._watch.dismisses(step.name)
         if dismissal is not None:
             await self._client.release(dismissal.lock.id)
@@ -474,7 +474,7 @@ class SdkWorker:
 
 
 async def judged_get(watch: Watch, name: str, getting: Awaitable[holdfast.LockInfo]) -> holdfast.LockInfo:
-    """What is held from before the call until after its answer is seen, also by who remembers what is absent."""
+    """Await a ``get``, and check that it shows every lock that was held throughout the call, even with a cache."""
     watch.call()
     before = watch.surely_held(name)
     gone = watch.released.copy()

@@ -1,4 +1,4 @@
-"""The world of one run: time, chance, processes and what is counted. One seed decides everything in it."""
+"""The state of one run: time, random sources, processes and counters. A single seed determines all of it."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.simulation.network import Network
 
 BUSY_S = 1.0
 BUSY_EVENTS_MAX = 40_000
-"""In so much time; a busy run has some ten thousand, a process that goes round and round many more."""
+"""The number of events per ``BUSY_S`` that indicates a busy loop. A normal busy run has about ten thousand."""
 
 
 class Violation(AssertionError):
-    """A promise was broken. ``rule`` names it."""
+    """A guarantee was violated. ``rule`` names the guarantee."""
 
     def __init__(self, rule: str, text: str) -> None:
         super().__init__(f"{rule}: {text}")
@@ -43,19 +43,19 @@ class World:
         self._number = itertools.count()
         self._kept: list[asyncio.Task[Any]] = []
         self.running: Process | None = None
-        """Whose turn it is, or was last: clocks that code reads are those of its machine."""
+        """The process that is running or ran last. Code that reads a clock gets that process's clock."""
         self.violation: Violation | None = None
         self.network = Network(self)
 
     def stream(self, purpose: str) -> random.Random:
-        """A source of chance of its own for each purpose: what one draws does not change what others get."""
+        """Return a separate random source for ``purpose``, so that its draws do not affect other sources."""
         return random.Random(f"{self.seed}/{purpose}")
 
     def at(self, when: float, call: Callable[..., object], *arguments: object) -> None:
         heapq.heappush(self._events, (when, next(self._number), call, arguments))
 
     def run(self, until: float, done: Callable[[], bool] | None = None) -> bool:
-        """Let time pass; ends early, with True, once ``done``."""
+        """Advance time to ``until``. Stop early and return True as soon as ``done`` returns true."""
         events = self._events
         since, events_since = self.now, 0
         while events and events[0][0] <= until:
@@ -76,7 +76,7 @@ class World:
         return done is not None and done()
 
     def note(self, text: str) -> None:
-        """A line of the trace."""
+        """Add a line to the trace."""
         if self.trace is not None:
             self.trace.append(f"{self.now:12.6f} {text}")
 
@@ -84,12 +84,12 @@ class World:
         self.counts[what] += times
 
     def violate(self, violation: Violation) -> None:
-        """Ends the run, whatever the code that is running now makes of exceptions."""
+        """Record a violation that ends the run, even if the running code swallows exceptions."""
         if self.violation is None:
             self.violation = violation
 
     def keep(self, task: asyncio.Task[Any]) -> None:
-        """Until the run is over: what a dead process leaves behind must not be collected while others run."""
+        """Keep a reference to the task until the run ends, so that a dead process's tasks are not garbage collected."""
         self._kept.append(task)
 
     def dispose(self) -> None:
@@ -104,7 +104,7 @@ class World:
         self._events.clear()
 
     def unretrieved(self) -> Iterator[str]:
-        """Tasks that failed and that nobody has asked."""
+        """Describe the failed tasks whose exceptions were never retrieved."""
         for task in self._kept:
             if task.done() and not task.cancelled() and getattr(task, "_log_traceback", False):
                 error = task.exception()

@@ -1,4 +1,5 @@
-"""Seeds the bug into processes that a test starts: Python imports this at start when its folder is on PYTHONPATH."""
+"""Injects the mutant into processes that a test starts. Python imports this at startup if its folder is on
+PYTHONPATH."""
 
 from __future__ import annotations
 

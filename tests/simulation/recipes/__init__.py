@@ -1,1 +1,1 @@
-"""Programs that use the SDK's recipes. Each module has the steps of one recipe and the checks of its promises."""
+"""Programs that use the SDK's recipes. Each module has the steps of one recipe and the checks of its guarantees."""

@@ -18,7 +18,7 @@ class Billing(Recipe):
         self._highest: Counter[str] = Counter()
 
     async def read(self, program: Program, step: Step) -> bool:
-        """Returns whether it was answered."""
+        """Read the tenant's usage, and return whether the router responded."""
         machine, before = program.application.machine, self._highest.copy()
         front, router = Http(machine.key), machine.routers[step.number % len(machine.routers)]
         try:

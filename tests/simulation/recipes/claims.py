@@ -17,21 +17,22 @@ from tests.simulation.watch import Ask, Watch
 
 STANDING_MAX = 2
 LATE_ORDERS = 4
-"""Offered at the end, each to a worker that already waits."""
+"""The number of orders that are offered at the end, each to a worker that is already waiting."""
 _FINISH = Step("claim", "", ttl=30.0, wait=SOON_S, number=1)
 
 
 @dataclass(slots=True)
 class _Order:
-    """What programs know of one name. A call without an answer stays open: it may take effect at any time."""
+    """The programs' knowledge of one name. A call without a response stays open, because it may take effect at any
+    time."""
 
     offers_open: int = 0
     offer_began: float = -inf
     offer_ended: float = -inf
-    """Both are the latest of the acknowledged offers."""
+    """The latest start and end times of the acknowledged offers."""
     withdrawals_open: int = 0
     served: float = -inf
-    """Offers that began before may be gone: then work began that called ``done``, or a withdrawal ended."""
+    """The time before which offers may have been consumed, by work that called ``done`` or by a withdrawal."""
     done_called: float = -inf
     done_token: int = 0
     """When the claim with the last acknowledged ``done`` was called, and its token."""
@@ -73,14 +74,14 @@ class Claims(Recipe):
         order.served = self.world.now
 
     async def claim(self, program: Program, step: Step) -> None:
-        """There may never be work, so the wait has an end."""
+        """Claim work with a limited wait, because there may never be any."""
         await self._claim(program, replace(step, names=(), wait=1.0 if step.wait is None else step.wait))
 
     async def choose(self, program: Program, step: Step) -> None:
         await self._claim(program, step)
 
     async def stand_by(self, program: Program, step: Step) -> None:
-        """A worker that waits for one order beside the program's other steps, for as long as it takes."""
+        """Start a background worker that waits indefinitely for one order."""
 
         async def wait() -> None:
             try:
@@ -113,7 +114,8 @@ class Claims(Recipe):
             self.watch.ended[program.who] = program.process
 
     async def _work(self, program: Program, step: Step, claim: holdfast.Claim, called: float, ask: Ask) -> None:
-        """With ``number`` 0 the work is left undone, with 2 ``done`` does not wait, with 3 it is offered again."""
+        """Process a claim. ``number`` 0 leaves the work undone, 2 calls ``done`` without waiting, and 3 offers it
+        again."""
         name, token, began = ask.lock.name, ask.lock.token, self.world.now
         order = self._orders[name]
         self.reached("claimed from a list" if step.names else "claimed by a prefix")

@@ -18,11 +18,11 @@ class Elections(Recipe):
     def __init__(self, watch: Watch, plan: Plan) -> None:
         super().__init__(watch, plan)
         self._seen: dict[Process, holdfast.Leader | None] = {}
-        """What the observer of each process was told last."""
+        """The leader that each process's observer last saw."""
         self._leaders: list[bytes] = []
 
     async def campaign(self, program: Program, step: Step) -> None:
-        """``flag``: the leader changes its value."""
+        """Campaign and lead for a while. With ``flag``, the leader changes its value."""
         election = program.client.election(ELECTION, ttl=step.ttl)
         leadership = election.campaign(program.who, wait=step.wait, handle_sigterm=False)
 
@@ -53,7 +53,7 @@ class Elections(Recipe):
         return holdfast.Leader(value.encode(), ask.lock.token)
 
     async def observe(self, program: Program, step: Step) -> None:
-        """From now on, beside the program's other steps."""
+        """Start a background observer in this process, unless it already has one."""
         if program.process not in self._seen:
             self._seen[program.process] = None
             program.process.spawn(self._observe(program), "observer")

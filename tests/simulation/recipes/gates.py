@@ -1,4 +1,4 @@
-"""Holders, present and past, that show their tokens to a gate."""
+"""Current and former holders that present their tokens to a gate."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ class Gates(Recipe):
         super().__init__(watch, plan)
         self._shown: Counter[str] = Counter()
         self._passed: Counter[str] = Counter()
-        """Both have the highest token of each gate."""
+        """The highest token that has passed each gate."""
 
     async def show(self, program: Program, step: Step) -> None:
-        """The latest token of the lock with the gate's name, or a lower one."""
+        """Present the latest token of the lock that has the gate's name, or a lower token."""
         token = max(self.watch.top(step.name) - step.number, 1)
         await program.stay(step)
         await self._show(program, step.name, token)

@@ -27,7 +27,7 @@ class LockSets(Recipe):
         await self.under(program, locks, body, shared=shared)
 
     async def when_calm(self, program: Program) -> None:
-        """No steal, fault or timeout can end a deadlock of these."""
+        """Lock the same names in different orders, with no steal, fault or timeout that could break a deadlock."""
         orders = (CONTENDED, CONTENDED[::-1], CONTENDED[1:] + CONTENDED[:1])
         calls = [self.hold(self.another(program), Step("hold", "", ttl=30.0, names=names)) for names in orders]
         for failure in await asyncio.gather(*calls, return_exceptions=True):

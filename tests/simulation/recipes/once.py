@@ -24,9 +24,9 @@ class _Job:
     retry: bool
     started: set[float] = field(default_factory=set)
     finished: float = -inf
-    """The latest window in which a body came to its end."""
+    """The latest window in which the job's body finished."""
     succeeded: dict[float, tuple[float, int]] = field(default_factory=dict)
-    """By window: when a success was acknowledged, and the token of its run."""
+    """The time and token of each window's acknowledged success."""
 
 
 class Jobs(Recipe):
@@ -35,7 +35,7 @@ class Jobs(Recipe):
         self._jobs = {name: _Job(*terms) for name, terms in JOBS.items()}
 
     async def run(self, program: Program, step: Step) -> bool:
-        """``flag``: the job fails. Returns False if it was not due."""
+        """Run the job, which fails if ``flag`` is set. Return False if it was not due."""
         job, began, wall_s = self._jobs[step.name], self.world.now, program.process.wall_s()
         once = program.client.once(
             step.name, every=job.every, retry=job.retry, ttl=step.ttl, wait=step.wait, metadata=program.who
@@ -82,7 +82,8 @@ class Jobs(Recipe):
         job.started.add(window)
 
     async def when_calm(self, program: Program) -> None:
-        """The host whose clock is ahead runs each job in a new window, and with ``retry`` after a failure."""
+        """Check that a host whose clock is ahead runs each job in a new window, and reruns a failed job that has
+        ``retry``."""
         program.application.machine.set_wall(SKEW_S)
         await asyncio.sleep(max(job.every for job in self._jobs.values()) * (1 + 2 * DRIFT))
         for name, job in self._jobs.items():

@@ -1,4 +1,4 @@
-"""What the steps of all recipes share: holding under the checks of ordinary locks, and waiting for a condition."""
+"""Helpers for the steps of all recipes, which apply the checks of ordinary locks and wait for conditions."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.simulation.workload import TROUBLE, Applier
 
 LOOK_S = 0.05
 SOON_S = 12.0
-"""Without faults, what is due happens within this time. The operator may first have to break the locks of the dead."""
+"""The time within which an expected event must happen without faults. It allows for breaking dead clients' locks."""
 OVERDUE_S = LATE_S + 2 * TIMEOUT_S
-"""How much longer than its wait a recipe may take: it has a request before the acquire, and one after it."""
+"""The time that a recipe may take beyond its wait, for one request before the acquire and one after it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One name of what a recipe holds."""
+    """One of the locks that a recipe holds."""
 
     lock: holdfast.Lock
     name: str
@@ -64,7 +64,8 @@ class Program:
 
 
 class Recipe:
-    """One object for all programs of a run. A step is a method that takes the program and the ``plan.Step``."""
+    """A recipe's steps and checks, shared by all programs of a run. A step is a method that takes a program and a
+    ``plan.Step``."""
 
     def __init__(self, watch: Watch, plan: Plan) -> None:
         self.watch = watch
@@ -74,10 +75,10 @@ class Recipe:
         self._calls = 0
 
     async def when_calm(self, program: Program) -> None:
-        """Check what has to happen once faults and steps are over. It begins again after an error of the service."""
+        """Run the final checks after all faults and steps. They are restarted after an error from the service."""
 
     def another(self, program: Program) -> Program:
-        """For a call that is no step of the plan."""
+        """Return the program under a new name, for a call that is not a step of the plan."""
         self._calls += 1
         return program.named(f"{type(self).__name__}.{self._calls}")
 

@@ -21,7 +21,7 @@ class Trees(Recipe):
         watch.on_entry.append(self._check_order)
 
     async def hold(self, program: Program, step: Step) -> None:
-        """``flag``: shared."""
+        """Hold a tree lock, which is shared if ``flag`` is set."""
         self._callers.add(program.who.encode())
 
         async def body(ask: Ask) -> None:
@@ -44,7 +44,7 @@ class Trees(Recipe):
             self.watch.unless_excused(older.name, older.token, "tree locks exclude each other", text)
 
     def _check_order(self, machine: LockMachine, index: int) -> None:
-        """Nobody starves if nobody is overtaken. Programs cannot see who came first, so this reads the rows."""
+        """Check that no waiter is overtaken, which rules out starvation. Only the rows show the order of arrival."""
         rows = [row for name in TREE if (row := row_of(machine, name)) is not None]
         holds = [hold for row in rows for hold in row.holders if hold.metadata in self._callers]
         waiters = [each for row in rows for each in (row.queue or {}).values() if each.metadata in self._callers]
@@ -60,7 +60,7 @@ class Trees(Recipe):
                         self.watch.violate("no tree lock is overtaken", text)
 
     async def when_calm(self, program: Program) -> None:
-        """Whatever was left in any folder would keep the root from being granted."""
+        """Lock the root, which fails if any lock was left behind in the tree."""
         await self.hold(self.another(program), Step("hold", TREE[0], ttl=30.0))
 
 

@@ -1,4 +1,4 @@
-"""Gives each step to its recipe, and runs the recipes' last checks when the faults are over."""
+"""Dispatches each step to its recipe, and runs the recipes' final checks after the faults."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Recipes:
         return lambda who: _Worker(self._recipes, program, who, SdkWorker(application, client, session, process, who))
 
     def check_when_calm(self, limit_s: float) -> None:
-        """In the oldest program, which has lived through most faults."""
+        """Run the final checks in the oldest running program, which has experienced the most faults."""
         world = self._world
         program = next((each for each in self._programs if each.is_running), None)
         if program is None:
