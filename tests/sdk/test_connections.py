@@ -193,6 +193,6 @@ async def test_acquire_during_outage_fails_after_wait_instead_of_timeout(
         while client.connected:
             await asyncio.sleep(0.001)
         async with asyncio.timeout(10):
-            with pytest.raises(holdfast.Unavailable, match=r"no router for 0\.1 s"):
+            with pytest.raises(holdfast.Unavailable, match=r"a router within 0\.1 s"):
                 await client.lock("a", wait=0.1).acquire()
     assert [record.name for record in caplog.records if "lost the connection" in record.getMessage()] == ["holdfast"]

@@ -26,7 +26,7 @@ async def test_acquire_with_blocking_or_timeout_returns_bool(client: holdfast.Cl
     await lock.release()
     assert await lock.acquire() is lock, "the lock's own wait applies again"
     await lock.release()
-    with pytest.raises(InvalidArgument, match="no timeout"):
+    with pytest.raises(InvalidArgument, match="cannot specify a timeout"):
         await lock.acquire(blocking=False, timeout=1)
 
 

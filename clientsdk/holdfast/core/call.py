@@ -137,9 +137,7 @@ class Call:
             self._repeat_after(0.0 if at_once else ELSEWHERE_MS)
         elif status == _MOVED:
             timeout_s = self._core.timeout_ms / 1000
-            self._fail(
-                Unavailable(f"the request for lock {self._name!r} did not reach its shard group within {timeout_s:g} s")
-            )
+            self._fail(Unavailable(f"could not determine the holder of lock {self._name!r} within {timeout_s:g} s"))
         else:
             settle(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms))
             self._leave_order()

@@ -167,7 +167,7 @@ async def test_every_wait_for_a_stopped_block_has_a_deadline(path: Path) -> None
 
 @pytest.mark.parametrize("wait", [None, -1, float("inf"), float("nan"), "3", True])
 def test_invalid_wait_is_refused(path: Path, wait) -> None:
-    with pytest.raises(holdfast.InvalidArgument, match="wait must be a finite number of seconds"):
+    with pytest.raises(holdfast.InvalidArgument, match="wait must be a finite, non-negative number of seconds"):
         files.write(path, "new", 1, wait=wait)
 
 

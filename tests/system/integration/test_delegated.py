@@ -89,7 +89,7 @@ async def test_unresponsive_agent_delays_other_clients_only_briefly(
     assert holder.delegated
     assert 1 < monotonic() - begun < 4
     assert "delegated" in command("get", name, environment=settings).stdout
-    with pytest.raises(Unavailable, match="who has lock"):
+    with pytest.raises(Unavailable, match="could not determine the holder"):
         await client.check(name, agent.hold.token)
     async with holdfast.admin.connect(service.url, service.operator_key) as admin:
         await admin.break_lock(name, "default", now=True)

@@ -130,7 +130,9 @@ async def test_tls_client_of_plaintext_router_gets_url_scheme_hint(service: Serv
     assert "(if the router does not use TLS, the URL must start with holdfast://)" in told
 
 
-@pytest.mark.parametrize(("scheme", "words"), [("holdfast", "no WELCOME in time"), ("holdfasts", "in time, with TLS")])
+@pytest.mark.parametrize(
+    ("scheme", "words"), [("holdfast", "timed out while connecting"), ("holdfasts", "connecting with TLS")]
+)
 async def test_silent_server_causes_descriptive_connect_error(scheme: str, words: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         told = await refused(f"{scheme}://127.0.0.1:{silent.getsockname()[1]}", "hf_any")

@@ -256,7 +256,7 @@ async def test_requests_beyond_size_limits_are_rejected(shop: Shop) -> None:
         (TENANTS_PER_READ_MAX, {"type": "usage.list"}),
     ):
         assert "result" in await shop.post("admin", limit=most, **body)
-        assert f"1 to {most}" in (await shop.post("admin", limit=most + 1, **body))["detail"]
+        assert f"between 1 and {most}" in (await shop.post("admin", limit=most + 1, **body))["detail"]
     with pytest.raises(InvalidArgument):
         await shop.admin.contended(prefix="x" * 10_000)
 

@@ -162,7 +162,7 @@ UNICODE_METHODS = {
     *("islower", "isupper", "lower", "upper", "casefold", "title", "capitalize"),
 }
 HARMLESS = {
-    ("operations.py", "isprintable"),  # a shortcut: no version prints a character that names must not have
+    ("responses.py", "isprintable"),  # a shortcut: no version prints a character that names must not have
     ("inspection.py", "isdecimal"),  # of a string that is ASCII
 }
 
