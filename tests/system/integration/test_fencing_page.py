@@ -138,4 +138,4 @@ def test_multi_row_sql_example_rejects_stale_token(store: sqlite3.Connection) ->
 
 
 def test_example_for_store_without_fencing_acts_while_lock_is_held(settings: dict[str, str]) -> None:
-    assert run([sys.executable, "-c", python("Stores that cannot compare")], settings) == "sent\n"
+    assert run([sys.executable, "-c", python("Stores without conditional writes")], settings) == "sent\n"
