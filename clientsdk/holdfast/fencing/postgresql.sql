@@ -1,14 +1,14 @@
--- Transactions of PostgreSQL that refuse to run too late. This statement installs or upgrades a table and its functions,
--- and changes nothing if they are up to date:
+-- Fencing for PostgreSQL: reject transactions that have a stale token. This statement installs or upgrades a table and
+-- its functions, and changes nothing if they are up to date:
 --   python -m holdfast.fencing postgresql | psql -v ON_ERROR_STOP=1
 --
--- Begin each transaction that reads or writes what a lock guards with the lock's name and token, and commit it even if
+-- Start each transaction that uses data protected by a lock by passing the lock's name and token. Commit it even if
 -- it only reads:
 --   SELECT holdfast_fence('orders/7', 42);
 
 DO $install$
 DECLARE
-    requested name := NULL;  -- a schema that is to have its own tokens, even if other schemas have some
+    requested name := NULL;  -- the schema to install in, even if other schemas already have a token table
     caller_path text := current_setting('search_path');
     copies name[];  -- the schemas that have the table
     target name;
@@ -19,7 +19,7 @@ BEGIN
 
 -- Check without the lock first, so that programs do not wait for each other when there is nothing to do.
 LOOP
-    -- At REPEATABLE READ, pg_class may be out of date. to_regclass is not, but needs the right to use the schema.
+    -- At REPEATABLE READ, pg_class may be out of date. to_regclass is not, but it needs USAGE on the schema.
     copies := ARRAY(
         SELECT nspname FROM pg_namespace n WHERE nspname !~ '^pg_' AND CASE
             WHEN EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'holdfast_fences') THEN true
@@ -41,7 +41,7 @@ LOOP
                 copies[1], current_user
             );
     ELSIF requested IS NULL AND cardinality(copies) > 1 THEN
-        -- Release 0.4.0 made a table for each role that has a schema of its own name. Other copies may be intended.
+        -- Release 0.4.0 created a table for each role that has a schema named after it. Other copies may be intentional.
         IF target = current_user THEN
             RAISE 'holdfast_fences must be in one schema, got %', array_to_string(copies, ', ')
                 USING ERRCODE = 'HF002', HINT =
@@ -80,7 +80,7 @@ LOOP
     PERFORM FROM pg_am LIMIT 0;  -- opening another table refreshes the cache that to_regclass reads
 END LOOP;
 
--- Another transaction has installed it since this one took its snapshot.
+-- Stop if another transaction installed the table after this transaction took its snapshot.
 IF target = ANY (copies) AND NOT EXISTS (
     SELECT FROM pg_class WHERE relnamespace = to_regnamespace(quote_ident(target)) AND relname = 'holdfast_fences'
 ) THEN
@@ -92,16 +92,16 @@ IF NOT has_schema_privilege(target, 'USAGE') THEN
 END IF;
 PERFORM set_config('search_path', function_path, true);
 
--- The newest token of each resource. The resource '' stands for all that are not here: see holdfast_fence_clean.
--- That row is missing after TRUNCATE and in a schema-only dump, which means the same as the token 0.
+-- This table stores the newest token of each resource. The row for the resource '' applies to all resources without a
+-- row (see holdfast_fence_clean). It is missing after TRUNCATE and in a schema-only dump, which counts as token 0.
 CREATE TABLE IF NOT EXISTS holdfast_fences (
     resource text COLLATE "C" PRIMARY KEY,
     token bigint NOT NULL
 ) WITH (fillfactor = 70);
 INSERT INTO holdfast_fences VALUES ('', 0) ON CONFLICT DO NOTHING;
 
--- Ends the transaction with the error HF001 if the resource has seen a newer token. Otherwise the resource is kept for
--- this transaction, and from its commit on refuses all older tokens.
+-- Abort the transaction with error HF001 if the resource has a newer token. Otherwise, lock the resource for this
+-- transaction. After the commit, the resource rejects all older tokens.
 CREATE OR REPLACE FUNCTION holdfast_fence(resource text, token bigint) RETURNS void LANGUAGE plpgsql
 SET search_path FROM CURRENT AS $$
 #variable_conflict use_column
@@ -148,8 +148,8 @@ BEGIN
     END IF;
 END $$;
 
--- The same for several resources in one transaction. They are locked in the order of their names, so that transactions
--- that share some of them wait for each other instead of ending in a deadlock.
+-- Call holdfast_fence for several resources in one transaction. The resources are locked in name order, so that
+-- transactions with overlapping resources wait for each other instead of deadlocking.
 CREATE OR REPLACE FUNCTION holdfast_fence_all(resources text[], tokens bigint[]) RETURNS void LANGUAGE plpgsql
 SET search_path FROM CURRENT AS $$
 DECLARE
@@ -162,9 +162,9 @@ BEGIN
     END LOOP;
 END $$;
 
--- Forgets resources whose newest token is from before a day, and returns their number. From then on all that are not
--- in the table refuse tokens from before that day, so no old token gets in. Take a day before the last restart of all
--- nodes: the tokens of a group catch up with the time only when it gets a new leader.
+-- Delete the resources whose newest token was issued before the given time, and return their number. Afterwards, every
+-- resource without a row rejects tokens from before that time, so no stale token is accepted. Choose a time before the
+-- last restart of all nodes, because a group's tokens catch up with the clock only when the group elects a new leader.
 CREATE OR REPLACE FUNCTION holdfast_fence_clean(before timestamptz) RETURNS bigint LANGUAGE plpgsql
 SET search_path FROM CURRENT AS $$
 DECLARE
@@ -185,8 +185,9 @@ BEGIN
     RETURN cleaned;
 END $$;
 
--- create() of release 0.4.0 installs its own functions again, or fails if it may not, unless it finds three whose source
--- is a part of its script. holdfast_fence_all is one of them, and these empty functions are the other two.
+-- In release 0.4.0, create() reinstalls its own functions (or fails if it lacks permission) unless it finds three
+-- functions whose source appears in its script. holdfast_fence_all is one of them, and these empty functions are the
+-- other two.
 IF to_regprocedure('holdfast_fence_compat_1()') IS NULL THEN
     CREATE FUNCTION holdfast_fence_compat_1() RETURNS void LANGUAGE sql AS '';
 END IF;
