@@ -132,7 +132,7 @@ def test_trace_of_contended_acquire_shows_every_hop(served: Served, browser: Bro
     assert browser.texts("h2") == ["acquire <b>hot</b>"]
     assert browser.facts()["Trace id"] == f"{observed.spans('holdfast acquire')[0].context.trace_id:032x}"
     node = f"node {browser.facts()['holdfast.node']}"
-    places = [row["In"] for row in browser.rows("Steps of request 1")]
+    places = [row["Component"] for row in browser.rows("Steps of request 1")]
     assert list(zip(browser.texts("summary"), places, strict=True)) == [
         ("holdfast acquire", "SDK"),
         ("agent acquire, within holdfast acquire", "agent"),
@@ -232,7 +232,7 @@ def test_pages_show_usage_rejections_and_key_activity(served: Served, browser: B
     browser.open("usage")
     assert (browser.facts()["Grants"], browser.rows("Ended holds")) == ("3", [{"Reason": "released", "Holds": "3"}])
     browser.open("quotas")
-    assert [row["Why"] for row in browser.rows("All refusals")] == ["too many sessions"]
+    assert [row["Reason"] for row in browser.rows("All refusals")] == ["too many sessions"]
     browser.open("keys")
     assert [row["Name"] for row in browser.rows("API keys") if row["Last used"] == "never"] == ["idle"]
     (row,) = browser.rows("Revoked keys")
@@ -255,7 +255,7 @@ def test_lock_is_broken_after_confirmation(served: Served, browser: Browser) -> 
     browser.one("dialog input[name=reason]").send_keys("its <b>host</b> is gone")
     browser.one("dialog input[name=now]").click()
     browser.press("Break lock", within="dialog")
-    browser.one("main .empty", "Nobody holds it")
+    browser.one("main .empty", "This lock is not held")
     assert browser.texts("#news") == ["The lock was broken"]
     browser.one("main td", "reason: its <b>host</b> is gone")
     assert [row["Reason"] for row in browser.rows("History")] == ["broken: its <b>host</b> is gone"]
@@ -314,7 +314,7 @@ def test_sign_in_with_unknown_key_shows_error(served: Served, browser: Browser) 
     browser.sign_in(served.shop)
     browser.press("Sign out")
     browser.one("input[type=password]").send_keys("hf_wrong", Keys.ENTER)
-    browser.one(".sign-in [role=alert]", "This cluster does not know this API key")
+    browser.one(".sign-in [role=alert]", "This API key is not valid for this cluster")
     browser.execute_script("document.querySelector('input').value = arguments[0]", served.shop)
     browser.press("Sign in")
     browser.one("nav .tenant", "shop")
@@ -361,19 +361,19 @@ def test_selected_theme_survives_reload(served: Served, browser: Browser) -> Non
 
 def test_cluster_page_shows_failed_node_and_leaderless_group(served: Served, browser: Browser) -> None:
     browser.sign_in(served.cluster.operator_key)
-    browser.one("main .lead", "Every node answers, and every group has a leader")
+    browser.one("main .lead", "Every node is responding, and every group has a leader")
     served.cluster.kill(2)
     try:
         browser.one("main .problem", "Node 2 at")
         browser.one("main .problem", "Group 2 has no leader")
         assert "gone" in browser.texts("tbody td")
         browser.open("overview?tenant=shop")
-        browser.one(".panels .problem", "groups that do not answer: 2")
+        browser.one(".panels .problem", "groups that are not responding: 2")
         browser.one(".panels .note", "incomplete without group 2")
         browser.open("cluster")
     finally:
         served.cluster.restart(2)
-    browser.one("main .lead", "Every node answers, and every group has a leader")
+    browser.one("main .lead", "Every node is responding, and every group has a leader")
     browser.open(f"locks?{urlencode({'tenant': 'shop'})}")
     browser.one("nav .tenant", "shop")
 

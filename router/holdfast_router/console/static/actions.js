@@ -1,9 +1,10 @@
-// What people ask for that changes something: a dialog first, then how it ended.
+// Confirmation dialogs and result messages for actions that change state.
 
 import { Problem } from "./api.js";
 import { announce, field, h } from "./dom.js";
 
-/** A form in a dialog. Resolves to what was typed, by name, or to null. `danger`: what it does cannot be undone. */
+/** Show a form in a dialog. Resolve to the entered values by field name, or to null if the user cancels. `danger` marks an
+ * action that cannot be undone. */
 export function askFor({ title, text, fields = [], action, danger = false }) {
   return new Promise((resolve) => {
     let given = null;
@@ -41,9 +42,9 @@ export function askFor({ title, text, fields = [], action, danger = false }) {
 }
 
 export const reason = (who) =>
-  field(`Reason, ${who ? `told to ${who} and ` : ""}kept in the audit log`, h("input", { name: "reason", maxlength: 200, required: true }));
+  field(`Reason (${who ? `sent to ${who} and ` : ""}recorded in the audit log)`, h("input", { name: "reason", maxlength: 200, required: true }));
 
-/** Carry out `work`, then show the page anew. Resolves to its result, or to null when it failed. */
+/** Run `work`, then reload the page's data. Resolve to the result of `work`, or to null if it failed. */
 export async function act(scope, done, work) {
   try {
     const result = await work();
@@ -51,7 +52,7 @@ export async function act(scope, done, work) {
     return result;
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
-    await askFor({ title: "This was not done", text: h("p", {}, error.message) });
+    await askFor({ title: "The action failed", text: h("p", {}, error.message) });
     return null;
   } finally {
     scope.reload();

@@ -1,7 +1,7 @@
-// Asks the router. What administrators may ask for is described under /docs.
+// Sends requests to the router. The admin requests are documented at /docs.
 
 export class Problem extends Error {
-  /** `status` 0: no router answered. */
+  /** A `status` of 0 means that no router responded. */
   constructor(status, text) {
     super(text);
     this.status = status;
@@ -21,26 +21,26 @@ export async function ask(method, path, body) {
       signal: AbortSignal.timeout(ANSWER_MS),
     });
   } catch {
-    throw new Problem(0, "The router does not answer. This page tries again until it does.");
+    throw new Problem(0, "The router is not responding. This page will keep retrying.");
   }
   const told = await answer.json().catch(() => ({}));
-  if (!answer.ok) throw new Problem(answer.status, told.detail ?? `the router answered ${answer.status}`);
+  if (!answer.ok) throw new Problem(answer.status, told.detail ?? `the router responded with status ${answer.status}`);
   return told;
 }
 
-/** A path with a query; what is empty is left out. */
+/** Return the path with a query string, omitting empty fields. */
 export function query(path, fields) {
   const given = Object.entries(fields).filter(([, value]) => value !== undefined && value !== "");
   return given.length ? `${path}?${new URLSearchParams(given)}` : path;
 }
 
-/** An administrator's request. */
+/** Send an admin request and return its result. */
 export async function admin(type, fields) {
   return (await ask("POST", "admin", { type, ...fields })).result;
 }
 
-/** The result of a read, or {note} when the cluster is below level 4, a group does not answer or the tenant is throttled.
- * The rest of a page can be shown then. */
+/** Return the result of a read, or {note} if the cluster is below level 4, a group does not respond or the tenant is
+ * throttled. This lets the caller show the rest of the page. */
 export async function orNote(reading) {
   try {
     return await reading;

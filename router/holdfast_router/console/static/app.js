@@ -1,4 +1,4 @@
-// The frame around all pages: sign-in, navigation, the figures on top, and loading again every few seconds.
+// The application shell: sign-in, navigation, the summary bar and periodic refresh.
 
 import { askFor } from "./actions.js";
 import { Problem, ask, query } from "./api.js";
@@ -16,26 +16,27 @@ import { tenants } from "./tenants.js";
 import { trace, traces } from "./traces.js";
 import { usage } from "./usage.js";
 
-/** Pages in the order of the navigation. Each has
- *   id, title  as in its address and its heading
- *   every      milliseconds until it is loaded again
- *   load       (scope) => what it shows; scope.kept is an object that lasts while the page is open
+/** The pages, in navigation order. Each page has these properties:
+ *   id, title  the page's name in the URL, and its heading
+ *   every      the refresh interval in milliseconds
+ *   load       (scope) => the data to show; scope.kept is an object that persists while the page is open
  *   view       (scope, loaded) => elements
- *   allowed    (me) => whether the key that signed in may use it
+ *   allowed    (me) => whether the signed-in key may use the page
  *   about      "tenant" (the default), "cluster", which only the operator sees, or "both"
- *   hidden     whether the navigation leaves it out */
+ *   hidden     whether the page is omitted from the navigation */
 const PAGES = [cluster, tenants, overview, locks, lock, contention, sessions, traces, trace, quotas, usage, keys, audit];
 
 const TICK_MS = 2000;
 
 let me = null;
-/** Counts visits: what was asked for a page that was left is dropped. */
+/** A counter of page visits, used to discard responses for a page that the user has left. */
 let visit = 0;
 let wake = () => {};
 
 const app = document.getElementById("app");
 
-// Addresses: #/PAGE?NAME=VALUE. Names of locks stand behind the #, so no server and no log sees them.
+// URLs have the form #/PAGE?NAME=VALUE. Lock names are in the fragment, so page URLs do not reveal them to servers or
+// logs.
 
 function link(id, params = {}) {
   return `#/${query(id, params)}`;
@@ -59,16 +60,16 @@ async function open() {
   const page = PAGES.find((one) => one.id === id && isOpen(one)) ?? PAGES.find(isOpen);
   const scope = {
     me,
-    /** Id of the tenant that the page is about. */
+    /** The id of the tenant that the page shows. */
     tenant,
-    /** The same in requests, where only the operator names one. */
+    /** The tenant id to send in requests. It is empty unless the operator is signed in. */
     asked: me.operator ? tenant : "",
     params,
     kept: {},
     activity: null,
-    /** The address of a page about the same tenant. */
+    /** Return the URL of another page for the same tenant. */
     to: (other, more = {}) => link(other, { tenant: scope.asked, ...more }),
-    /** The first page about a tenant. */
+    /** Return the URL of a tenant's overview page. */
     about: (other) => link("overview", { tenant: other }),
     reload: () => {
       due = 0;
@@ -93,7 +94,7 @@ async function open() {
       if (mine !== visit) return;
       if (error.status === 401) return signIn(error.message);
       problem = error;
-      // Who is throttled asks no more often than else.
+      // Retry on the next tick, except that a throttled page keeps its normal refresh interval.
       if (error.status !== 429 || due === Infinity) due = 0;
     }
     if (mine !== visit) return;
@@ -108,7 +109,8 @@ async function open() {
   }
 }
 
-/** Also ends when somebody wants to see something new. Nothing is asked while nobody looks. */
+/** Wait for `ms` milliseconds or until `wake` is called. Keep waiting while the tab is hidden, so that it sends no
+ * requests. */
 async function pause(ms) {
   await new Promise((resolve) => {
     wake = resolve;
@@ -164,7 +166,7 @@ function header(page, scope) {
   );
 }
 
-/** What the tenant does and has now, on top of each of its pages. */
+/** Return the summary of the tenant's current activity, which appears at the top of each of its pages. */
 function summary(scope) {
   const { used, tenant } = scope.activity;
   const { admitted, refused } = recent(scope.activity);
@@ -200,7 +202,7 @@ function themes() {
   };
   const present = document.documentElement.dataset.theme ?? "";
   const all = [["", "System"], ["light", "Light"], ["dark", "Dark"]];
-  return h("select", { "aria-label": "Colours", onchange: choose }, options(present, all));
+  return h("select", { "aria-label": "Colour scheme", onchange: choose }, options(present, all));
 }
 
 // Sign-in.
@@ -216,7 +218,7 @@ function signIn(why = "") {
     try {
       me = await ask("POST", "session", { api_key: form.elements.key.value });
     } catch (error) {
-      return signIn(error.status === 401 ? "This cluster does not know this API key." : error.message);
+      return signIn(error.status === 401 ? "This API key is not valid for this cluster." : error.message);
     }
     form.reset();
     return open();
@@ -237,8 +239,8 @@ function signIn(why = "") {
         why && h("p", { class: "problem", role: "alert" }, why),
         h("button", { class: "primary" }, "Sign in"),
       ),
-      h("p", { class: "hint" }, h("code", {}, "holdfast up"), " prints a key for its cluster. Elsewhere, an administrator of " +
-        "your tenant makes one: ", h("code", {}, "holdfast key create NAME --role read"), "."),
+      h("p", { class: "hint" }, h("code", {}, "holdfast up"), " prints a key for its cluster. For other clusters, an administrator of " +
+        "your tenant can create a key with ", h("code", {}, "holdfast key create NAME --role read"), "."),
     ),
   );
   document.querySelector("input").focus();
@@ -255,7 +257,7 @@ async function signOut() {
   announce("Signed out");
 }
 
-// Keys: "/" searches.
+// Keyboard shortcut: "/" focuses the search field.
 
 document.addEventListener("keydown", (event) => {
   if (event.key !== "/" || event.ctrlKey || event.metaKey || event.altKey) return;
@@ -274,7 +276,7 @@ for (;;) {
     open();
     break;
   } catch (error) {
-    // A router that was just started, or is gone, is asked again.
+    // Retry if the router is still starting or is unreachable.
     if (error.status && error.status < 500) {
       signIn(error.status === 401 ? "" : error.message);
       break;

@@ -1,4 +1,4 @@
-// The audit log: what administrators did.
+// The Audit log page, which lists the actions of administrators.
 
 import { admin } from "./api.js";
 import { absolute, field, h, options, own, since, table } from "./dom.js";
@@ -7,7 +7,7 @@ const PAGE = 100;
 const SINCE = [["", "any time"], ["1", "last hour"], ["24", "last day"], ["168", "last week"]];
 const ACTIONS = ["", "lock", "lock.break", "lock.steal", "lock.unmark", "session", "key", "key.create", "key.revoke", "tenant", "cluster"];
 
-/** What has changed, as text. */
+/** Return a description of the fields that an audit record changed. */
 function changes({ before, after }) {
   const names = [...new Set([...Object.keys(before), ...Object.keys(after)])];
   return names
@@ -32,7 +32,7 @@ export function auditTable(records) {
     ],
   }));
   const columns = [["When", "short"], ["Action"], ["Target", "named"], ["By", "short"], ["What changed", "wide"]];
-  return table("Audit log", columns, rows, "Nothing was recorded that fits.");
+  return table("Audit log", columns, rows, "No audit records match.");
 }
 
 export const audit = {
@@ -46,7 +46,7 @@ export const audit = {
     const since_ms = hours ? Date.now() - Number(hours) * 3_600_000 : 0;
     const found = { records: [], cursor: 0 };
     scope.kept.pages ??= 1;
-    // With a filter, pages may be short.
+    // A filtered page may have fewer records than the limit.
     do {
       const asked = { tenant: scope.asked, action, target, key, since_ms, limit: PAGE, cursor: found.cursor };
       const page = await admin("audit.list", asked);
@@ -71,7 +71,7 @@ export const audit = {
         { class: "filters", role: "search", onsubmit: filter },
         field("Target: a lock, session, key or tenant", h("input", { type: "search", name: "target", value: target })),
         field("Action", h("select", { name: "action" }, options(action, ACTIONS.map((one) => [one, one || "all"])))),
-        field("Id of the key that did it", h("input", { name: "key", value: key, size: 12 })),
+        field("Performed by (key id)", h("input", { name: "key", value: key, size: 12 })),
         field("Since", h("select", { name: "hours" }, options(hours, SINCE))),
         h("button", {}, "Search"),
       ),

@@ -1,16 +1,16 @@
-// Line charts of the last minutes, each with a sentence that says the same.
+// Line charts of the last few minutes, each with a text description for screen readers.
 
 import { h, number } from "./dom.js";
 
 const HEIGHT = 100;
 
-/** The next of 1, 2, 5, 10, 20 … */
+/** Round `value` up to the next number in the series 1, 2, 5, 10, 20 … */
 function ceiling(value) {
   const unit = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
   return [1, 2, 5, 10].map((times) => times * unit).find((limit) => limit >= value);
 }
 
-/** `values` may have gaps (null), where the line is interrupted. */
+/** Return the SVG path for `values`. A null value leaves a gap in the line. */
 function line(values, top) {
   let path = "";
   let pen = "M";
@@ -25,10 +25,10 @@ function line(values, top) {
   return path;
 }
 
-/** What the pointer is on: the title of a chart and a sample. It stays there while the chart moves on. */
+/** The chart title and sample index under the pointer. The position is kept when the chart is redrawn. */
 let pointed = null;
 
-/** `series`: [{name, kind, values}], all of the same length, which cover `minutes`. */
+/** Return a chart. `series` is a list of {name, kind, values}; all series have the same length and span `minutes`. */
 export function chart(title, series, minutes) {
   const length = series[0].values.length;
   const known = series.map((one) => one.values.filter((value) => value !== null));
@@ -36,14 +36,14 @@ export function chart(title, series, minutes) {
   const latest = series.map((one) => one.values.at(-1));
   const said = series.map((one, at) =>
     known[at].length
-      ? `${one.name} ${latest[at] === null ? "not known" : number(latest[at])} now, ${number(Math.max(...known[at]))} at most`
-      : `${one.name} not known`,
+      ? `${one.name} ${latest[at] === null ? "unknown" : number(latest[at])} now, ${number(Math.max(...known[at]))} at most`
+      : `${one.name} unknown`,
   );
 
   const at = pointed?.title === title ? pointed.at : null;
   const reading = (at) => {
     const seconds = Math.round(((length - 1 - at) * minutes * 60) / length);
-    const values = series.map((one) => (one.values[at] === null ? "not known" : number(one.values[at])));
+    const values = series.map((one) => (one.values[at] === null ? "unknown" : number(one.values[at])));
     return `${seconds} s ago: ${values.join(", ")}`;
   };
   const point = (event) => {

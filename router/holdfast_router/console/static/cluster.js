@@ -1,18 +1,18 @@
-// The cluster: which node has a replica of which group, and how each one is. For the operator.
+// The operator's Cluster page, which shows the replicas of each group and their health.
 
 import { ask } from "./api.js";
 import { elapsed, h, hint, number, panel, table } from "./dom.js";
 
 const META = 0;
-/** In the place of a node's number. */
+/** The value that identifies the router where a node number is expected. */
 const ROUTER = 0;
-const REPLICA_TROUBLES = { differs: "differs", lost: "lost entries", stuck: "stuck", lags: "lags" };
+const REPLICA_TROUBLES = { differs: "differs", lost: "lost entries", stuck: "stuck", lags: "lagging" };
 
 const nameOf = (group) => (group === META ? "Meta group" : `Group ${group}`);
 const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
 const times = (both) => (both ? both.map(elapsed).join(" / ") : "–");
 
-/** Each group with its replicas by node. That of a node that does not answer is null. */
+/** Return each group with its replicas by node. A replica is null if its node does not respond. */
 function groupsOf(formed, nodes) {
   return Object.entries(formed).map(([name, members]) => {
     const group = Number(name);
@@ -52,7 +52,7 @@ function map(groups, nodes, troubles, warnings) {
     const at = (node) => troubles.filter((one) => one.group === group && one.nodes.includes(node));
     const sound = [...replicas].filter(([node, replica]) => replica && !at(node).length).length;
     const redundancy = sound === replicas.size ? null : sound > replicas.size / 2 ? "warn" : "bad";
-    // Each node counts from its own start.
+    // Each node counts leader changes since its own startup.
     const changes = all.flatMap((one) => one.leader_changes ?? []);
     return {
       key: String(group),
@@ -67,7 +67,7 @@ function map(groups, nodes, troubles, warnings) {
     };
   });
   const figures = ["Leader changes", "Commit", "Apply", "Held", "Waiting", "Sessions"].map((title) => [title, "figure"]);
-  const empty = "This router does not know the groups yet.";
+  const empty = "This router has not discovered the groups yet.";
   return table("Groups and their replicas", [["Group"], ...heads, ...figures], rows, empty, { matrix: true });
 }
 
@@ -92,10 +92,10 @@ function servers(nodes, router, warnings) {
     };
   };
   const rows = [
-    ...nodes.map((one) => row(`Node ${one.node}`, one.node, one, one.up ? "answers" : h("span", { class: "bad" }, "does not answer"))),
-    row("This router", ROUTER, router, `${number(router.clients)} connections of SDKs`),
+    ...nodes.map((one) => row(`Node ${one.node}`, one.node, one, one.up ? "responding" : h("span", { class: "bad" }, "not responding"))),
+    row("This router", ROUTER, router, `${number(router.clients)} SDK connections`),
   ];
-  const figures = ["Process", "Disk sync", "Event loop late", "Clock", "Certificate ends"].map((title) => [title, "figure"]);
+  const figures = ["Process", "Disk sync", "Event loop lag", "Clock", "Certificate expires"].map((title) => [title, "figure"]);
   return table("Servers", [["Server"], ["Address"], ...figures, ["State"]], rows, "");
 }
 
@@ -109,14 +109,14 @@ export const cluster = {
     const all = nodes.toSorted((one, other) => one.node - other.node);
     const list = (kind, findings) =>
       findings.length > 0 && h("ul", { class: kind }, findings.map(({ text }) => h("li", {}, sentence(text))));
-    const well = [!warnings.length && h("span", { class: "good" }, "All is well. "), "Every node answers, and every group has a leader."];
+    const well = [!warnings.length && h("span", { class: "good" }, "All is well. "), "Every node is responding, and every group has a leader."];
     return [
       h("div", { role: "status" }, list("problem", troubles) || h("p", { class: "lead" }, well)),
       list("note warn", warnings),
       map(groupsOf(formed, all), all, troubles, warnings),
       panel("Servers", servers(all, router, warnings)),
-      hint("Times are p50 / p99 of the latest measurements. −N: entries behind the leader. Under each role stands the digest " +
-        "of the replica's state, at an index of the log. At the same index all replicas have the same."),
+      hint("Times are p50 / p99 of the latest measurements. −N means N entries behind the leader. Below each role is the digest " +
+        "of the replica's state and its log index. All replicas should have the same digest at the same index."),
     ];
   },
 };

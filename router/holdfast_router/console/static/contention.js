@@ -1,4 +1,4 @@
-// The names that callers wait for, and who holds them.
+// The Contention page, which lists the locks that clients wait for and their holders.
 
 import { admin, ask, orNote, query } from "./api.js";
 import { bar, elapsed, h, hint, note, number, table } from "./dom.js";
@@ -6,7 +6,8 @@ import { heldFor, holder, nameOf, prefixOf, search } from "./locks.js";
 
 const SHOWN = 50;
 
-/** A cluster below level 4 keeps no sample. There the router searches the list of locks for queues. */
+/** Load the most contended locks. A cluster below level 4 does not sample contention, so the router scans the list of locks
+ * for queues instead. */
 export async function loadContended(scope, limit) {
   const asked = { tenant: scope.asked, prefix: prefixOf(scope) };
   const sampled = await orNote(admin("lock.contended", { ...asked, limit }));
@@ -15,7 +16,7 @@ export async function loadContended(scope, limit) {
   return { ...sampled, ...queued, locks: queued.locks?.slice(0, limit).map((lock) => ({ lock })) };
 }
 
-/** `brief`: only the columns that fit beside another table. */
+/** Return the table of contended locks. With `brief`, include only the columns that fit next to another table. */
 export function contendedTable(scope, found, { brief = false } = {}) {
   if (!found.locks) return note(found);
   const isSampled = !found.needsUpgrade;
@@ -25,15 +26,15 @@ export function contendedTable(scope, found, { brief = false } = {}) {
     ["Waiting", "figure", ({ lock }) => h("span", { class: lock.waiters ? "warn" : null }, number(lock.waiters))],
     isSampled && ["Time waited", "figure", (one) => [elapsed(one.waited_ms), !brief && bar(one.waited_ms, longest, "warn")]],
     isSampled && !brief && ["Waits", "figure", (one) => number(one.waits)],
-    isSampled && !brief && ["Failed tries", "figure", (one) => number(one.busy)],
+    isSampled && !brief && ["Failed attempts", "figure", (one) => number(one.busy)],
     ["Holder", null, ({ lock }) => holder(lock, { brief })],
     ["Held for", "figure", ({ lock }) => heldFor(lock)],
   ].filter(Boolean);
   const rows = found.locks.map((one) => ({ key: one.lock.name, cells: columns.map(([, , cell]) => cell(one)) }));
   return [
     found.missing_groups?.length > 0 &&
-      h("p", { class: "problem" }, `Names are missing from groups that do not answer: ${found.missing_groups.join(", ")}.`),
-    table("Contended locks", columns, rows, isSampled ? "Nobody waited for a lock in the last minute." : "Nobody waits for a lock."),
+      h("p", { class: "problem" }, `This list omits the locks of groups that are not responding: ${found.missing_groups.join(", ")}.`),
+    table("Contended locks", columns, rows, isSampled ? "No client waited for a lock in the last minute." : "No client is waiting for a lock."),
   ];
 }
 
@@ -45,7 +46,7 @@ export const contention = {
   view: (scope, found) => [
     search(scope, "contention"),
     contendedTable(scope, found),
-    found.locks && (note(found) || hint("Times, waits and failed tries come from a sample of the last minute.")),
-    found.whole === false && hint(`Only the first ${number(found.looked_at)} locks were looked at. Search for a part of them.`),
+    found.locks && (note(found) || hint("Times, waits and failed attempts come from a sample of the last minute.")),
+    found.whole === false && hint(`Only the first ${number(found.looked_at)} locks were checked. Search by prefix to narrow the list.`),
   ],
 };

@@ -1,8 +1,8 @@
-// Builds elements and brings the page up to date. Text is always text: nothing here parses markup.
+// Helpers that build elements and update the page. Strings are always inserted as text and never parsed as markup.
 
 const SVG = new Set(["svg", "path", "rect", "line"]);
 
-/** An element. Properties that begin with "on" are handlers, all others attributes. */
+/** Create an element. Properties that start with "on" are event handlers, and all others are attributes. */
 export function h(tag, properties = {}, ...children) {
   const element = SVG.has(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
@@ -19,8 +19,8 @@ export function h(tag, properties = {}, ...children) {
 const HANDLERS = ["onclick", "onsubmit", "onchange", "onpointermove", "onpointerleave"];
 const USERS_OWN = new Set(["open"]);
 
-/** Make `old` look like `fresh`, and keep what has not changed: focus, scrolling, selected and typed text. Children with
- * `data-key` stay the same elements wherever they move. */
+/** Update `old` to match `fresh`, preserving focus, scroll position, selection and typed text. Children with a `data-key`
+ * keep their identity when they move. */
 function morph(old, fresh) {
   if (old.nodeName !== fresh.nodeName) {
     old.replaceWith(fresh);
@@ -65,18 +65,18 @@ function morphChildren(old, fresh) {
   }
 }
 
-/** Show these children in `parent`. */
+/** Update `parent` to contain these children. */
 export function show(parent, ...children) {
   const focused = document.activeElement;
   morphChildren(parent, h("div", {}, ...children));
-  // An element that was moved has lost it.
+  // Restore the focus, which an element loses when it is moved.
   if (focused?.isConnected && focused !== document.activeElement) focused.focus({ preventScroll: true });
 }
 
-/** Text that users chose, which may be written from right to left. */
+/** Wrap user-supplied text, which may be written from right to left. */
 export const own = (text, properties = {}) => h("bdi", { class: "own", ...properties }, text);
 
-/** Tell screen readers. */
+/** Announce `text` to screen readers. */
 export function announce(text) {
   document.getElementById("news").textContent = text;
 }
@@ -91,7 +91,7 @@ const clock = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyl
 
 export const number = (value) => (value < 10 ? tenths : whole).format(value);
 
-/** Where the order of magnitude is enough: 100K. */
+/** Format a number compactly, for example as 100K. */
 export const about = (value) => compact.format(value);
 
 const UNITS = [
@@ -106,13 +106,13 @@ export function duration(ms) {
   return `${Math.floor(ms / unit)} ${name}`;
 }
 
-/** A measured time. */
+/** Format a measured duration, including fractions of a unit. */
 export function elapsed(ms) {
   const [unit, name] = UNITS.find(([unit]) => ms >= unit) ?? [1, "ms"];
   return `${ms < 1 ? Number(ms.toFixed(2)) : number(ms / unit)} ${name}`;
 }
 
-/** How long ago, with the time of day at hand. */
+/** Return an element that shows how long ago `ms` was, with the exact time in a tooltip. */
 export function since(ms) {
   const then = new Date(ms);
   const text = `${duration(Math.max(Date.now() - ms, 0))} ago`;
@@ -124,10 +124,11 @@ export function absolute(ms) {
   return (then.toDateString() === new Date().toDateString() ? timeOfDay : clock).format(then);
 }
 
-// Parts of pages.
+// Page components.
 
-/** `columns`: [title, class]. A row is {key, cells}; its first cell is its header. On a phone each row becomes a paragraph
- * that names its columns, except in a `matrix`. Roles are spelled out because tables that are drawn otherwise lose them. */
+/** Return a table. Each column is [title, class]. Each row is {key, cells}, and its first cell is the row header. On a
+ * phone, each row is shown as a labelled paragraph unless `matrix` is set. The ARIA roles are explicit because a table
+ * loses its implicit roles when CSS changes its display type. */
 export function table(caption, columns, rows, empty, { matrix = false } = {}) {
   if (!rows.length) return h("p", { class: "empty" }, empty);
   const head = columns.map(([title, kind]) =>
@@ -139,7 +140,7 @@ export function table(caption, columns, rows, empty, { matrix = false } = {}) {
     return h("td", { role: "cell", class: kind, "data-title": typeof title === "string" ? title : null }, content);
   };
   const body = rows.map(({ key, cells }) => h("tr", { role: "row", "data-key": key }, cells.map(cell)));
-  // It can be scrolled by keyboard, too.
+  // The tabindex lets keyboard users scroll the table.
   return h(
     "div",
     { class: "scrolls", tabindex: 0, role: "region", "aria-label": caption },
@@ -152,10 +153,10 @@ export function table(caption, columns, rows, empty, { matrix = false } = {}) {
   );
 }
 
-/** The column of buttons. */
+/** The column that contains a row's buttons. */
 export const ACTIONS = [h("span", { class: "unseen" }, "Actions"), "figure"];
 
-/** How much of a limit is used. Without `kind`, the colour warns when little is left. */
+/** Return a bar that shows how much of a limit is used. Without `kind`, the bar changes colour near the limit. */
 export function bar(used, limit, kind) {
   const part = limit > 0 ? Math.min(used / limit, 1) : Number(used > 0);
   kind ??= part >= 0.95 ? "bad" : part >= 0.75 ? "warn" : "";
@@ -169,12 +170,12 @@ export function bar(used, limit, kind) {
 
 export const hint = (...text) => h("p", { class: "hint" }, text);
 
-/** Why a result of `orNote` is missing, if it is. */
+/** Return a notice that explains why a result of `orNote` is missing, or nothing if the result is present. */
 export const note = (found) => found?.note && h("p", { class: found.needsUpgrade ? "note" : "note warn" }, found.note.message);
 
 export const panel = (title, ...content) => h("section", { class: "stack", "data-key": title }, h("h2", {}, title), content);
 
-/** `pairs`: [name, value]. Those without a value are left out. */
+/** Return a definition list of [name, value] pairs, omitting pairs without a value. */
 export const facts = (pairs, kind = "") =>
   h("dl", { class: `facts ${kind}` }, pairs.map(([name, value]) => value && h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 

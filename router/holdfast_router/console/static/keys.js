@@ -1,4 +1,4 @@
-// API keys of a tenant.
+// The page that lists a tenant's API keys.
 
 import { act, askFor } from "./actions.js";
 import { admin, orNote } from "./api.js";
@@ -6,14 +6,14 @@ import { audit } from "./audit.js";
 import { ACTIONS, absolute, field, h, hint, note, number, options, own, panel, since, table } from "./dom.js";
 
 const ROLES = [
-  ["read", "read: look at locks and sessions"],
-  ["locks", "locks: also take locks"],
+  ["read", "read: view locks and sessions"],
+  ["locks", "locks: also acquire locks"],
   ["admin", "admin: also break locks, manage keys"],
 ];
 
 const USE = [["Last used", "short"], ["From"], ...["Reads", "Writes", "Admin", "Refused"].map((title) => [title, "figure"])];
 
-/** The cells of `USE`. Only administrators see the use of others' keys. */
+/** Return the cells for the `USE` columns. Only administrators can see the usage of other keys. */
 function useOf(used) {
   if (!used) return USE.map(() => "");
   const [last, ...others] = used.addresses;
@@ -27,7 +27,7 @@ function useOf(used) {
 }
 
 const idOf = (scope, key) =>
-  audit.allowed(scope.me) ? h("a", { href: scope.to("audit", { key }), title: "What it did, in the audit log" }, key) : key;
+  audit.allowed(scope.me) ? h("a", { href: scope.to("audit", { key }), title: "Show this key's actions in the audit log" }, key) : key;
 
 export const keys = {
   id: "keys",
@@ -41,7 +41,7 @@ export const keys = {
     const rows = tenant.keys.map((key) => ({
       key: key.id,
       cells: [
-        [key.name ? own(key.name) : "–", key.id === scope.me.key && h("small", {}, " (you are signed in with it)")],
+        [key.name ? own(key.name) : "–", key.id === scope.me.key && h("small", {}, " (your current key)")],
         idOf(scope, key.id),
         key.role,
         key.prefix ? own(key.prefix) : "all names",
@@ -55,14 +55,14 @@ export const keys = {
           ),
       ],
     }));
-    const columns = [["Name"], ["Id"], ["Role"], ["May use"], ["Created", "short"], ...(usage.keys ? USE : []), ACTIONS];
+    const columns = [["Name"], ["Id"], ["Role"], ["Prefix"], ["Created", "short"], ...(usage.keys ? USE : []), ACTIONS];
     const revoked = [...used.values()]
       .filter((one) => one.revoked)
       .map((one) => ({ key: one.key, cells: [idOf(scope, one.key), ...useOf(one)] }));
     return [
       isAdmin && h("button", { type: "button", class: "primary", onclick: () => create(scope) }, "Create key …"),
-      table("API keys", columns, rows, "This tenant has no key. Without one it cannot use the service."),
-      note(usage) || (!isAdmin && hint("Only administrators see the use of other keys.")),
+      table("API keys", columns, rows, "This tenant has no API keys. It needs a key to use the service."),
+      note(usage) || (!isAdmin && hint("Only administrators can see the usage of other keys.")),
       revoked.length > 0 && panel("Revoked keys", table("Revoked keys", [["Id"], ...USE], revoked, "")),
     ];
   },
@@ -72,9 +72,9 @@ async function create(scope) {
   const given = await askFor({
     title: "Create an API key",
     fields: [
-      field("Name, to know it again", h("input", { name: "name", maxlength: 100, required: true })),
+      field("Name", h("input", { name: "name", maxlength: 100, required: true })),
       field("Role", h("select", { name: "role" }, options("locks", ROLES))),
-      field("Only names that begin with (empty: all names)", h("input", { name: "prefix" })),
+      field("Lock name prefix (leave empty to allow all names)", h("input", { name: "prefix" })),
     ],
     action: "Create key",
   });
@@ -84,13 +84,13 @@ async function create(scope) {
   const secret = h("input", { readonly: true, value: made.api_key, "aria-label": "The new API key", onclick: () => secret.select() });
   const copy = async (event) => {
     secret.select();
-    // Over plain HTTP, browsers offer no clipboard: it is selected then, to be copied by hand.
+    // Browsers provide no clipboard API over plain HTTP. The key is selected so that the user can copy it manually.
     await navigator.clipboard?.writeText(made.api_key);
     event.target.textContent = navigator.clipboard ? "Copied" : "Press Ctrl+C";
   };
   await askFor({
-    title: "Keep this key now",
-    text: h("p", {}, "It is shown only here. The cluster stores no more than a hash of it."),
+    title: "Save this key now",
+    text: h("p", {}, "The key will not be shown again. The cluster stores only its hash."),
     fields: [h("div", { class: "secret" }, secret, h("button", { type: "button", onclick: copy }, "Copy"))],
   });
 }
@@ -101,7 +101,7 @@ async function revoke(scope, key) {
     title: "Revoke this key?",
     text: [
       h("p", {}, own(key.name), ` ${key.id}, created ${absolute(key.created_ms)}`),
-      h("p", {}, "Programs that use it are disconnected at once, and their locks run out with their leases."),
+      h("p", {}, "Programs that use this key are disconnected immediately, and lose their locks when the leases expire."),
       isOwn && h("p", { class: "problem" }, "You are signed in with this key: you will be signed out."),
     ],
     action: "Revoke key",

@@ -1,4 +1,4 @@
-// One lock: its holders, queue, marks and history, and what administrators can do to it.
+// The page for a single lock: its holders, queue, marks, history and admin actions.
 
 import { act, askFor, reason } from "./actions.js";
 import { admin, orNote } from "./api.js";
@@ -9,15 +9,15 @@ import { caller, locks, nameOfHolder } from "./locks.js";
 const PAST_SHOWN = 10;
 const PAST_SHOWN_MAX = 512;
 const AUDITED_SHOWN = 10;
-const WHY = { free: "it was free", queued: "waited for it", stolen: "stole it" };
+const WHY = { free: "immediately", queued: "after waiting", stolen: "by stealing" };
 const ENDINGS = { expired: "lease expired", forced: "broken", session_ended: "session ended" };
 const MARKS = {
-  gate: "the highest fencing token that has passed",
+  gate: "the highest fencing token that has been accepted",
   window: "the start of the last window in which a job ran",
-  offer: "claims by prefix may get this name",
+  offer: "this name can be claimed by prefix",
 };
 
-/** Why a hold ended. */
+/** Return a label for the reason why a hold ended. */
 export const ending = (why) => h("span", { class: why === "released" ? null : "warn" }, ENDINGS[why] ?? why);
 
 const modeOf = (one, lock) => [
@@ -41,17 +41,17 @@ function holders(scope, lock) {
       [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
       duration(one.remaining_ms),
       modeOf(one, lock),
-      [WHY[one.why] ?? one.why, one.leaving && `, now taken away (${one.leaving})`],
+      [WHY[one.why] ?? one.why, one.leaving && `, being revoked (${one.leaving})`],
       sessionOf(scope, one),
     ],
   }));
   const columns = [
-    ["Holder", "aligned"], ...ORIGIN, ["Token", "figure"], ["Held for"], ["Lease ends in", "figure"], ["Mode"], ["How"], ["Session"],
+    ["Holder", "aligned"], ...ORIGIN, ["Token", "figure"], ["Held for"], ["Lease expires in", "figure"], ["Mode"], ["Acquired"], ["Session"],
   ];
-  const state = lock.closed_ms ? `Closed for ${duration(lock.closed_ms)} after a lease ran out.` : "Nobody holds it.";
+  const state = lock.closed_ms ? `Closed for ${duration(lock.closed_ms)} because a lease expired.` : "This lock is not held.";
   return [
     table("Holders", columns, rows, state),
-    lock.holder_count > rows.length && hint(`The first ${rows.length} of ${number(lock.holder_count)} holders.`),
+    lock.holder_count > rows.length && hint(`Showing the first ${rows.length} of ${number(lock.holder_count)} holders.`),
     lock.holders.some((one) => one.tree) && hint("A tree lock also conflicts with the tree locks above and below its name."),
   ];
 }
@@ -63,18 +63,18 @@ function queue(scope, lock, waiters) {
       own(`${at + 1}. ${one.metadata}`), ...origin(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
     ],
   }));
-  const columns = [["Waiter", "aligned"], ...ORIGIN, ["Has waited", "figure"], ["Mode"], ["Session"]];
+  const columns = [["Waiter", "aligned"], ...ORIGIN, ["Waiting for", "figure"], ["Mode"], ["Session"]];
   return panel(
     "Queue",
     table("Queue", columns, rows, ""),
-    lock.waiters > rows.length && hint(`The first ${rows.length} of ${number(lock.waiters)} waiters.`),
+    lock.waiters > rows.length && hint(`Showing the first ${rows.length} of ${number(lock.waiters)} waiters.`),
   );
 }
 
 function marks(lock) {
   const rows = lock.marks.map((one) => ({
     key: one.kind,
-    cells: [one.kind, String(one.value), one.remaining_ms ? duration(one.remaining_ms) : "ever", MARKS[one.kind]],
+    cells: [one.kind, String(one.value), one.remaining_ms ? duration(one.remaining_ms) : "no limit", MARKS[one.kind]],
   }));
   return panel("Marks", table("Marks", [["Mark", "aligned"], ["Value", "figure"], ["Kept for", "figure"], ["Meaning"]], rows, ""));
 }
@@ -99,7 +99,7 @@ function history(scope, past) {
   const columns = [["Ended", "aligned"], ...ORIGIN, ["Token", "figure"], ["Waited", "figure"], ["Held", "figure"], ["Mode"], ["Reason"]];
   return panel(
     "History",
-    table("History", columns, rows, "The cluster remembers no earlier holder."),
+    table("History", columns, rows, "No previous holders are recorded."),
     past.length === PAST_SHOWN && !scope.kept.limit && h("button", { type: "button", onclick: more }, "Show more"),
   );
 }
@@ -116,7 +116,7 @@ export const lock = {
     const tenant = scope.asked;
     const found = await orNote(admin("lock.history", { tenant, name, limit: scope.kept.limit ?? PAST_SHOWN }));
     if (found.needsUpgrade) found.lock = await admin("lock.show", { tenant, name });
-    else if (found.note) throw found.note; // The last state stays on the page.
+    else if (found.note) throw found.note; // Keep showing the last known state.
     scope.kept.readAt = Date.now();
     if (audit.allowed(scope.me)) {
       const asked = { tenant, action: "lock", target: name, limit: AUDITED_SHOWN };
@@ -134,7 +134,7 @@ export const lock = {
       h(
         "div",
         { class: "toolbar" },
-        h("p", { class: "lead" }, lock.waiters ? `${number(lock.waiters)} waiting` : "Nobody waits"),
+        h("p", { class: "lead" }, lock.waiters ? `${number(lock.waiters)} waiting` : "No waiters"),
         h("a", { href: scope.to("traces", { lock: lock.name }) }, "Traces of this lock"),
         lock.holder_count > 0 && action("Break lock …", breakLock),
         lock.marks.length > 0 && action("Remove marks …", unmark),
@@ -143,7 +143,7 @@ export const lock = {
       waiters.length > 0 && queue(scope, lock, waiters),
       lock.marks.length > 0 && marks(lock),
       note(found) || history(scope, past),
-      audited.length > 0 && panel("What administrators did", auditTable(audited)),
+      audited.length > 0 && panel("Admin actions", auditTable(audited)),
     ];
   },
 };
@@ -153,8 +153,8 @@ async function unmark(scope, lock) {
     title: "Remove the marks of this name?",
     text: [
       h("p", {}, own(lock.name)),
-      h("p", {}, "Without its gate, old fencing tokens pass again. Without its window, a job may run twice. Without its " +
-        "offer, no claim by prefix gets the name."),
+      h("p", {}, "Without a gate, stale fencing tokens are accepted again. Without a window, a job may run twice. Without an " +
+        "offer, the name cannot be claimed by prefix."),
     ],
     fields: [reason()],
     action: "Remove marks",
@@ -172,19 +172,19 @@ async function breakLock(scope, lock) {
     title: "Break this lock?",
     text: [
       h("p", {}, own(lock.name)),
-      h("p", {}, "Its holder is told to stop. The next in the queue gets the lock when the holder has stopped, or when its " +
-        "lease is over."),
+      h("p", {}, "The holder is notified that it must stop. The next waiter gets the lock when the holder has stopped or its " +
+        "lease has expired."),
     ],
     fields: [
       reason("the holder"),
-      h("label", { class: "check" }, h("input", { type: "checkbox", name: "now" }), "Do not wait for the holder. Then two " +
-        "may work at once, and only fencing tokens protect."),
+      h("label", { class: "check" }, h("input", { type: "checkbox", name: "now" }), "Do not wait for the holder. Two holders " +
+        "may then run at the same time, and only fencing tokens protect your data."),
     ],
     action: "Break lock",
     danger: true,
   });
   if (!given) return;
-  // One holder is named by its token, so that the next one does not lose the lock instead.
+  // Identify a single holder by its token, so that the request cannot break the next holder's lock instead.
   const token = lock.holder_count === 1 ? lock.holders[0].token : 0;
   const asked = { tenant: scope.asked, name: lock.name, token, reason: given.reason, now: "now" in given };
   await act(scope, "The lock was broken", async () => {

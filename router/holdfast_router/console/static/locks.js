@@ -1,4 +1,4 @@
-// The list of locks, and the cells that other lists of locks share with it.
+// The Locks page, and the table cells that other pages share with it.
 
 import { admin } from "./api.js";
 import { duration, elapsed, field, h, number, own, table } from "./dom.js";
@@ -7,19 +7,20 @@ const PAGE = 100;
 const LIMIT_MAX = 1000;
 const EVERY_MS = 5000;
 
-/** What a holder says of itself. An agent may keep a lock for its machine and not have said who uses it, if anybody does. */
+/** Return the holder's metadata, or "an agent" for a delegated hold: the agent may not have reported which process, if any,
+ * uses the lock. */
 export const nameOfHolder = (hold) => (hold.delegated ? "an agent" : hold.metadata && own(hold.metadata));
 
-/** The key and address of a holder or waiter. A cluster below level 4 does not know them. */
+/** Return the key and address of a holder or waiter. A cluster below level 4 does not record them. */
 export const caller = (one) =>
   one.key && [own(one.key_name || one.key, { class: "own all", title: `Key ${one.key}` }), ` at ${one.address}`];
 
 export const heldFor = ({ holders: [first] }) => first && elapsed(first.held_ms);
 
-/** Who holds it, in a few words. */
+/** Return a short description of the lock's holders. */
 export function holder(lock, { brief = true } = {}) {
   const [first] = lock.holders;
-  if (!first) return lock.closed_ms ? `closed for ${duration(lock.closed_ms)}` : "nobody";
+  if (!first) return lock.closed_ms ? `closed for ${duration(lock.closed_ms)}` : "none";
   const others = lock.holder_count > 1 && ` and ${number(lock.holder_count - 1)} more`;
   return [nameOfHolder(first) || first.address || `token ${first.token}`, others, !brief && h("small", { class: "below" }, caller(first))];
 }
@@ -35,7 +36,7 @@ export function search(scope, id) {
   return h(
     "form",
     { class: "filters", role: "search", onsubmit: submit },
-    field("Names that begin with", h("input", { type: "search", name: "prefix", value: prefix, "aria-keyshortcuts": "/" })),
+    field("Name prefix", h("input", { type: "search", name: "prefix", value: prefix, "aria-keyshortcuts": "/" })),
     h("button", {}, "Search"),
   );
 }
@@ -49,7 +50,7 @@ export const locks = {
   async load(scope) {
     const found = { locks: [], cursor: "" };
     scope.kept.pages ??= 1;
-    // Pages of several groups may be short, or empty.
+    // A page may be short or empty when the list spans several groups.
     do {
       const limit = Math.min(PAGE * scope.kept.pages, LIMIT_MAX);
       const page = await admin("lock.list", { tenant: scope.asked, prefix: prefixOf(scope), limit, cursor: found.cursor });
@@ -63,7 +64,7 @@ export const locks = {
       scope.kept.pages += 1;
       scope.reload();
     };
-    // They come group by group.
+    // The router returns the locks group by group, so sort them by name.
     const sorted = [...locks].sort((one, other) => (one.name < other.name ? -1 : 1));
     const rows = sorted.map((lock) => ({
       key: lock.name,
@@ -78,8 +79,8 @@ export const locks = {
     }));
     const columns = [["Name", "wide"], ["Holder"], ["Key and address"], ["Held for", "figure"], ["Waiting", "figure"], ["Tree, marks"]];
     const empty = prefixOf(scope)
-      ? "No lock in use begins like this."
-      : "No lock is in use. Take one: holdfast lock deploy -- sleep 60";
+      ? "No locks with this prefix are in use."
+      : "No locks are in use. To acquire a lock, run: holdfast lock deploy -- sleep 60";
     return [
       search(scope, "locks"),
       table("Locks in use", columns, rows, empty),

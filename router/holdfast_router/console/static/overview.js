@@ -1,4 +1,4 @@
-// A tenant at a glance.
+// The Overview page of a tenant.
 
 import { chart } from "./chart.js";
 import { contendedTable, loadContended } from "./contention.js";
@@ -8,13 +8,13 @@ import { loadUsage, timesPanel } from "./usage.js";
 const RECENT = 3;
 const CONTENDED_SHOWN = 5;
 const REFUSED = [
-  { at: 1, name: "rate used up", kind: "bad" },
+  { at: 1, name: "rate limit exceeded", kind: "bad" },
   { at: 2, name: "too many in flight", kind: "warn" },
   { at: 3, name: "overload", kind: "other" },
 ];
 
-/** A row for each sample, oldest first. Those in which nothing changed were left out; before the router's start there are
- * none. */
+/** Return one row per sample, oldest first. Fill in the samples that the router omitted because nothing changed. Rows from
+ * before the router started have no counts. */
 function rows(activity) {
   const { samples, now, kept } = activity;
   const found = [];
@@ -31,14 +31,14 @@ function rows(activity) {
   return found;
 }
 
-/** Operations per second, over some samples, because a single one jumps. */
+/** Return the operations per second, averaged over several samples because a single sample is noisy. */
 export function recent(activity) {
   const last = rows(activity).slice(-RECENT).filter((row) => row.counts);
   const rate = (pick) => (last.reduce((sum, row) => sum + pick(row.counts), 0) * 1000) / (Math.max(last.length, 1) * activity.every_ms);
   return { admitted: rate(([admitted]) => admitted), refused: rate(([, ...refused]) => refused.reduce((a, b) => a + b)) };
 }
 
-/** Operations refused in all samples, by reason. */
+/** Return the number of refused operations in all samples, by reason. */
 export const refusals = (samples) =>
   REFUSED.map(({ at, name }) => ({ name, operations: samples.reduce((sum, [, counts]) => sum + counts[at], 0) })).filter(
     ({ operations }) => operations,
@@ -66,10 +66,10 @@ export const overview = {
       one("Waiting for a lock", "warn", used(1)),
       one("Sessions", "main", used(2)),
       activity.routers > 1 &&
-        h("p", { class: "hint" }, `Operations are those of this router, one of ${activity.routers}.`),
+        h("p", { class: "hint" }, `Operation counts cover only this router. The cluster has ${activity.routers} routers.`),
     );
     const top = panel("Most contended locks", contendedTable(scope, contended, { brief: true }));
-    // The counts cover names of any prefix.
+    // The charts cover all lock names, so hide them from keys that are limited to a prefix.
     return [!scope.me.prefix && charts, h("div", { class: "panels" }, top, usage && timesPanel(usage))];
   },
 };

@@ -1,4 +1,4 @@
-// Sessions: one lease over many locks, with a part in each group.
+// The Sessions page. A session is a single lease for many locks, and has a part in each group that it uses.
 
 import { act, askFor, reason } from "./actions.js";
 import { admin } from "./api.js";
@@ -7,7 +7,7 @@ import { ACTIONS, duration, h, number, own, table } from "./dom.js";
 const PAGE = 500;
 const SHOWN = 200;
 
-/** A row for each session, of all its parts. */
+/** Merge the parts of each session into one row. */
 function whole(parts) {
   const found = new Map();
   for (const part of parts) {
@@ -28,7 +28,7 @@ export const sessions = {
   id: "sessions",
   title: "Sessions",
   every: 5000,
-  // A session may hold names of any prefix.
+  // A session may hold locks with any prefix, so keys that are limited to a prefix cannot use this page.
   allowed: (me) => !me.prefix,
   async load(scope) {
     const parts = [];
@@ -64,11 +64,11 @@ export const sessions = {
       ],
     }));
     const columns = [
-      ["Session", "wide"], ["Holds", "figure"], ["Waits for", "figure"], ["TTL", "figure"], ["Ends in", "figure"], ACTIONS,
+      ["Session", "wide"], ["Holds", "figure"], ["Waiting", "figure"], ["TTL", "figure"], ["Expires in", "figure"], ACTIONS,
     ];
     const empty = scope.params.id
       ? "This session has ended."
-      : "There is no session. A program that holds many locks saves renewals with one.";
+      : "There are no sessions. A session lets a program renew many locks with a single lease.";
     return [
       scope.params.id && h("p", {}, h("a", { href: scope.to("sessions") }, "Show all sessions")),
       table("Sessions", columns, rows, empty),
@@ -82,7 +82,7 @@ async function end(scope, session) {
     title: "End this session?",
     text: [
       h("p", {}, session.metadata && own(session.metadata), " ", h("small", {}, session.session)),
-      h("p", {}, `Its program is told to stop, and loses what it holds: ${number(session.held)}.`),
+      h("p", {}, `The program is notified that it must stop, and loses the session's locks (${number(session.held)} held).`),
     ],
     fields: [reason("the program")],
     action: "End session",

@@ -1,4 +1,4 @@
-// All tenants, with what they do now. For the operator.
+// The operator's Tenants page, which lists all tenants and their current activity.
 
 import { ask, query } from "./api.js";
 import { bar, field, h, number, table } from "./dom.js";
@@ -63,7 +63,7 @@ export const tenants = {
         field("Open tenant", h("input", { type: "search", name: "tenant", required: true, "aria-keyshortcuts": "/" })),
         h("button", {}, "Open"),
       ),
-      table("Tenants", columns, rows, "There is no tenant. Create one: holdfast tenant create NAME"),
+      table("Tenants", columns, rows, "There are no tenants. To create a tenant, run: holdfast tenant create NAME"),
       found.cursor && h("button", { type: "button", onclick: more }, "Show more"),
     ];
   },

@@ -1,4 +1,4 @@
-// Recent traces: the list, and requests drawn hop by hop.
+// The list of recent traces, and the page that shows a trace as a waterfall.
 
 import { ask, query } from "./api.js";
 import { absolute, bar, elapsed, facts, field, h, hint, options, own, table } from "./dom.js";
@@ -6,11 +6,11 @@ import { absolute, bar, elapsed, facts, field, h, hint, options, own, table } fr
 const FRONTS = { sdk: "SDK", http: "HTTP", grpc: "gRPC" };
 const SERVICES = { sdk: "SDK", agent: "agent", router: "router", node: "node" };
 const ONLY = [["", "all requests"], ["waited", "waited for a lock"], ["failed", "failed"]];
-/** The largest part of the time axis that the wait for a lock takes. Beside seconds, a commit would be invisible. */
+/** The maximum fraction of the time axis used for a lock wait. Next to a wait of seconds, a commit would be invisible. */
 const WAIT_PART = 0.35;
 
-/** The list that each sign-in saw last. A busy router forgets a trace within seconds, and behind a load balancer another
- * router may answer. The links of the list must still work. */
+/** The last trace list loaded for each sign-in. It keeps the list's links working when a busy router has already evicted a
+ * trace, or when a load balancer sends the request to another router. */
 const listed = new WeakMap();
 
 const outcome = (trace) => h("span", { class: trace.failed ? "bad" : trace.outcome === "waiting" ? "warn" : null }, trace.outcome);
@@ -23,8 +23,8 @@ function lockOf(scope, trace) {
 function sampling({ ratio, routers }) {
   const others = ratio ? `${Number((ratio * 100).toPrecision(3))} % of the others` : "no others (--trace-ratio is 0)";
   return hint(
-    `This router traces requests that callers have sampled, and ${others}. It keeps the latest in memory.`,
-    routers > 1 && ` Each of the ${routers} routers knows only its own.`,
+    `This router traces requests that callers have sampled, and ${others}. It keeps the most recent traces in memory.`,
+    routers > 1 && ` Each of the ${routers} routers has only its own traces.`,
   );
 }
 
@@ -39,7 +39,7 @@ function search(scope) {
     "form",
     { class: "filters", role: "search", onsubmit: submit },
     field("Trace id or X-Request-Id", h("input", { type: "search", name: "id", value: id, "aria-keyshortcuts": "/" })),
-    field("Or the name of a lock", h("input", { name: "lock", value: lock })),
+    field("Or lock name", h("input", { name: "lock", value: lock })),
     field("Show", h("select", { name: "only" }, options(only, ONLY))),
     h("button", {}, "Search"),
     h("button", { type: "button", onclick: scope.reload }, "Refresh"),
@@ -50,7 +50,7 @@ export const traces = {
   id: "traces",
   title: "Traces",
   about: "both",
-  // Under load all rows would change while somebody reads them.
+  // Do not refresh automatically: under load, all rows would change while the user reads them.
   every: Infinity,
   async load(scope) {
     const { lock, only } = scope.params;
@@ -74,13 +74,13 @@ export const traces = {
       ],
     }));
     const columns = [
-      ["Request", "short"], ...(scope.tenant ? [] : [["Tenant"]]), ["Lock", "named"], ["By"], ["Outcome"], ["Began", "short"],
-      ["Took", "figure"], [h("span", { class: "unseen" }, "Part of the longest"), "part"],
+      ["Request", "short"], ...(scope.tenant ? [] : [["Tenant"]]), ["Lock", "named"], ["Via"], ["Outcome"], ["Started", "short"],
+      ["Took", "figure"], [h("span", { class: "unseen" }, "Duration relative to the longest request"), "part"],
     ];
     return [
       search(scope),
       table("Recent traces", columns, rows, "No recent trace matches."),
-      found.more && hint(`These are the latest ${rows.length}. Search to find others.`),
+      found.more && hint(`Showing the latest ${rows.length} traces. Search to find others.`),
       sampling(found),
     ];
   },
@@ -106,7 +106,7 @@ export const trace = {
     return [
       found.more && hint(`These are the latest ${found.traces.length} requests with this id.`),
       found.traces.map((one, at) => request(scope, one, at + 1)),
-      found.isCopy && hint("The router no longer has this trace. This is the last state that the page saw."),
+      found.isCopy && hint("The router no longer has this trace. This page shows the last copy that it loaded."),
     ];
   },
 };
@@ -123,7 +123,7 @@ function request(scope, trace, ordinal) {
       spanBar(span, place, shortened),
     ],
   }));
-  const columns = [["Step", "step"], ["In", "short"], ["Began at", "figure"], ["Took", "figure"], ["Timeline", "timeline"]];
+  const columns = [["Step", "step"], ["Component", "short"], ["Started at", "figure"], ["Took", "figure"], ["Timeline", "timeline"]];
   return h(
     "article",
     { class: "stack", "data-key": trace.span_id },
@@ -131,7 +131,7 @@ function request(scope, trace, ordinal) {
     facts([
       ["Outcome", outcome(trace)],
       ["Took", elapsed(trace.took_ms)],
-      ["Began", absolute(trace.at_ms)],
+      ["Started", absolute(trace.at_ms)],
       ["Tenant", !scope.tenant && trace.tenant],
       ["Trace id", h("a", { href: scope.to("trace", { id: trace.trace_id }) }, trace.trace_id)],
       ["X-Request-Id", trace.request_id && own(trace.request_id)],
@@ -142,14 +142,15 @@ function request(scope, trace, ordinal) {
   );
 }
 
-/** Each span with its children behind it. */
+/** Return the spans in depth-first order, each followed by its children. */
 function nested(spans, parent = null, depth = 0) {
   return spans.flatMap((span, at) => (span.parent === parent ? [{ span, at, depth }, ...nested(spans, at, depth + 1)] : []));
 }
 
 const isWait = (span) => span.service === "node" && span.name === "lock queue";
 
-/** `place` turns a time into a percentage of the width. `shortened` is the wait that is not drawn to scale, if any. */
+/** Return {place, shortened}. `place` converts a time to a percentage of the width, and `shortened` is the wait that is not
+ * drawn to scale, if any. */
 function timeAxis({ spans, took_ms }) {
   const wait = spans.find((span) => isWait(span) && span.took_ms > took_ms / 2 && span.took_ms < took_ms);
   if (!wait) return { place: (ms) => (100 * ms) / (took_ms || 1) };
@@ -160,7 +161,8 @@ function timeAxis({ spans, took_ms }) {
   return { place, shortened: wait };
 }
 
-/** The cells before it say the same in words. */
+/** Return the timeline bar of a span. It is hidden from screen readers because the preceding cells contain the same
+ * information. */
 function spanBar(span, place, shortened) {
   const percent = (value) => `${value.toFixed(2)}%`;
   const from = place(span.start_ms);

@@ -1,4 +1,4 @@
-// What tenants have used, for bills, and how long their callers wait and hold.
+// The Usage page, which shows each tenant's billable usage and its wait and hold times.
 
 import { admin, orNote } from "./api.js";
 import { elapsed, facts, h, hint, note, number, panel, table } from "./dom.js";
@@ -12,7 +12,7 @@ const lockHours = (usage) => hours.format(usage.lock_ms / 3_600_000);
 const percentile = (times, which) => (times.count ? elapsed(times[which]) : "–");
 const counted = (counts) => Object.entries(counts).filter(([, count]) => count).sort(([, one], [, other]) => other - one);
 
-/** Of the page's tenant, or a note. Null for a key that may not see it. */
+/** Load the usage of the page's tenant, or a note if it is unavailable. Return null if the key may not see the usage. */
 export async function loadUsage(scope) {
   if (!usage.allowed(scope.me)) return null;
   return orNote(admin("usage.list", { tenant: scope.asked }).then(({ tenants }) => tenants[0]));
@@ -24,7 +24,7 @@ export function timesPanel(usage) {
     cells: [name, percentile(usage[key], "p50_ms"), percentile(usage[key], "p99_ms"), number(usage[key].count)],
   });
   const columns = [["Time"], ["p50 up to", "figure"], ["p99 up to", "figure"], ["Count", "figure"]];
-  return panel("Times since the start", note(usage) || table("Times", columns, TIMES.map(row), "", { matrix: true }));
+  return panel("Cumulative timings", note(usage) || table("Times", columns, TIMES.map(row), "", { matrix: true }));
 }
 
 async function loadAll(scope) {
@@ -56,7 +56,7 @@ function ofAll(scope, { tenants, cursor }) {
   const figures = ["Lock-hours", "Grants", "Writes", "Reads", "Wait p99", "Hold p99", "Hand-over p99"];
   const columns = [["Tenant"], ...figures.map((title) => [title, "figure"]), ["Refused by"]];
   return [
-    table("Usage of all tenants", columns, rows, "There is no tenant."),
+    table("Usage of all tenants", columns, rows, "There are no tenants."),
     cursor && h("button", { type: "button", onclick: more }, "Show more"),
   ];
 }
@@ -66,7 +66,7 @@ function ofOne(usage) {
     ["Lock-hours", lockHours(usage)], ["Grants", number(usage.grants)], ["Writes", number(usage.writes)], ["Reads", number(usage.reads)],
   ];
   const ends = counted(usage.ended).map(([reason, count]) => ({ key: reason, cells: [ending(reason), number(count)] }));
-  const ended = table("Ended holds", [["Reason"], ["Holds", "figure"]], ends, "No hold has ended.", { matrix: true });
+  const ended = table("Ended holds", [["Reason"], ["Holds", "figure"]], ends, "No holds have ended yet.", { matrix: true });
   return [facts(totals, "large"), h("div", { class: "panels" }, timesPanel(usage), panel("How holds ended", ended))];
 }
 
@@ -75,13 +75,13 @@ export const usage = {
   title: "Usage",
   about: "both",
   every: EVERY_MS,
-  // The totals cover names of any prefix.
+  // The totals cover all lock names, so keys that are limited to a prefix cannot use this page.
   allowed: (me) => !me.prefix,
   load: (scope) => (scope.tenant ? loadUsage(scope) : orNote(loadAll(scope))),
   view: (scope, found) =>
     note(found) || [
       scope.tenant ? ofOne(found) : ofAll(scope, found),
-      hint("Totals survive restarts and never fall. For a bill, take the difference of two readings of ",
-        h("code", {}, "holdfast usage --json"), ". Hand-overs count from the start of each node."),
+      hint("Totals survive restarts and never decrease. For billing, use the difference between two readings of ",
+        h("code", {}, "holdfast usage --json"), ". Hand-overs are counted since each node's last restart."),
     ],
 };
