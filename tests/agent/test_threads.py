@@ -35,8 +35,8 @@ from holdfast.protocol.frames import Reason, encode
 from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Splitter, pack
 from tests.cli.processes import wait_until
+from tests.system.integration.interruptions import INTERRUPTED
 from tests.system.integration.running import holdfast as command
-from tests.system.integration.test_interruptions import INTERRUPTED
 
 from .conftest import RunningAgent
 

@@ -9,7 +9,7 @@ import pytest
 from .events import Absent, Mode, Outcome, Shown
 from .history import Call, History
 from .judge import violations
-from .test_judge import asked, get, grant, release
+from .sample_calls import asked, get, grant, release
 
 
 def accepted(calls: list[Call], *absences: Absent, killed: dict[str, float] | None = None) -> bool:

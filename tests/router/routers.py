@@ -13,7 +13,8 @@ from holdfast.protocol.tenants import KeyRole
 from holdfast.servers.formation import read_formation
 from holdfast_router.operations import Caller
 from holdfast_router.process import Router
-from tests.shard.node.processes import NodeProcess, free_addresses, run
+from tests.shard.node.processes import NodeProcess, run
+from tests.support.ports import free_addresses
 from tests.support.tenants import key_of, key_text, tenant_of
 
 READER, LOCKER, PREFIXED, OTHER = (key_text(name) for name in ("reader", "locker", "prefixed", "other"))

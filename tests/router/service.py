@@ -28,7 +28,8 @@ from holdfast.protocol.messages import Msg, Refusal, Request, decode_refusal, de
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.tenants import Quotas
 from tests.shard.machine.driver import Op, section
-from tests.shard.node.processes import Caller, NodeProcess, free_addresses, run
+from tests.shard.node.processes import Caller, NodeProcess, run
+from tests.support.ports import free_addresses
 from tests.support.tenants import key_of, key_text, tenant_of
 
 OTHER_KEY = key_text("other")

@@ -16,15 +16,7 @@ from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.stream import Connection
 from tests.sdk.service import GROUPS, KEY, Service, name_in, until
-
-
-async def until_shows(watch: AsyncIterator[holdfast.LockInfo], **fields: object) -> holdfast.LockInfo:
-    """Return the first state that has the given field values, and skip the earlier ones."""
-    async with asyncio.timeout(10):
-        async for info in watch:
-            if all(getattr(info, field) == value for field, value in fields.items()):
-                return info
-    raise AssertionError("the watch ended")
+from tests.sdk.watching import until_shows
 
 
 async def test_watch_yields_initial_state_and_every_change(client: holdfast.Client, other: holdfast.Client) -> None:

@@ -4,49 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sdk.programs import UNTIL, output_at
+from tests.sdk.programs import AS_ON_WINDOWS, UNTIL, output_at
 from tests.sdk.service import Service
-
-AS_ON_WINDOWS = """
-import _signal, asyncio, concurrent.futures.thread, mmap, os, random, select, selectors, signal, socket, ssl, stat
-import subprocess, sys, threading, time, unittest.mock
-
-def socketpair(*_):
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return socket.create_connection(server.getsockname()), server.accept()[0]
-
-def select_sockets(readers, writers, errors, timeout=None, real=select.select):
-    for each in (*readers, *writers):
-        assert stat.S_ISSOCK(os.fstat(each).st_mode), "Windows can select only sockets"
-    return real(readers, writers, errors, timeout)
-
-def not_implemented(*_):
-    raise NotImplementedError
-
-socket.socketpair, select.select = socketpair, select_sockets
-for name in "add_reader add_writer add_signal_handler create_unix_connection".split():
-    setattr(asyncio.SelectorEventLoop, name, not_implemented)
-selectors.DefaultSelector = selectors.SelectSelector
-
-KEPT = "SIGABRT SIGFPE SIGILL SIGINT SIGSEGV SIGTERM SIG_DFL SIG_IGN".split()
-SIGNALS = [name for name in dir(signal) if name.startswith("SIG") and name not in KEPT]
-MISSING = {
-    os: "fork register_at_fork getuid geteuid getgid getpgid getpgrp killpg setsid uname fchmod fchown chown wait "
-        "WNOHANG O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK sysconf sched_getaffinity pidfd_open".split(),
-    select: "poll epoll POLLIN POLLOUT".split(),
-    socket: "AF_UNIX MSG_DONTWAIT MSG_NOSIGNAL SO_PEERCRED SO_REUSEPORT TCP_KEEPIDLE TCP_KEEPINTVL TCP_KEEPCNT "
-        "TCP_USER_TIMEOUT".split(),
-    time: [name for name in dir(time) if name.lower().startswith("clock_")],
-    mmap: "MAP_PRIVATE MAP_ANONYMOUS".split(),
-    signal: [*SIGNALS, "pthread_sigmask", "pthread_kill", "setitimer", "alarm", "sigwait"],
-    _signal: [*SIGNALS, "pthread_sigmask"],
-}
-for module, names in MISSING.items():
-    for name in names:
-        vars(module).pop(name, None)
-for name in "fcntl resource pwd grp termios uvloop".split():
-    sys.modules[name] = None
-"""
 
 
 async def test_public_modules_import_without_unix_features(service: Service) -> None:

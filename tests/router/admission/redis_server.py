@@ -8,8 +8,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.shard.node.processes import free_addresses
 from tests.support.optional import needs
+from tests.support.ports import free_addresses
 
 needs_redis = needs("redis-server")
 START_S_MAX = 10.0

@@ -18,7 +18,7 @@ from holdfast.servers.health import CATCH_UP_S
 from holdfast_router.console.health import Health
 from tests.agent.conftest import RunningAgent
 from tests.sdk.observed import Observed
-from tests.system.integration.test_usage import NotUpgraded
+from tests.system.integration.not_upgraded import NotUpgraded
 
 from .browser import DESKTOP, PHONE, Browser, browsing, needs_browser
 from .conftest import ODD_NAMES, Served, Visitor

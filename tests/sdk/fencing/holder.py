@@ -14,11 +14,11 @@ import redis
 
 import holdfast.sync
 from holdfast.fencing import TokenTooOld, files, postgresql
-from tests.sdk.fencing import s3_server, test_files, test_postgresql_libraries, test_redis, test_s3, test_web
+from tests.sdk.fencing import file_store, postgresql_libraries, redis_store, s3_server, s3_store, web_apps
 from tests.sdk.fencing.pauses import Total
 
 
-class FileOfTasks(test_files.Total):
+class FileOfTasks(file_store.Total):
     def write(self, value: int, token: int) -> None:
         async def write() -> None:
             async with files.guard(self.path, token):
@@ -27,7 +27,7 @@ class FileOfTasks(test_files.Total):
         asyncio.run(write())
 
 
-class Service(test_web.Total):
+class Service(web_apps.Total):
     def __init__(self, url: str) -> None:
         self.client = httpx.Client(base_url=url, trust_env=False, timeout=30, headers={"Connection": "close"})
 
@@ -37,20 +37,20 @@ class Service(test_web.Total):
 
 def open_totals(places: dict[str, str], fenced: bool, stack: ExitStack) -> dict[str, Total]:
     totals: dict[str, Total] = {name: Service(places[name]) for name in ("WSGI", "ASGI")}
-    for name, library in test_postgresql_libraries.LIBRARIES.items():
-        totals[name] = test_postgresql_libraries.Total(stack.enter_context(library(places[name])))
+    for name, library in postgresql_libraries.LIBRARIES.items():
+        totals[name] = postgresql_libraries.Total(stack.enter_context(library(places[name])))
     if fenced:
         return totals | {
-            "Redis": test_redis.Total(redis.Redis.from_url(places["Redis"])),
-            "Redis, asyncio": test_redis.TotalOfTasks(places["Redis, asyncio"], stack.enter_context(asyncio.Runner())),
-            "S3": test_s3.Total(s3_server.connect(places["S3"])),
-            "files": test_files.Total(Path(places["files"])),
+            "Redis": redis_store.Total(redis.Redis.from_url(places["Redis"])),
+            "Redis, asyncio": redis_store.TotalOfTasks(places["Redis, asyncio"], stack.enter_context(asyncio.Runner())),
+            "S3": s3_store.Total(s3_server.connect(places["S3"])),
+            "files": file_store.Total(Path(places["files"])),
             "files, asyncio": FileOfTasks(Path(places["files, asyncio"])),
         }
-    postgresql.fence = test_postgresql_libraries.NoFence
-    totals |= {name: test_redis.Unfenced(redis.Redis.from_url(places[name])) for name in ("Redis", "Redis, asyncio")}
-    totals |= {name: test_files.Unfenced(Path(places[name])) for name in ("files", "files, asyncio")}
-    totals["S3"] = test_s3.Unfenced(s3_server.connect(places["S3"]))
+    postgresql.fence = postgresql_libraries.NoFence
+    totals |= {name: redis_store.Unfenced(redis.Redis.from_url(places[name])) for name in ("Redis", "Redis, asyncio")}
+    totals |= {name: file_store.Unfenced(Path(places[name])) for name in ("files", "files, asyncio")}
+    totals["S3"] = s3_store.Unfenced(s3_server.connect(places["S3"]))
     totals["S3"].write(0, 0)
     return totals
 

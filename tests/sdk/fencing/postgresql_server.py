@@ -11,8 +11,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.shard.node.processes import free_addresses
 from tests.support.optional import needs
+from tests.support.ports import free_addresses
 
 START_S_MAX = 30.0
 SETTINGS = ("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off", "shared_buffers=16MB")

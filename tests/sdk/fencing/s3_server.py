@@ -15,8 +15,8 @@ import httpx
 from botocore.config import Config
 from moto.server import ThreadedMotoServer
 
-from tests.shard.node.processes import free_addresses
 from tests.support.optional import needs
+from tests.support.ports import free_addresses
 
 BUCKET = "bucket"
 USER = PASSWORD = "holdfast"

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -18,86 +17,17 @@ from holdfast.fencing import TokenTooOld
 from holdfast.fencing.redis import execute, guards
 from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.sdk.fencing.pauses import RUNS, wrong_totals
-from tests.shard.node.processes import free_addresses
+from tests.sdk.fencing.redis_store import Total, TotalOfTasks, Unfenced, cluster, server, store
+
+__all__ = ["cluster", "server", "store"]  # fixtures
 
 pytestmark = needs_redis
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
-    server = RedisServer(tmp_path_factory.mktemp("redis"))
-    yield server
-    server.kill()
-
-
-@pytest.fixture
-def store(server: RedisServer) -> Iterator[redis.Redis]:
-    with redis.Redis.from_url(server.url) as store:
-        store.flushall()
-        yield store
 
 
 @pytest.fixture
 async def store_of_tasks(server: RedisServer, store: redis.Redis) -> AsyncIterator[redis.asyncio.Redis]:
     async with redis.asyncio.Redis.from_url(server.url, decode_responses=True) as tasks:
         yield tasks
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.RedisCluster]:
-    port = free_addresses(1)[0].partition(":")[2]  # else 10,000 above its other one, where there may be none
-    options = ("--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1", "--cluster-port", port)
-    server = RedisServer(tmp_path_factory.mktemp("cluster"), options=options)
-    try:
-        with redis.Redis.from_url(server.url, decode_responses=True) as node:
-            node.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
-            while node.execute_command("CLUSTER INFO")["cluster_state"] != "ok":
-                time.sleep(0.05)
-        host, _, node_port = server.address.partition(":")
-        with redis.RedisCluster(host, int(node_port)) as cluster:  # one from from_url() does not close its sockets
-            yield cluster
-    finally:
-        server.kill()
-
-
-class Total:
-    def __init__(self, store: redis.Redis) -> None:
-        self.store = store
-
-    def read(self, token: int) -> int:
-        (value,) = execute(self.store, "total", token, ("GET", "total"))
-        return int(value or 0)
-
-    def write(self, value: int, token: int) -> None:
-        execute(self.store, "total", token, ("SET", "total", value))
-
-
-class Unfenced(Total):
-    def read(self, token: int) -> int:
-        return int(self.store.get("total") or 0)  # type: ignore[arg-type]
-
-    def write(self, value: int, token: int) -> None:
-        self.store.set("total", value)
-
-
-class TotalOfTasks(Total):
-    """A total in Redis that is accessed through asyncio clients."""
-
-    def __init__(self, url: str, runner: asyncio.Runner) -> None:
-        self.client = redis.asyncio.Redis.from_url(url)
-        self.runner = runner
-
-    def run(self, token: int, *command: Any) -> Any:
-        async def answer() -> list[Any]:
-            return await execute(self.client, "total", token, command)
-
-        return self.runner.run(answer())[0]
-
-    def read(self, token: int) -> int:
-        return int(self.run(token, "GET", "total") or 0)
-
-    def write(self, value: int, token: int) -> None:
-        self.run(token, "SET", "total", value)
 
 
 def test_paused_holder_corrupts_only_unfenced_data(store: redis.Redis) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -11,49 +11,13 @@ import pytest
 import holdfast
 from holdfast.fencing import TokenTooOld, s3
 from tests.sdk.fencing.pauses import ORDERS, wrong_totals
-from tests.sdk.fencing.s3_server import BUCKET, connect, minio_server, needs_minio, s3_server
+from tests.sdk.fencing.s3_server import BUCKET
+from tests.sdk.fencing.s3_store import MINIO, Total, Unfenced, keys, server, store
 
-MINIO = pytest.param(minio_server, marks=[pytest.mark.long, needs_minio])
+__all__ = ["server", "store"]  # fixtures
+
 RUNS = len(ORDERS)
 """A request takes 12 ms of CPU here. The hundred runs are in test_stopped_holder.py."""
-
-
-@pytest.fixture(scope="module", params=[s3_server, MINIO])
-def server(request: pytest.FixtureRequest) -> Iterator[str]:
-    with request.param() as url:
-        yield url
-
-
-@pytest.fixture
-def store(server: str) -> Iterator[Any]:
-    store = connect(server)
-    yield store
-    for key in keys(store):
-        store.delete_object(Bucket=BUCKET, Key=key)
-    store.close()
-
-
-def keys(store: Any) -> list[str]:
-    return [row["Key"] for row in store.list_objects_v2(Bucket=BUCKET).get("Contents", [])]
-
-
-class Total:
-    def __init__(self, store: Any) -> None:
-        self.store = store
-
-    def read(self, token: int) -> int:
-        return int(s3.read(self.store, BUCKET, "total", token) or 0)
-
-    def write(self, value: int, token: int) -> None:
-        s3.write(self.store, BUCKET, "total", str(value).encode(), token)
-
-
-class Unfenced(Total):
-    def read(self, token: int) -> int:
-        return int(self.store.get_object(Bucket=BUCKET, Key="total")["Body"].read())
-
-    def write(self, value: int, token: int) -> None:
-        self.store.put_object(Bucket=BUCKET, Key="total", Body=str(value).encode())
 
 
 def test_paused_holder_corrupts_only_unfenced_data(store: Any) -> None:
@@ -168,7 +132,7 @@ def test_store_other_than_boto3_client_is_rejected() -> None:
         async def __aenter__(self) -> None: ...
         async def get_object(self) -> None: ...
 
-    for store in ("s3://bucket", OfTasks()):
+    for invalid in ("s3://bucket", OfTasks()):
         for call, arguments in ((s3.read, ()), (s3.write, (b"x", 1)), (s3.remove, (1,))):
             with pytest.raises(holdfast.InvalidArgument, match=r"must be boto3.client.*to_thread"):
-                call(store, BUCKET, "total", *arguments)
+                call(invalid, BUCKET, "total", *arguments)

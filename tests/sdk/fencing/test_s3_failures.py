@@ -15,7 +15,7 @@ from holdfast.fencing import TokenTooOld, s3
 from tests.sdk.fencing.cutting_proxy import CuttingProxy, every_cut
 from tests.sdk.fencing.released import released_helper
 from tests.sdk.fencing.s3_server import BUCKET, connect
-from tests.sdk.fencing.test_s3 import keys, server, store  # noqa: F401 - fixtures
+from tests.sdk.fencing.s3_store import keys, server, store  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - tests name the imported fixtures
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from .test_isolation import KEY, Trap, run_pytest, trap
+from .isolation import KEY, Trap, run_pytest, trap
 
 __all__ = ["trap"]
 

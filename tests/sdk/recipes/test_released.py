@@ -15,7 +15,7 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from tests.system.released.checkout import check_out, environment_of
-from tests.system.released.test_side_by_side import Release, Servers, earlier, servers
+from tests.system.released.mixed_cluster import Release, Servers, earlier, servers
 
 __all__ = ["earlier", "servers"]
 

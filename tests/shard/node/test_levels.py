@@ -12,7 +12,8 @@ from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.messages import Msg, decode_outcome, decode_roles
 from holdfast_shard.formation import FORMATION_FILE, VERSION_OF_LEVEL_1, new_formation, write_directory
 from holdfast_shard.raft.disk import TEMPORARY_SUFFIX
-from tests.shard.node.processes import Caller, NodeProcess, free_addresses
+from tests.shard.node.processes import Caller, NodeProcess
+from tests.support.ports import free_addresses
 
 
 async def test_upgrade_is_rejected_with_reason_when_disk_write_fails(tmp_path: Path) -> None:

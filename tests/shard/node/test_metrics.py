@@ -18,7 +18,8 @@ from holdfast.cluster.certificates import make_certificates
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.tls import node_name
 from tests.shard.machine.driver import Op, frame, section
-from tests.shard.node.processes import Caller, NodeProcess, free_addresses, operate, run, until_leads
+from tests.shard.node.processes import Caller, NodeProcess, operate, run, until_leads
+from tests.support.ports import free_addresses
 
 REGISTER = frame(1, section(0, 0, [Op(Kind.REGISTER)]))
 LOCAL = ("--metrics", "127.0.0.1:0")

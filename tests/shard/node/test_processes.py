@@ -37,7 +37,8 @@ from holdfast.protocol.stream import pack
 from holdfast_shard.formation import BEGUN_FILE, FRESH_FILE
 from holdfast_shard.raft.segments import MARK
 from tests.shard.machine.driver import Op, frame, section
-from tests.shard.node.processes import Caller, NodeProcess, Refused, free_addresses, operate, run, until_leads
+from tests.shard.node.processes import Caller, NodeProcess, Refused, operate, run, until_leads
+from tests.support.ports import free_addresses
 
 REGISTER = frame(1, section(0, 0, [Op(Kind.REGISTER)]))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import inf
 
 import msgspec
@@ -21,70 +20,20 @@ from holdfast.protocol.frames import (
     decode_raw_list,
     encode,
 )
-from holdfast.protocol.levels import NEWEST, STAMP_MIN
+from holdfast.protocol.levels import STAMP_MIN
 from holdfast.protocol.limits import ENTRY_BYTES_MAX
 from holdfast.protocol.messages import GroupRequestBody
-from holdfast_shard.machine import EntryResult, LockMachine, ReadBudget
+from holdfast_shard.machine import EntryResult, ReadBudget
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.node.service import (
     ENTRIES_IN_FLIGHT_MAX,
     PENDING_BYTES_MAX,
     GroupRequest,
-    GroupService,
     read_group_request,
 )
-from holdfast_shard.raft import Applied, NotLeader, Proposal
-from tests.shard.machine.driver import GENESIS, Op, frame, section
-
-
-class Leader:
-    """A fake leader replica with an in-memory log."""
-
-    def __init__(self, level: int = NEWEST) -> None:
-        self.ready = True
-        self.handing_over = False
-        self.leader: int | None = 1
-        self.term = 1
-        self.applied_index = 1
-        self.log: list[tuple[int, int, bytes]] = []
-        self.last = 1
-        self.machine = LockMachine(replace(GENESIS, level=level))
-        self.machine.apply(1, 1, None)
-        self.service = GroupService(1, self, self.machine, self.propose, lambda: STAMP_MIN)
-        self.started = 0.0
-
-    @property
-    def proposes(self) -> bool:
-        return self.ready and not self.handing_over
-
-    def elapsed_ms(self, now: float) -> int:
-        return int((now - self.started) * 1000)
-
-    def propose(self, group: int, payload: bytes, now: float) -> Proposal:
-        if not self.proposes:
-            raise NotLeader(group, self.leader)
-        self.last += 1
-        self.log.append((self.last, self.term, payload))
-        return Proposal(self.last, self.term)
-
-    def commit(self, count: int | None = None) -> None:
-        for index, term, payload in self.log[:count]:
-            self.apply(index, term, payload)
-        del self.log[:count]
-
-    def apply(self, index: int, term: int, payload: bytes | None) -> None:
-        result = self.machine.apply(index, term, payload)
-        self.applied_index = index
-        self.service.applied(Applied(index, term, result, payload is None), 0.0)
-
-    def due_at(self, now: float) -> float:
-        self.service.rest(now)
-        return self.service.due_at
-
-    def codes(self) -> list[int | None]:
-        taken, self.service.replies = self.service.replies, []
-        return [reply.refusal.code if reply.refusal else None for reply in taken]
-
+from holdfast_shard.raft import Applied
+from tests.shard.machine.driver import Op, frame, section
+from tests.shard.node.fake_leader import Leader
 
 REGISTER = frame(1, section(0, 0, [Op(Kind.REGISTER)]))
 

@@ -13,7 +13,7 @@ from holdfast.servers.telemetry.metrics import Instruments
 from holdfast_shard.node import tenant_metrics
 from holdfast_shard.node.service import GroupRequest
 from tests.shard.machine.driver import Cluster, Op, frame, section
-from tests.shard.node.test_service import Leader
+from tests.shard.node.fake_leader import Leader
 
 
 class Node:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from holdfast._transport.discovery import Credentials
+from holdfast.cluster import LocalCluster
 from tests.cli.processes import wait_until
 
 HOLDFAST = str(Path(sys.executable).with_name("holdfast"))
@@ -92,3 +95,36 @@ class Up:
 
 def _command_line(pid: int) -> list[str]:
     return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+
+
+class Deployment:
+    """Servers that are started individually and stopped when the test ends."""
+
+    def __init__(self) -> None:
+        self.servers: dict[str, subprocess.Popen[bytes]] = {}
+
+    def run(self, name: str, *arguments: str) -> str:
+        """Start a server and return the address on which it listens."""
+        server = subprocess.Popen([HOLDFAST, *arguments], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        self.servers[name] = server
+        assert server.stdout is not None
+        found = json.loads(server.stdout.readline())
+        assert found["pid"] == server.pid
+        return str(found["address"])
+
+    def stop(self) -> list[int]:
+        """Send SIGTERM to all servers and return their exit codes."""
+        for server in self.servers.values():
+            server.send_signal(signal.SIGTERM)
+        codes = []
+        for server in self.servers.values():
+            codes.append(server.wait(10))
+            assert server.stdout is not None
+            server.stdout.close()
+        self.servers.clear()
+        return codes
+
+
+def formation(cluster: LocalCluster) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(cluster.formation.read_text())
+    return found

@@ -6,8 +6,7 @@ import asyncio
 
 import holdfast.admin
 from holdfast.cluster import LocalCluster
-from tests.sdk.programs import output_at
-from tests.sdk.test_without_fork import AS_ON_WINDOWS
+from tests.sdk.programs import AS_ON_WINDOWS, output_at
 
 
 async def test_concurrent_calls_without_a_connection_all_succeed(service: LocalCluster) -> None:

@@ -6,53 +6,16 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import signal
 import socket
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cli.processes import wait_until
+from tests.support.ports import free_ports
 
-from .running import HOLDFAST, holdfast
-
-
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [int(sock.getsockname()[1]) for sock in sockets]
-    for sock in sockets:
-        sock.close()
-    return ports
-
-
-class Deployment:
-    """Servers that are started individually and stopped when the test ends."""
-
-    def __init__(self) -> None:
-        self.servers: dict[str, subprocess.Popen[bytes]] = {}
-
-    def run(self, name: str, *arguments: str) -> str:
-        """Start a server and return the address on which it listens."""
-        server = subprocess.Popen([HOLDFAST, *arguments], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        self.servers[name] = server
-        assert server.stdout is not None
-        found = json.loads(server.stdout.readline())
-        assert found["pid"] == server.pid
-        return str(found["address"])
-
-    def stop(self) -> list[int]:
-        """Send SIGTERM to all servers and return their exit codes."""
-        for server in self.servers.values():
-            server.send_signal(signal.SIGTERM)
-        codes = []
-        for server in self.servers.values():
-            codes.append(server.wait(10))
-            assert server.stdout is not None
-            server.stdout.close()
-        self.servers.clear()
-        return codes
+from .running import Deployment, holdfast
 
 
 @pytest.fixture

@@ -24,10 +24,10 @@ from holdfast.protocol.messages import Hello, Msg, Refusal, Role, decode_refusal
 from holdfast.protocol.stream import Splitter, pack
 from holdfast.protocol.tls import node_name
 from tests.cli.processes import wait_until
+from tests.support.ports import free_ports
 
-from .running import environment_in
+from .running import Deployment, environment_in, formation
 from .running import holdfast as command
-from .test_by_hand import Deployment, free_ports
 
 REFUSED, WELCOME = int(Msg.REFUSED), int(Msg.WELCOME)
 
@@ -36,11 +36,6 @@ REFUSED, WELCOME = int(Msg.REFUSED), int(Msg.WELCOME)
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("secured"), shape=Shape(3, 1, 3), tls=True) as cluster:
         yield cluster
-
-
-def formation(cluster: LocalCluster) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(cluster.formation.read_text())
-    return found
 
 
 def node_address(cluster: LocalCluster, node: int) -> tuple[str, int]:

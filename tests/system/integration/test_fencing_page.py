@@ -16,7 +16,7 @@ from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.sdk.fencing.pauses import RUNS, wrong_totals
 from tests.sdk.fencing.postgresql_server import PostgreSQLServer, Refused, Session, needs_postgresql, program
 from tests.sdk.fencing.s3_server import BUCKET, connect, s3_server
-from tests.system.integration.test_readme import BIN, ROOT, blocks, run
+from tests.system.integration.examples import BIN, ROOT, blocks, run
 
 FENCING = (ROOT / "docs" / "guide" / "fencing.md").read_text()
 

@@ -18,9 +18,9 @@ import pytest
 import yaml
 
 from tests.cli.processes import wait_until
+from tests.support.ports import free_ports
 
-from .running import HOLDFAST, holdfast
-from .test_by_hand import Deployment, free_ports
+from .running import HOLDFAST, Deployment, holdfast
 
 INFRA = Path(__file__).parents[3] / "infra"
 KUBECTL = f"""#!{sys.executable}

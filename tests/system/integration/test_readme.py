@@ -7,21 +7,15 @@ import re
 import shlex
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.support.optional import needs
+from tests.system.integration.examples import BIN, ROOT, blocks, run
 
-ROOT = Path(__file__).parents[3]
 README = (ROOT / "README.md").read_text()
 SDK = (ROOT / "docs" / "guide" / "sdk.md").read_text()
 TESTING = (ROOT / "docs" / "internals" / "testing.md").read_text()
-BIN = Path(sys.executable).parent
-
-
-def blocks(text: str, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 
 
 COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines() if line.strip()]
@@ -39,12 +33,6 @@ def test_commands_on_testing_page_exist(line: str) -> None:
         command += " --help"
     done = subprocess.run(command, shell=True, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == 0, done.stderr
-
-
-def run(command: list[str], environment: dict[str, str]) -> str:
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=50, check=False)
-    assert result.returncode == 0, result.stderr
-    return result.stdout
 
 
 def _typed(command: str) -> list[str]:

@@ -18,9 +18,10 @@ import trustme
 
 import holdfast
 from holdfast import Unavailable
+from tests.support.ports import free_ports
 
+from .running import Deployment
 from .running import holdfast as command
-from .test_by_hand import Deployment, free_ports
 
 TIMEOUT_S = 1.0
 

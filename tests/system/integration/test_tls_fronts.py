@@ -19,9 +19,9 @@ from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import make_certificates
 from tests.cli.processes import wait_until
 from tests.router.grpc.calling import Api, refused
+from tests.support.ports import free_ports
 
-from .test_by_hand import Deployment, free_ports
-from .test_certificates import formation
+from .running import Deployment, formation
 
 FRONTS = ("frame stream", "HTTP", "gRPC")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from pathlib import Path
 
@@ -13,13 +12,12 @@ import pytest
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.cluster.forming import Known
 from holdfast.protocol.errors import Conflict, Unavailable
-from holdfast.protocol.levels import DELEGATING
 from tests.cli.processes import wait_until
-from tests.shard.node.processes import free_addresses
+from tests.support.ports import free_addresses
 
 from . import running
+from .not_upgraded import NotUpgraded
 
 
 async def work(cluster: LocalCluster, names: str) -> None:
@@ -42,16 +40,6 @@ async def test_usage_and_history_survive_restart_of_all_servers(tmp_path: Path) 
     assert (before.grants, before.reads, after.grants, after.reads, key.reads) == (3, 3, 4, 4, 4)
     assert after.lock_ms >= before.lock_ms > 0
     assert [(each.key, each.reason) for each in past] == [(key.key, "released")] * 2
-
-
-class NotUpgraded(LocalCluster):
-    def _form(self) -> Known:
-        known = super()._form()
-        for path in self.directory.rglob("formation.json"):
-            path.write_text(
-                json.dumps(json.loads(path.read_text()) | {"first_level": DELEGATING, "requires": DELEGATING})
-            )
-        return known
 
 
 async def test_usage_requests_below_level_4_suggest_upgrade() -> None:

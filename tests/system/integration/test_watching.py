@@ -8,7 +8,7 @@ import signal
 
 import holdfast
 from holdfast.cluster import LocalCluster
-from tests.sdk.test_watch import until_shows
+from tests.sdk.watching import until_shows
 
 
 async def test_watch_survives_leader_failure_in_every_group() -> None:

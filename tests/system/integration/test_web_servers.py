@@ -18,7 +18,7 @@ import pytest
 from holdfast.cluster import LocalCluster, Shape
 from tests.cli.processes import wait_until
 from tests.router.admission.redis_server import RedisServer, needs_redis
-from tests.shard.node.processes import free_addresses
+from tests.support.ports import free_addresses
 
 REQUESTS = 300
 WORKERS = 4

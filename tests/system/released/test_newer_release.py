@@ -10,7 +10,8 @@ from pathlib import Path
 
 from holdfast.protocol.frames import Kind
 from tests.shard.machine.driver import Op, frame, section
-from tests.shard.node.processes import Caller, free_addresses, operate, run, until_leads
+from tests.shard.node.processes import Caller, operate, run, until_leads
+from tests.support.ports import free_addresses
 
 NEWER = """
 from holdfast_shard.machine import base

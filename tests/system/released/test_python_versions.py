@@ -26,7 +26,8 @@ from holdfast_shard.formation import new_formation, write_directory
 from holdfast_shard.machine import Control, MetaMachine, build_entry
 from holdfast_shard.machine.text_rules import PythonUnknown, quoted
 from tests.shard.machine.driver import Op, frame, section
-from tests.shard.node.processes import Caller, NodeProcess, Refused, free_addresses, operate, run, until_leads
+from tests.shard.node.processes import Caller, NodeProcess, Refused, operate, run, until_leads
+from tests.support.ports import free_addresses
 from tests.support.tenants import OPERATOR_KEY, key_of, key_text, meta_of
 
 OPERATOR = OPERATOR_KEY.split("_")[1]

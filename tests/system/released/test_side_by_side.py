@@ -5,125 +5,24 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from holdfast._transport.url import parse_url
-from holdfast.cluster.status import ClusterStatus, fetch_status
 from holdfast.protocol.levels import NEWEST
 from tests.cli.processes import wait_until
 
 from ..integration.running import HOLDFAST
-from ..integration.test_by_hand import free_ports
-from .checkout import FIRST_RELEASE, LEVEL_2, check_out, environment_of
+from .mixed_cluster import Release, Servers, earlier, servers
+
+__all__ = ["earlier", "servers"]  # fixtures
 
 pytestmark = pytest.mark.long
 
 WORKER = Path(__file__).with_name("worker.py")
-
-
-@dataclass(frozen=True)
-class Release:
-    environment: dict[str, str]
-    """In which commands are those of the release."""
-    level: int
-    """Of the clusters that it forms."""
-
-
-@pytest.fixture(scope="module", params=[(FIRST_RELEASE, 1), (LEVEL_2, 2)])
-def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    revision, level = request.param
-    return Release(environment_of(check_out(revision, tmp_path_factory.mktemp(revision))), level)
-
-
-class Servers:
-    """A cluster whose servers are stopped and started one by one, each by the release that is said."""
-
-    def __init__(self, directory: Path, release: Mapping[str, str]) -> None:
-        self._data = directory / "cluster"
-        *nodes, first, second = free_ports(5)
-        addresses = ",".join(f"127.0.0.1:{port}" for port in nodes)
-        command = [HOLDFAST, "node", "form", "--nodes", addresses, "--out", str(self._data)]
-        formed = json.loads(subprocess.run(command, env=release, check=True, capture_output=True).stdout)
-        self._routers = {"router-1": first, "router-2": second}
-        self.workers: list[subprocess.Popen[str]] = []
-        self.environment = {
-            "HOLDFAST_URL": f"holdfast://127.0.0.1:{first},127.0.0.1:{second}",
-            "HOLDFAST_API_KEY": formed["api_key"],
-            "HOLDFAST_OPERATOR_KEY": formed["operator_key"],
-        }
-        self.running: dict[str, subprocess.Popen[bytes]] = {}
-
-    def url_of(self, router: str) -> str:
-        return f"holdfast://127.0.0.1:{self._routers[router]}"
-
-    def start(self, name: str, release: Mapping[str, str]) -> None:
-        if name.startswith("node"):
-            arguments = ["node", "run", "--data", str(self._data / name)]
-        else:
-            listen = f"127.0.0.1:{self._routers[name]}"
-            arguments = ["router", "--formation", str(self._data / "formation.json"), "--listen", listen]
-            arguments += ["--http", "", "--grpc", ""]  # else the ports behind that one, which others may have by now
-        self.running[name] = subprocess.Popen(
-            [HOLDFAST, *arguments], env=release, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-        )
-
-    def stop(self, name: str) -> None:
-        server = self.running.pop(name)
-        server.send_signal(signal.SIGTERM)
-        server.wait(20)
-        assert server.stdout is not None
-        server.stdout.close()
-
-    def replace(self, name: str, release: Mapping[str, str]) -> None:
-        """What an operator does in a rolling upgrade: one server, then wait until all is well again."""
-        self.stop(name)
-        self.start(name, release)
-        said = self.running[name].stdout
-        assert said is not None
-        assert b"listening" in said.readline()
-        wait_until(self._is_well, f"{name} is back and has caught up", 30)
-
-    def status(self) -> ClusterStatus:
-        url, key = self.environment["HOLDFAST_URL"], self.environment["HOLDFAST_OPERATOR_KEY"]
-        return fetch_status(parse_url(url), key)
-
-    def _is_well(self) -> bool:
-        """Each router connects to a restarted node at a time of its own."""
-        return all(self._is_well_at(router) for router in self._routers)
-
-    def _is_well_at(self, router: str) -> bool:
-        try:
-            status = fetch_status(parse_url(self.url_of(router)), self.environment["HOLDFAST_OPERATOR_KEY"])
-        except Exception:  # noqa: BLE001 - a router that is not there yet
-            return False
-        assert not status.diverged()
-        groups = [group for node in status.nodes for group in node.groups]
-        behind = any(group.commit > group.applied + 50 for group in groups)
-        return len(groups) == 9 and len(status.leaders()) == 3 and not behind
-
-    def levels(self) -> set[int]:
-        return {group.level for node in self.status().nodes for group in node.groups}
-
-    def close(self) -> None:
-        processes: list[subprocess.Popen[Any]] = [*self.running.values(), *self.workers]
-        for process in processes:
-            process.kill()
-            process.communicate()
-
-
-@pytest.fixture
-def servers(tmp_path: Path, earlier: Release) -> Iterator[Servers]:
-    servers = Servers(tmp_path, earlier.environment)
-    yield servers
-    servers.close()
 
 
 class Worker:
