@@ -13,8 +13,8 @@ from typing import Self
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
-from tests.cli.processes import wait_until
 from tests.sdk.world import World
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
 from .client import AgentClient

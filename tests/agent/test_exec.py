@@ -13,7 +13,7 @@ import pytest
 
 from holdfast.agent.callers import is_memory_gone, memory_of
 from holdfast.errors import LockTimeout
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent

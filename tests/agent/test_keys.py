@@ -11,7 +11,7 @@ import holdfast.sync
 from holdfast.errors import Unauthenticated
 from holdfast.protocol.agent import AgentMsg
 from holdfast.protocol.frames import Reason
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent

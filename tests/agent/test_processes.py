@@ -28,7 +28,7 @@ from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, decode_held
 from holdfast.protocol.frames import Options, Reason
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection, pack
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 from tests.system.integration.running import holdfast as command
 

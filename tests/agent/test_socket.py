@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.agent.listening import FAILURES_MAX, PATH_BYTES_MAX, Listening
 from holdfast.errors import InvalidArgument, Unavailable
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent, answers

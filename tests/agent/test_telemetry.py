@@ -26,9 +26,9 @@ from holdfast.protocol.agent import Acquire, AgentMsg, decode_held
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.tracing import Hop, Traced, format_traceparent
 from loadtests.harness.otlp_receiver import OtlpReceiver
-from tests.cli.processes import wait_until
 from tests.sdk.observed import Observed, Tracing
 from tests.sdk.service import KEY
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent

@@ -34,7 +34,7 @@ from holdfast.protocol.agent import AgentMsg, Held, decode_held
 from holdfast.protocol.frames import Reason, encode
 from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Splitter, pack
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.system.integration.interruptions import INTERRUPTED
 from tests.system.integration.running import holdfast as command
 

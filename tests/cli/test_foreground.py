@@ -16,9 +16,10 @@ import pytest
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.foreground import Foreground
 from holdfast.cluster import Guardian
+from tests.support.polling import wait_until
 
 from ..support.optional import needs
-from .processes import gone, wait_until
+from .processes import gone
 from .terminal import Terminal
 
 

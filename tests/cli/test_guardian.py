@@ -12,9 +12,10 @@ import pytest
 
 from holdfast.cluster import Guardian
 from holdfast.cluster.guardian import read_processes, with_descendants
+from tests.support.polling import wait_until
 
 from ..support.optional import needs
-from .processes import gone, wait_until
+from .processes import gone
 
 PARENT = """
 import subprocess, sys

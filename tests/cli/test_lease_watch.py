@@ -13,8 +13,9 @@ from holdfast._util.clock import boottime_ms
 from holdfast.cli.foreground import Foreground
 from holdfast.cli.lease_watch import LeaseWatch, margin_s
 from holdfast.cluster import Guardian
+from tests.support.polling import wait_until
 
-from .processes import gone, wait_until
+from .processes import gone
 
 TTL_S = 0.8
 LONG_S = 5.0

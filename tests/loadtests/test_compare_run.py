@@ -20,8 +20,8 @@ from loadtests.compare.peers.base import Kind
 from loadtests.compare.peers.redis import RedisInMemory
 from loadtests.compare.results import Comparison
 from loadtests.compare.two_clients import NotExclusive, prove
-from tests.router.admission.redis_server import needs_redis
 from tests.support.optional import module, needs
+from tests.support.redis_server import needs_redis
 
 COMPARE = [sys.executable, "-m", "loadtests.compare"]
 CHECKOUT = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ from loadtests.recipes.__main__ import main, show
 from loadtests.recipes.leader import Term
 from loadtests.recipes.lock_sets import Grant
 from loadtests.recipes.once_host import ONCE, RETRY, TRY_LOCK, Run
-from tests.sdk.fencing.postgresql_server import needs_postgresql
+from tests.support.postgresql_server import needs_postgresql
 
 
 @pytest.fixture(scope="module")

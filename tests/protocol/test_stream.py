@@ -16,6 +16,7 @@ from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
 from holdfast.protocol.messages import Msg, Refusal, decode_refusal
 from holdfast.protocol.stream import HEADER_BYTES, Connection, Splitter, pack
+from tests.support.polling import until
 
 messages = st.lists(
     st.tuples(st.integers(1, 63), st.integers(0, 65535), st.integers(0, 2**32 - 1), st.binary(max_size=60)), max_size=8
@@ -102,13 +103,6 @@ async def pair() -> tuple[asyncio.Server, Connection, asyncio.Future[Connection]
     port = server.sockets[0].getsockname()[1]
     _, client = await loop.create_connection(lambda: Connection(lambda *a: None, lambda c, e: None), "127.0.0.1", port)
     return server, client, accepted, got
-
-
-async def until(condition: object) -> None:
-    assert callable(condition)
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 async def test_messages_arrive_in_order_and_oversized_bodies_are_none() -> None:

@@ -10,7 +10,6 @@ import asyncio
 import ssl
 import time
 from collections.abc import Callable
-from typing import Any
 
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (
@@ -315,13 +314,6 @@ class Service:
         for notice in leader.watches.take(leader.term, lambda caller: not self.mute):
             assert isinstance(notice.caller, Connection)
             self._send(notice.caller, Msg.WATCHED, leader.group, notice.request, encode(notice.watched))
-
-
-async def until(condition: Callable[[], Any], seconds: float = 5.0) -> None:
-    """Wait until other tasks have made the condition true."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 def name_in(group: int, stem: str = "name") -> str:

@@ -11,7 +11,8 @@ import pytest
 
 import holdfast
 from tests.sdk.programs import UNTIL, output_at
-from tests.sdk.service import KEY, Service, until
+from tests.sdk.service import KEY, Service
+from tests.support.polling import until
 
 PATIENCE_S = 30
 

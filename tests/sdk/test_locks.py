@@ -29,7 +29,8 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.messages import Refusal
 from holdfast.protocol.stream import Connection
-from tests.sdk.service import KEY, Service, name_in, until
+from tests.sdk.service import KEY, Service, name_in
+from tests.support.polling import until
 
 
 async def test_lock_is_exclusive_and_tokens_increase(client: holdfast.Client, other: holdfast.Client) -> None:

@@ -15,7 +15,8 @@ from holdfast.errors import Forbidden
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.messages import Refusal
-from tests.sdk.service import KEY, Service, name_in, until
+from tests.sdk.service import KEY, Service, name_in
+from tests.support.polling import until
 
 SOON_S = 20
 """A timeout that is much shorter than the leases of these tests."""

@@ -26,7 +26,8 @@ from holdfast.protocol.frames import Kind
 from holdfast.protocol.limits import TRACE_BURST_S
 from holdfast.protocol.messages import Refusal
 from tests.sdk.observed import Observed, Tracing
-from tests.sdk.service import KEY, name_in, until
+from tests.sdk.service import KEY, name_in
+from tests.support.polling import until
 
 
 @pytest.fixture

@@ -15,8 +15,9 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.stream import Connection
-from tests.sdk.service import GROUPS, KEY, Service, name_in, until
+from tests.sdk.service import GROUPS, KEY, Service, name_in
 from tests.sdk.watching import until_shows
+from tests.support.polling import until
 
 
 async def test_watch_yields_initial_state_and_every_change(client: holdfast.Client, other: holdfast.Client) -> None:

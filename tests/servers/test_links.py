@@ -22,6 +22,7 @@ from holdfast.protocol.messages import Hello, Msg, Refusal, Role, Welcome
 from holdfast.protocol.stream import Connection, pack
 from holdfast.servers import links
 from holdfast.servers.links import Dialer
+from tests.support.polling import until
 
 LOOK_S = 0.05
 WELCOME = encode(Welcome(PROTOCOL_VERSION, "c"))
@@ -99,12 +100,6 @@ def welcome_and_pong(connection: Connection, kind: int, request: int) -> None:
     welcome_only(connection, kind, request)
     if kind == Msg.PING:
         connection.send(Msg.PONG, 0, request, b"")
-
-
-async def until(condition: Callable[[], object], seconds: float = 10) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 async def test_link_to_silent_peer_is_closed_and_reconnected() -> None:

@@ -17,10 +17,10 @@ from holdfast.protocol.frames import Answers, Kind, Options, Status, encode
 from holdfast.protocol.messages import Msg, WatchRequest, decode_refusal
 from holdfast.protocol.tenants import PLANS
 from tests.router.admission.quotas import quotas
-from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.router.service import OTHER_KEY, Sdk, Service
 from tests.shard.machine.driver import Op, section
 from tests.shard.node.processes import Caller
+from tests.support.redis_server import RedisServer, needs_redis
 
 RATE, BURST = 50, 100
 TENANT = 2

@@ -26,7 +26,7 @@ from holdfast_router.admission.redis_buckets import ANSWER_S_MAX, RedisBuckets
 from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
-from tests.router.admission.redis_server import RedisServer, needs_redis
+from tests.support.redis_server import RedisServer, needs_redis
 
 pytestmark = needs_redis
 LIMIT = quotas(1000, 2000)

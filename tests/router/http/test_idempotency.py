@@ -19,6 +19,7 @@ from holdfast_router.http.idempotency import First, FirstAnswers, aged
 from holdfast_router.operations import Caller
 from holdfast_router.operations.error_statuses import IdempotencyConflict
 from holdfast_router.operations.requests import Done, Renewed
+from tests.support.polling import until
 
 ASKED = Done()
 
@@ -172,12 +173,6 @@ class Granting:
             raise
         self.first.untold.append(self._give_back)
         return ASKED
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 async def test_waiting_request_is_cancelled_after_its_last_client_disconnects(

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 import psycopg
 import pytest
 
-from tests.sdk.fencing.postgresql_server import PostgreSQLServer
+from tests.support.postgresql_server import PostgreSQLServer
 
 
 @pytest.fixture(scope="session")

@@ -12,8 +12,8 @@ import redis
 import redis.asyncio
 
 from holdfast.fencing.redis import execute
-from tests.router.admission.redis_server import RedisServer
 from tests.support.ports import free_addresses
+from tests.support.redis_server import RedisServer
 
 
 @pytest.fixture(scope="module")

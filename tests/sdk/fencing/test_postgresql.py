@@ -12,7 +12,7 @@ from functools import cache
 import pytest
 
 from holdfast.fencing.__main__ import main
-from tests.sdk.fencing.postgresql_server import (
+from tests.support.postgresql_server import (
     PostgreSQLServer,
     Refused,
     Session,

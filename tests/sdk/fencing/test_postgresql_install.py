@@ -16,7 +16,7 @@ import pytest
 import holdfast
 from holdfast.fencing import TokenTooOld, postgresql
 from holdfast.fencing.__main__ import main
-from tests.sdk.fencing.postgresql_server import Session, await_that_one_waits, needs_postgresql, program
+from tests.support.postgresql_server import Session, await_that_one_waits, needs_postgresql, program
 from tests.system.released.checkout import check_out, environment_of
 
 pytestmark = needs_postgresql

@@ -20,7 +20,7 @@ from tests.sdk.fencing.postgresql_libraries import (
     NoFence,
     Total,
 )
-from tests.sdk.fencing.postgresql_server import PostgreSQLServer, Session, await_that_one_waits, needs_postgresql
+from tests.support.postgresql_server import PostgreSQLServer, Session, await_that_one_waits, needs_postgresql
 
 pytestmark = needs_postgresql
 

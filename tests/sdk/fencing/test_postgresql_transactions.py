@@ -17,7 +17,7 @@ import holdfast
 from holdfast.fencing import TokenTooOld, postgresql
 from tests.sdk.fencing.cutting_proxy import CuttingProxy, every_cut
 from tests.sdk.fencing.postgresql_clients import CLIENTS, django_connection, each_client
-from tests.sdk.fencing.postgresql_server import needs_postgresql
+from tests.support.postgresql_server import needs_postgresql
 
 pytestmark = needs_postgresql
 

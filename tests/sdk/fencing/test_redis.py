@@ -15,9 +15,9 @@ import redis.asyncio
 import holdfast
 from holdfast.fencing import TokenTooOld
 from holdfast.fencing.redis import execute, guards
-from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.sdk.fencing.pauses import RUNS, wrong_totals
 from tests.sdk.fencing.redis_store import Total, TotalOfTasks, Unfenced, cluster, server, store
+from tests.support.redis_server import RedisServer, needs_redis
 
 __all__ = ["cluster", "server", "store"]  # fixtures
 

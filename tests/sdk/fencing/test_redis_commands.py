@@ -9,8 +9,8 @@ import redis.asyncio
 from holdfast import InvalidArgument, OutcomeUnknown
 from holdfast.fencing._redis_commands import is_read_only, keys_of
 from holdfast.fencing.redis import execute
-from tests.router.admission.redis_server import needs_redis
 from tests.sdk.fencing.redis_store import cluster, server, store  # noqa: F401 - fixtures
+from tests.support.redis_server import needs_redis
 
 # ruff: noqa: F811 - tests name the imported fixtures
 

@@ -17,10 +17,10 @@ from redis.backoff import NoBackoff
 from holdfast import OutcomeUnknown
 from holdfast.fencing import TokenTooOld
 from holdfast.fencing.redis import _SCRIPT, execute
-from tests.router.admission.redis_server import needs_redis
 from tests.sdk.fencing.cutting_proxy import Cut, CuttingProxy, every_cut
 from tests.sdk.fencing.redis_store import cluster, server, store  # noqa: F401 - fixtures
 from tests.sdk.fencing.released import released_helper
+from tests.support.redis_server import needs_redis
 
 # ruff: noqa: F811 - tests name the imported fixtures
 

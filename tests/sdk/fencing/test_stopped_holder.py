@@ -20,12 +20,12 @@ import uvicorn
 from holdfast.fencing import files
 from holdfast.fencing.web import FencedASGI, FencedWSGI
 from holdfast.testing import fresh_tenant, local_cluster
-from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.sdk.fencing.pauses import RUNS
 from tests.sdk.fencing.postgresql_libraries import LIBRARIES
-from tests.sdk.fencing.postgresql_server import PostgreSQLServer, Session, needs_postgresql
 from tests.sdk.fencing.s3_server import minio_server, needs_minio
 from tests.sdk.fencing.web_apps import flask_app, starlette_app
+from tests.support.postgresql_server import PostgreSQLServer, Session, needs_postgresql
+from tests.support.redis_server import RedisServer, needs_redis
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs_postgresql, needs_redis, needs_minio]
 

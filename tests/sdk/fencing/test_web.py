@@ -15,9 +15,9 @@ import werkzeug.test
 from holdfast.fencing import TokenTooOld, files
 from holdfast.fencing import redis as redis_fencing
 from holdfast.fencing.web import FencedASGI, FencedWSGI
-from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.sdk.fencing.pauses import wrong_totals
 from tests.sdk.fencing.web_apps import Total, flask_app, starlette_app
+from tests.support.redis_server import RedisServer, needs_redis
 
 
 @pytest.fixture(scope="module")

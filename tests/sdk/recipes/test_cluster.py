@@ -16,7 +16,7 @@ import holdfast.sync
 from holdfast.cluster import LocalCluster
 from holdfast.testing import Tenant, fresh_tenant
 from tests.agent.conftest import RunningAgent
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
 from .programs import python

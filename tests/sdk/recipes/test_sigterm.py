@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import holdfast.sync
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 
 from .programs import python
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.cluster import Guardian
-from tests.cli.processes import gone, wait_until
+from tests.cli.processes import gone
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere each is a new interpreter")
 

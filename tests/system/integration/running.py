@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast._transport.discovery import Credentials
 from holdfast.cluster import LocalCluster
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 
 HOLDFAST = str(Path(sys.executable).with_name("holdfast"))
 

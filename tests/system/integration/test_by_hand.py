@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from .running import Deployment, holdfast

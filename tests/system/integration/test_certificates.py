@@ -23,7 +23,7 @@ from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role, decode_refusal
 from holdfast.protocol.stream import Splitter, pack
 from holdfast.protocol.tls import node_name
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from .running import Deployment, environment_in, formation

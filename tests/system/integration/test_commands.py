@@ -19,7 +19,8 @@ import pytest
 import holdfast as sdk
 from holdfast._util.clock import boottime_ms
 from holdfast.cluster import LocalCluster, Shape
-from tests.cli.processes import gone, wait_until
+from tests.cli.processes import gone
+from tests.support.polling import wait_until
 
 from .running import HOLDFAST, environment_in, holdfast
 

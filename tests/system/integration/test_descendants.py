@@ -12,9 +12,10 @@ import sys
 import pytest
 
 import holdfast.sync
-from tests.cli.processes import gone, wait_until
+from tests.cli.processes import gone
 from tests.cli.terminal import Terminal
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 
 from .running import HOLDFAST
 

@@ -14,7 +14,7 @@ from tests.chaos.events import now
 from tests.chaos.failover import Report, run
 from tests.chaos.faults import Need
 from tests.chaos.machine import needs
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 
 
 @needs(Need.MOUNT)

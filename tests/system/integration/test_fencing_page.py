@@ -12,10 +12,10 @@ import pytest
 import redis
 
 from holdfast.fencing import TokenTooOld, files, s3
-from tests.router.admission.redis_server import RedisServer, needs_redis
 from tests.sdk.fencing.pauses import RUNS, wrong_totals
-from tests.sdk.fencing.postgresql_server import PostgreSQLServer, Refused, Session, needs_postgresql, program
 from tests.sdk.fencing.s3_server import BUCKET, connect, s3_server
+from tests.support.postgresql_server import PostgreSQLServer, Refused, Session, needs_postgresql, program
+from tests.support.redis_server import RedisServer, needs_redis
 from tests.system.integration.examples import BIN, ROOT, blocks, run
 
 FENCING = (ROOT / "docs" / "guide" / "fencing.md").read_text()

@@ -17,7 +17,7 @@ import httpx
 import pytest
 import yaml
 
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from .running import HOLDFAST, Deployment, holdfast

@@ -13,7 +13,7 @@ import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
 from tests.agent.conftest import RunningAgent
 from tests.sdk.programs import UNTIL, output_at
-from tests.sdk.service import until
+from tests.support.polling import until
 
 Run = Callable[[str], Awaitable[str]]
 

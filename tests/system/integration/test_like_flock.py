@@ -11,9 +11,9 @@ import sys
 
 import pytest
 
-from tests.cli.processes import wait_until
 from tests.cli.terminal import Terminal
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 
 from .running import HOLDFAST
 

@@ -17,8 +17,8 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest
 
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import make_certificates
-from tests.cli.processes import wait_until
 from tests.router.grpc.calling import Api, refused
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from .running import Deployment, formation

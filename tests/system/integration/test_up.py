@@ -17,8 +17,9 @@ import pytest
 from holdfast._transport.discovery import Credentials
 from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
-from tests.cli.processes import gone, wait_until
+from tests.cli.processes import gone
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 
 from .running import HOLDFAST, Up, environment_in, holdfast
 

@@ -13,7 +13,7 @@ import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.protocol.errors import Conflict, Unavailable
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
 from . import running

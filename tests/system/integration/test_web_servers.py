@@ -16,9 +16,9 @@ import httpx
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
-from tests.cli.processes import wait_until
-from tests.router.admission.redis_server import RedisServer, needs_redis
+from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
+from tests.support.redis_server import RedisServer, needs_redis
 
 REQUESTS = 300
 WORKERS = 4

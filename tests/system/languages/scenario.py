@@ -16,7 +16,7 @@ from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from holdfast.cluster import LocalCluster
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 
 CLIENTS = Path(__file__).parents[3] / "clientsdk" / "languages"
 PATIENCE_S = 30.0

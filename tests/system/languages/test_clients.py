@@ -20,8 +20,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.cli.processes import wait_until
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 from tests.system.released.checkout import check_out, environment_of
 
 from .proxy import Proxy

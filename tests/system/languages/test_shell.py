@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.cluster import LocalCluster
-from tests.cli.processes import wait_until
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 
 from .scenario import PATIENCE_S, Program, await_free, break_lock, state
 

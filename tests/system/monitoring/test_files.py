@@ -15,8 +15,8 @@ import pytest
 import yaml
 
 from holdfast.cluster import LocalCluster, Shape
-from tests.cli.processes import wait_until
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST, holdfast
 
 from .shipped import INFRA, dashboards, output_of, rule_file

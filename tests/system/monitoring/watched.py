@@ -21,7 +21,7 @@ from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import ANY_NODE
 from holdfast.cluster.forming import free_ports
 from tests.chaos.proxy import Proxies
-from tests.router.admission.redis_server import RedisServer
+from tests.support.redis_server import RedisServer
 from tests.system.integration.running import HOLDFAST, holdfast
 
 from .shipped import DOCS, faster, rule_file

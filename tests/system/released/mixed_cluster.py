@@ -14,7 +14,7 @@ import pytest
 
 from holdfast._transport.url import parse_url
 from holdfast.cluster.status import ClusterStatus, fetch_status
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from ..integration.running import HOLDFAST

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.protocol.levels import NEWEST
-from tests.cli.processes import wait_until
+from tests.support.polling import wait_until
 
 from ..integration.running import HOLDFAST
 from .mixed_cluster import Release, Servers, earlier, servers
