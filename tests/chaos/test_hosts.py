@@ -64,7 +64,7 @@ def _arrive(network: Network) -> tuple[int, float]:
 
 
 @needs(Need.NETWORK)
-def test_links_can_be_cut_restored_made_lossy_and_delayed(network: Network) -> None:
+def test_links_can_be_cut_and_restored_and_can_lose_or_delay_packets(network: Network) -> None:
     assert _arrive(network)[0] == DATAGRAMS
     network.cut(HOST, HUB)
     assert _arrive(network)[0] == 0

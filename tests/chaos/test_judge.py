@@ -289,14 +289,14 @@ def test_valid_history_is_accepted(name: str) -> None:
     assert judged(*GOOD[name]()) == []
 
 
-def test_gap_is_longest_interval_without_grants_around_fault() -> None:
+def test_gap_is_the_longest_interval_without_grants_around_a_fault() -> None:
     times = [0.9, 1.0, 1.7, 1.8, 2.0]
     history = History({f"{at}": grant(f"{at}", token, at, at) for token, at in enumerate(times, start=1)})
     assert history.gaps(0.0, 5.0, [1.1]) == [pytest.approx(0.7)]
 
 
 @pytest.mark.parametrize(("deadline", "is_violation"), [(0.0, False), (9.0, True)])
-def test_grant_received_after_next_grant_is_violation_only_if_relied_on(deadline, is_violation):
+def test_grant_that_arrives_after_the_next_grant_is_a_violation_only_if_it_is_relied_on(deadline, is_violation):
     late = replace(grant("stopped", 1, 1.0, 5.0), looks=[(5.0, deadline)])
     successor = grant("next", 2, 2.0, 3.0)
     calls = [late, successor, release(successor, 3.5, 4.0)]

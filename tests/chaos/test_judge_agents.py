@@ -25,7 +25,7 @@ def delegated(token: int) -> Call:
     [(1, True, {"1": 1.5}, True), (0, True, {"1": 1.5}, False), (1, False, {"1": 1.5}, False),
      (1, True, {"1": 2.2}, False), (1, True, {"3": 1.5}, False)],
 )  # fmt: skip
-def test_killing_holder_frees_only_locks_renewed_by_agent(
+def test_killing_a_holder_frees_only_the_locks_that_an_agent_renews(
     agent: int, renews: bool, killed: dict[str, float], good: bool
 ) -> None:
     first = replace(grant("1-1", 1, 0.0, 1.0, seen=1.1, until=4.0), agent=agent, renews=renews)
@@ -57,6 +57,6 @@ def test_released_lock_may_stay_held_only_after_agent_is_killed(killed: bool, at
     assert accepted([held, release(held, 3.0, 3.1), get(at, at + 0.1, held)], Absent(1, 2.0, 2.5, killed)) == good
 
 
-def test_two_holders_are_violation_even_while_agent_is_down() -> None:
+def test_two_holders_are_a_violation_even_while_the_agent_is_down() -> None:
     held = replace(grant("1-1", 1, 0.0, 1.0, seen=1.1, until=4.0), agent=1)
     assert not accepted([held, grant("2-1", 2, 0.5, 2.0, seen=2.5)], Absent(1, 1.2, 3.0, killed=True))

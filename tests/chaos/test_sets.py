@@ -78,12 +78,12 @@ async def _add_while_the_holder_is_stopped(cluster: LocalCluster, path: Path, na
     return said.decode().strip(), members
 
 
-async def test_unfenced_set_loses_acknowledged_element(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_set_without_fencing_loses_an_acknowledged_element(cluster: LocalCluster, tmp_path: Path) -> None:
     said, members = await _add_while_the_holder_is_stopped(cluster, tmp_path / "sets", Set.UNGUARDED)
     assert (said, members) == ("written", ["late"])
 
 
-async def test_fenced_set_keeps_acknowledged_element(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_set_with_fencing_keeps_an_acknowledged_element(cluster: LocalCluster, tmp_path: Path) -> None:
     said, members = await _add_while_the_holder_is_stopped(cluster, tmp_path / "sets", Set.GUARDED)
     assert (said, members) == ("refused", ["prompt"])
 

@@ -37,7 +37,7 @@ def test_every_fuzz_target_has_seed_input() -> None:
 
 
 @pytest.mark.parametrize("name", list(TARGETS))
-def test_target_handles_valid_examples(name: str) -> None:
+def test_fuzz_target_handles_valid_examples(name: str) -> None:
     for example in EXAMPLES:
         TARGETS[name](example)
 
@@ -45,7 +45,7 @@ def test_target_handles_valid_examples(name: str) -> None:
 @pytest.mark.parametrize("name", list(TARGETS))
 @settings(max_examples=20, deadline=None)
 @given(data=st.data())
-def test_target_handles_random_and_mutated_input(name: str, data: st.DataObject) -> None:
+def test_fuzz_target_handles_random_and_mutated_input(name: str, data: st.DataObject) -> None:
     TARGETS[name](data.draw(st.binary(max_size=100)))
     good = bytearray(data.draw(st.sampled_from(SEEDS.get(name, EXAMPLES))))
     for _ in range(data.draw(st.integers(1, 4))):

@@ -19,12 +19,12 @@ MUTANTS = (
         "a command's lock that is released after TERM before its descendants have ended",
         Promise.ONE_HOLDER,
         patch(Foreground, "_was_stopped", lambda self, status: False),
-        _caught_by("test_term_reaches_every_descendant_and_the_lock_waits_for_it[foreground_child]"),
+        _caught_by("test_sigterm_reaches_every_descendant_and_the_lock_is_held_until_they_exit[foreground_child]"),
     ),
     Mutant(
         "a command whose orphans are not adopted",
         Promise.ONE_HOLDER,
         patch(_job, "_PR_SET_CHILD_SUBREAPER", _PR_GET_DUMPABLE),
-        _caught_by("test_lost_lock_kills_a_descendant_that_ignores_term"),
+        _caught_by("test_losing_the_lock_kills_a_descendant_that_ignores_sigterm"),
     ),
 )

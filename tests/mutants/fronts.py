@@ -33,7 +33,7 @@ _DRIFT = Selection(("tests/router/operations/test_drift.py",))
 _LOST = Selection(("tests/router/operations/test_operations.py::test_keepalive_reports_lost_locks_until_acknowledged",))
 _GIVEN_UP = Selection(("tests/router/operations/test_given_up.py",))
 _COPIES = Selection(
-    ("tests/router/operations/test_given_up.py::test_abandoning_first_copy_keeps_grant_delivered_to_second_copy",),
+    ("tests/router/operations/test_given_up.py::test_abandoning_a_request_keeps_the_grant_that_its_retry_received",),
     children=True,
 )
 _RATE_LIMITER = Selection(("tests/router/admission/test_rate_limiter.py",))

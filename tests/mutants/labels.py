@@ -11,7 +11,7 @@ from .mutant import Mutant, Promise, Selection, patch
 
 _VERSIONS = "tests/system/released/test_python_versions.py"
 _MACHINE = Selection((_VERSIONS,))
-_NODE = Selection((f"{_VERSIONS}::test_leader_below_level_5_does_not_propose_version_dependent_label",), children=True)
+_NODE = Selection((f"{_VERSIONS}::test_leader_below_level_5_does_not_propose_an_ambiguous_label",), children=True)
 _ROUTER = Selection(("tests/router/meta/test_metadata_client.py",))
 
 

@@ -37,12 +37,12 @@ MUTANTS = (
     Mutant(
         "a router calls its refusal of a repeated steal definite", Promise.REJECTED,
         patch(calls, "_may_have_robbed", lambda method, message: False),
-        (_over_grpc("test_rejected_steal_is_definite_only_without_request_id"),),
+        (_over_grpc("test_rejected_steal_has_a_definite_outcome_only_if_it_has_no_request_id"),),
     ),
     Mutant(
         "operations name a sealed session without its incarnation", Promise.ONE_HOLDER,
         patch(SessionKey, "reference", property(lambda self: self.session)),
-        (_over_grpc("test_handle_of_ended_session_cannot_affect_new_session_with_same_id"),),
+        (_over_grpc("test_handle_of_an_ended_session_cannot_affect_a_new_session_with_the_same_id"),),
     ),
     Mutant(
         "a session does not note which losses it has forgotten", Promise.TOLD,

@@ -96,7 +96,7 @@ _CUT_OFF = "test_disconnected_holder_is_notified_of_loss"
 _ROUTERS_STOP = "test_http_hold_survives_router_restarts"
 _LATE_COPY = "test_late_duplicate_steal_is_rejected_after_router_restart"
 _FLOOD = "test_flooding_tenant_stays_within_work_budgets"
-_DONE_AT_ONCE = "test_claim_done_without_wait_works_through_agent_tunnel"
+_DONE_AT_ONCE = "test_claimed_work_can_be_marked_done_without_waiting_through_an_agent"
 
 MUTANTS = (
     _mutant("lost stays unset", Promise.TOLD, patch(holdfast.Lock, "_notify_loss", _nothing), _CUT_OFF),
@@ -107,7 +107,7 @@ MUTANTS = (
     ),
     _mutant(
         "an agent grants from a robbed range", Promise.TOKENS_RISE, patch(delegated, "SETTLE_MS_MAX", 60_000),
-        "test_disconnected_agent_stops_granting_after_immediate_steal_or_break",
+        "test_disconnected_agent_stops_granting_a_lock_that_was_stolen_or_broken_immediately",
     ),
     _mutant(
         "a stopping router releases its holds", Promise.ONE_HOLDER,
@@ -119,7 +119,7 @@ MUTANTS = (
     ),
     _mutant(
         "a release by LockID counts as the holder's", Promise.ONE_HOLDER, patch(locks, "FOR_OTHER", BY_HOLDER),
-        "test_third_party_release_revokes_http_hold_instead_of_freeing_it",
+        "test_release_by_a_third_party_revokes_an_http_hold_instead_of_freeing_it",
     ),
     _mutant("request ids are forgotten", Promise.ONCE, patch(RequestIds, "add", _nothing), _LATE_COPY),
     _mutant(

@@ -20,7 +20,7 @@ minutes."""
 
 
 @pytest.mark.parametrize("each", MUTANTS, ids=lambda each: each.name)
-def test_mutant_finds_its_patch_target(each: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_finds_the_code_that_it_patches(each: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     each.apply(monkeypatch)
 
 
@@ -32,7 +32,7 @@ def test_mutant_names_are_unique_and_their_test_files_exist() -> None:
         assert all((ROOT / file).exists() for file in files)
 
 
-def test_every_guarantee_and_known_pysyncobj_defect_has_mutant() -> None:
+def test_there_is_a_mutant_for_every_guarantee_and_every_known_pysyncobj_defect() -> None:
     broken = {each.breaks for each in MUTANTS}
     assert broken == {*Promise, *(row.name for row in ROWS)}
 
@@ -50,12 +50,12 @@ def made_up(tmp_path: Path, body: str) -> str:
 
 
 @pytest.mark.long
-def test_selection_that_fails_without_mutant_is_reported(tmp_path: Path) -> None:
+def test_selected_tests_that_fail_without_any_mutant_are_reported(tmp_path: Path) -> None:
     assert "fails without any mutant" in trouble_without_mutant(made_up(tmp_path, "assert 1 == 2"))
 
 
 @pytest.mark.long
-def test_selection_without_tests_is_reported(tmp_path: Path) -> None:
+def test_selection_that_matches_no_tests_is_reported(tmp_path: Path) -> None:
     (tmp_path / "test_empty.py").write_text("")
     assert "has no tests" in trouble_without_mutant(str(tmp_path / "test_empty.py"))
 

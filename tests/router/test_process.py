@@ -102,7 +102,7 @@ async def test_invalid_requests_are_rejected_without_closing_connection(service:
 
 
 @pytest.mark.parametrize("through", ["the same router", "another router"])
-async def test_using_another_clients_number_neither_receives_nor_diverts_its_events(
+async def test_client_that_uses_the_number_of_another_neither_receives_nor_diverts_its_events(
     service: Service, through: str
 ) -> None:
     one, two, thief, colleague = Sdk(), Sdk(), Sdk(), Sdk()

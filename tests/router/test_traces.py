@@ -174,7 +174,7 @@ def test_traced_request_stays_compatible_with_older_router():
     assert encode_traced_request(5, full, [Traced(0, SAMPLED)]) == encode(Request(5, msgspec.Raw(full)))
 
 
-def test_busy_tenant_evicts_only_its_own_uncontended_traces():
+def test_busy_tenant_evicts_only_its_own_traces_of_uncontended_locks():
     recent = RecentTraces()
 
     def add(tenant, count, **more):

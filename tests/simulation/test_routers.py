@@ -53,7 +53,7 @@ class Scene:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_clients_switch_router_when_theirs_cannot_reach_any_node(seed: int) -> None:
+def test_clients_leave_a_router_that_cannot_reach_any_node(seed: int) -> None:
     scene = Scene(seed)
     with scene.run.simulated():
         scene.process.spawn(scene.connect(), "connect")

@@ -40,7 +40,7 @@ def test_holder_is_notified_of_loss_after_agent_is_killed() -> None:
 
 
 @pytest.mark.parametrize("robbery", ["steal_now", "force_now"])
-def test_disconnected_agent_stops_granting_after_immediate_steal_or_break(robbery: str) -> None:
+def test_disconnected_agent_stops_granting_a_lock_that_was_stolen_or_broken_immediately(robbery: str) -> None:
     plan = with_robbed_agent(_plan(), robbery)
     _check(plan, "delegated hold taken at once", "granted after a hold was taken at once")
 
@@ -56,7 +56,7 @@ def test_http_hold_survives_router_restarts(step: str, level: int) -> None:
 
 
 @pytest.mark.parametrize("step", ["keep", "keep_resumable"])
-def test_third_party_release_revokes_http_hold_instead_of_freeing_it(step: str) -> None:
+def test_release_by_a_third_party_revokes_an_http_hold_instead_of_freeing_it(step: str) -> None:
     holder = _client(Step(step, "a", ttl=10.0, hold=1.0, think=START_S))
     other = _client(Step("dismiss", "a", think=START_S + 0.3))
     _check(replace(_plan(holder, other), routers=1), "released for a third party", "hold told of its loss")
@@ -85,7 +85,7 @@ def test_flooding_tenant_stays_within_work_budgets() -> None:
     _check(plan, "another tenant released a tree", "another tenant left many marks", "work deferred")
 
 
-def test_claim_done_without_wait_works_through_agent_tunnel() -> None:
+def test_claimed_work_can_be_marked_done_without_waiting_through_an_agent() -> None:
     offer = Step("offer", "", recipe="claims", names=("orders/1",), think=START_S)
     worker = replace(_client(offer, Step("claim", "", recipe="claims", number=2), sdk=True), tunnel=True)
     plan = replace(_plan(worker, seconds=1.5), recipes=("claims",))

@@ -53,7 +53,7 @@ def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> Non
 
 
 @pytest.mark.long
-def test_command_resumes_after_last_seed_and_reports_reached_states() -> None:
+def test_search_resumes_after_the_last_seed_and_reports_the_states_it_reached() -> None:
     first = 7_000_000
     saved = progress.FOLDER / f"sim-{first}.json"
     saved.unlink(missing_ok=True)
@@ -69,7 +69,7 @@ def test_command_resumes_after_last_seed_and_reports_reached_states() -> None:
         saved.unlink(missing_ok=True)
 
 
-def test_run_adds_calls_until_minimum_is_reached() -> None:
+def test_run_continues_until_it_has_made_the_minimum_number_of_calls() -> None:
     whole = make_plan(28)
     plan = replace(whole, clients=whole.clients[:1], faults=(), operations_min=0)
     made = run(plan).counts["operations"]

@@ -99,7 +99,7 @@ seeds = pytest.mark.parametrize("scene", range(1, 5), indirect=True)
 
 
 @seeds
-def test_waiter_gets_lock_after_router_to_leader_connection_reset(scene: Scene) -> None:
+def test_waiter_gets_the_lock_after_the_connection_from_router_to_leader_is_reset(scene: Scene) -> None:
     router = scene.run.routers[1].host
     scene.network.reset(scene.leader, router)
     scene.network.reset(router, scene.leader)
@@ -108,7 +108,7 @@ def test_waiter_gets_lock_after_router_to_leader_connection_reset(scene: Scene) 
 
 
 @seeds
-def test_waiter_using_first_sdk_release_gets_lock_after_connection_reset(
+def test_waiter_with_the_oldest_sdk_version_gets_the_lock_after_a_connection_reset(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients of the first release query their tickets only when the leader's term or node changes."""
@@ -131,7 +131,7 @@ def test_waiter_using_first_sdk_release_gets_lock_after_connection_reset(
 
 @seeds
 @pytest.mark.parametrize("told", ["after the break", "during the break"])
-def test_third_party_release_reaches_holder_after_connection_reset(scene: Scene, told: str) -> None:
+def test_holder_learns_of_a_release_by_a_third_party_after_a_connection_reset(scene: Scene, told: str) -> None:
     assert scene.held is not None
     lock_id = scene.held.id
     scene.network.reset(scene.leader, scene.run.routers[0].host)
@@ -151,7 +151,7 @@ def test_waiter_gets_lock_after_router_resumes_reading(scene: Scene) -> None:
 
 
 @seeds
-def test_repeated_router_stalls_trigger_at_most_one_ticket_query_per_second(
+def test_waiter_asks_for_its_status_at_most_once_a_second_when_the_router_keeps_stalling(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = [f"b{number}" for number in range(10)]
@@ -188,7 +188,9 @@ def test_waiter_gets_lock_after_client_resumes_reading(scene: Scene) -> None:
 
 
 @seeds
-def test_waiter_gets_lock_when_event_route_table_is_full(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiter_gets_the_lock_when_the_table_of_event_routes_is_full(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("holdfast_router.sdk.listener.ROUTES_MAX", 1)
     another = ClientMachine(scene.world, "client3", [scene.run.routers[1]], KEY)
     done: list[bool] = []
@@ -205,7 +207,7 @@ def test_waiter_gets_lock_when_event_route_table_is_full(scene: Scene, monkeypat
 
 
 @seeds
-def test_waiter_gets_lock_after_late_duplicate_arrives_via_old_router(scene: Scene) -> None:
+def test_waiter_gets_the_lock_after_a_late_duplicate_arrives_through_its_old_router(scene: Scene) -> None:
     """The node receives the request through the client's new router first, and through the old router afterwards."""
     mover = ClientMachine(scene.world, "client3", scene.run.routers, KEY)
     had: list[float] = []

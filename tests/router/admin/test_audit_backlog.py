@@ -55,7 +55,7 @@ class Router:
         return outcome.batch, outcome.refusal.code
 
 
-async def test_audited_batches_above_limit_are_rejected_until_one_completes(
+async def test_audited_batches_above_the_limit_are_rejected_until_an_earlier_one_completes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(audit, "TASKS_MAX", 2)

@@ -70,13 +70,13 @@ async def test_session_state_is_looked_up_by_id_and_summed_over_groups() -> None
     assert await Groups(session(9, 9)).state_before.session(1, bytes(16)) == {"locks": "none", "waiting": "0"}
 
 
-async def test_unreadable_state_reports_reason_without_raising() -> None:
+async def test_state_that_cannot_be_read_is_recorded_as_a_reason_instead_of_raising() -> None:
     assert await Groups(None).state_before.lock(1, "a") == {"not seen": "no leader"}
     assert await Groups(session(1, 1), None).state_before.session(1, SESSION) == {"not seen": "no leader"}
     assert "not seen" in await Groups(LockPage([], "")).state_before.lock(1, "a")
 
 
-def test_merged_states_prefix_each_value_with_its_target() -> None:
+def test_merging_states_labels_each_value_with_the_target_it_describes() -> None:
     states = {"a": {"holders": "none", "waiters": "0"}, "b": {"not seen": "no leader"}}
     assert together(states) == {"holders": "a: none", "waiters": "a: 0", "not seen": "b: no leader"}
     assert together({"a": states["a"]}) == states["a"]

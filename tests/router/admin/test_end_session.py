@@ -67,7 +67,7 @@ class Groups:
         ((SILENT, OK), OutcomeUnknown),
     ],
 )
-async def test_session_is_ended_in_reachable_groups_and_partial_end_has_unknown_outcome(
+async def test_ending_a_session_in_only_the_reachable_groups_has_an_unknown_outcome(
     ends: tuple[int, ...], error: type[HoldfastError] | None
 ) -> None:
     groups = Groups(*ends)
@@ -119,6 +119,6 @@ async def test_invalid_list_cursor_is_rejected(cursor: str) -> None:
 
 
 @pytest.mark.parametrize("seen", ["a", "1", "1:", ":1", "1:-1", "1:1,", f"1:{LONG}", f"{LONG}:1"])
-def test_malformed_seen_value_of_keepalive_is_rejected(seen: str) -> None:
+def test_keepalive_with_a_malformed_seen_field_is_rejected(seen: str) -> None:
     with pytest.raises(InvalidArgument, match="seen"):
         sessions._changes_of(seen)

@@ -161,7 +161,7 @@ async def test_break_that_was_audited_but_lost_is_executed_once_on_retry(
     assert two.check("a", token), "neither the late first attempt nor the third attempt may break the lock"
 
 
-async def test_retried_session_end_returns_first_result_and_spares_reopened_session(
+async def test_retry_of_ending_a_session_returns_the_first_result_and_spares_the_reopened_session(
     service: Service, one: Client, two: Client
 ) -> None:
     one.open(SESSION, ttl=1000)

@@ -27,7 +27,7 @@ def passed(one: AdminLimiter, tenant: int = 1) -> int:
 
 
 @pytest.mark.parametrize("rate", [1, 100, 2_000, 100_000])
-def test_admin_limit_is_fraction_of_tenant_rate_with_minimum(rate: int) -> None:
+def test_admin_rate_limit_is_a_fraction_of_the_tenant_rate_but_has_a_minimum(rate: int) -> None:
     clock = Clock()
     one = AdminLimiter(defaultdict(lambda: quotas(rate, 2 * rate)), clock)
     assert passed(one) == max(2 * rate / ADMIN_PART, ADMIN_BURST_MIN)

@@ -40,7 +40,7 @@ def test_admitted_operations_never_exceed_rate_plus_burst_plus_one_batch(
 
 
 @given(st.integers(1, 500), st.integers(1, 500), steps)
-def test_priority_charges_overdraw_by_at_most_one_burst_and_delay_other_batches(
+def test_priority_operations_overdraw_the_bucket_by_at_most_one_burst_and_delay_other_batches(
     rate: int, burst: int, steps: list[Step]
 ) -> None:
     now = 0.0
@@ -131,7 +131,7 @@ def test_share_follows_router_count_and_quota() -> None:
     assert local.rate_limit_status(1, quotas(50, 200)).remaining == 200
 
 
-def test_rate_limit_headers_both_describe_router_share() -> None:
+def test_both_rate_limit_headers_describe_the_share_of_this_router() -> None:
     local = LocalLimiter(Clock(), 3)
     told = dict(rate_limit(local.rate_limit_status(1, quotas(100, 200))))
     assert told == {b"ratelimit-policy": b'"rate";q=66;w=2', b"ratelimit": b'"rate";r=66;t=0'}

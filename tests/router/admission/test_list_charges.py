@@ -91,7 +91,7 @@ async def by_administration(service: Service) -> None:
 
 
 @pytest.mark.parametrize("way", [by_stream, by_sdk, by_http, by_grpc, by_administration])
-async def test_empty_list_is_charged_for_scanned_slots(
+async def test_listing_that_finds_nothing_is_still_charged_for_the_slots_it_scanned(
     service: Service, way: Callable[[Service], Awaitable[None]]
 ) -> None:
     assert WHOLE / 2 <= await cost(service, lambda: way(service)) <= WHOLE + 10

@@ -106,13 +106,13 @@ def test_flood_is_slowed_to_budget_rate_without_delaying_holder(router: Router, 
     assert not flooder.refused
 
 
-def test_repeated_successes_are_refunded_only_up_to_the_quotas(router: Router) -> None:
+def test_refunds_for_successful_operations_are_capped_by_the_quotas_of_the_tenant(router: Router) -> None:
     flooder = Sender(router, [NO_LEASE] * 500, ENDED)
     router.run(10, flooder)
     assert flooder.applied < 16_000
 
 
-def test_new_senders_share_one_reserve(router: Router) -> None:
+def test_new_senders_share_one_reserve_of_priority_operations(router: Router) -> None:
     senders = [Sender(router, [NO_LEASE] * 1000, FAILED, every_s=100) for _ in range(50)]
     router.run(1, *senders)
     assert 10_000 < sum(sender.applied for sender in senders) < 16_000
@@ -132,7 +132,7 @@ def test_early_renewal_waits_only_until_its_lease_is_due(router: Router) -> None
     assert 0 < flooder.longest_wait_s < 0.12
 
 
-def test_renewal_is_still_free_after_an_outage(router: Router) -> None:
+def test_renewal_is_still_not_charged_after_an_outage(router: Router) -> None:
     holder = Sender(router, range(1, 2001), 30_000, every_s=10)
     router.run(9, holder)
     for _ in range(10):

@@ -99,7 +99,7 @@ async def test_throttled_request_reports_quota_limit_and_retry_after(service: Se
     await sdk.answers(group, section(client, 1, [Op(Kind.RELEASE, 2, NAME, token=answers.tokens[0])]))
 
 
-async def test_releases_and_renewals_are_never_throttled_and_other_tenant_is_unaffected(service: Service) -> None:
+async def test_throttling_spares_releases_and_renewals_and_other_tenants(service: Service) -> None:
     sdk, group, client = await opened(service)
     other = Sdk()
     await other.open(service)
@@ -160,7 +160,7 @@ async def test_undecodable_batch_is_charged(service: Service) -> None:
     assert set(codes) == {Code.BAD_MESSAGE, Code.THROTTLED}
 
 
-async def test_operations_in_flight_end_with_their_connection(service: Service) -> None:
+async def test_operations_stop_counting_as_in_flight_when_their_connection_closes(service: Service) -> None:
     sdk, group, client = await opened(service)
     for request in range(10):
         body = msgspec.msgpack.encode([5000, msgspec.Raw(b"")])
@@ -231,7 +231,7 @@ async def test_two_routers_share_one_rate_through_redis(service: Service, tmp_pa
         redis.kill()
 
 
-def test_plans_admit_batches_of_every_size() -> None:
+def test_every_quota_plan_admits_batches_of_every_size() -> None:
     for plan in PLANS.values():
         assert plan.quotas.rate > 0
         assert plan.quotas.burst >= plan.quotas.rate

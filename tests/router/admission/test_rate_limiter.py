@@ -57,7 +57,7 @@ def test_batch_larger_than_in_flight_quota_is_admitted_alone() -> None:
     assert tenants.ask(ACQUIRE) is None
 
 
-def test_retry_after_for_in_flight_quota_follows_batch_latency() -> None:
+def test_retry_delay_at_the_in_flight_quota_depends_on_the_latency_of_batches() -> None:
     tenants = Tenants(in_flight=3)
     assert tenants.ask(2 * ACQUIRE) is None
     assert tenants.ask(10 * ACQUIRE) is None
@@ -168,7 +168,7 @@ async def test_task_cancelled_while_waiting_for_redis_leaves_nothing_in_flight(
     assert tenants.limiter.status()["under_way"] == 0
 
 
-async def test_admit_returns_same_decisions_as_ask() -> None:
+async def test_admit_and_ask_methods_make_the_same_decisions() -> None:
     tenants = Tenants(in_flight=1)
     assert await tenants.limiter.admit(1, 1) is None
     denied = await tenants.limiter.admit(1, 1)
@@ -176,7 +176,7 @@ async def test_admit_returns_same_decisions_as_ask() -> None:
     assert denied.error().quota == IN_FLIGHT
 
 
-def test_deleted_tenant_remains_only_in_totals() -> None:
+def test_deleted_tenant_is_counted_only_in_the_totals() -> None:
     tenants = Tenants()
     assert tenants.ask(ACQUIRE) is None
     assert tenants.ask(ACQUIRE, tenant=2) is None

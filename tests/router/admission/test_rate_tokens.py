@@ -112,7 +112,7 @@ def test_router_caches_few_tokens_and_returns_them_when_idle(server: Server) -> 
     assert greedy.tokens.idle
 
 
-def test_priority_usage_is_reported_and_overdraws_by_at_most_one_burst(server: Server) -> None:
+def test_priority_operations_are_reported_to_redis_and_overdraw_by_at_most_one_burst(server: Server) -> None:
     router, other = Router(server), Router(server)
     other.ask(1)
     other.call()
@@ -139,7 +139,7 @@ def test_retry_after_grows_with_each_rejection_across_routers(server: Server) ->
     assert told == pytest.approx([1, 101, 201, 301, 401, 501], abs=3)
 
 
-def test_waiting_batches_are_limited_and_returned_on_close(server: Server) -> None:
+def test_batches_waiting_for_redis_are_limited_in_number_and_handed_back_on_close(server: Server) -> None:
     router = Router(server)
     for _ in range(WAITING_MAX + 1):
         router.ask(1)
@@ -163,7 +163,7 @@ def test_empty_bucket_is_not_queried_for_every_batch(server: Server) -> None:
     assert calls <= 5
 
 
-def test_bucket_that_refilled_during_outage_is_capped_at_ceiling(server: Server) -> None:
+def test_bucket_that_refilled_during_an_outage_does_not_exceed_its_ceiling(server: Server) -> None:
     router = Router(server)
     router.ask(LIMIT.burst)
     router.call()

@@ -99,7 +99,7 @@ async def test_routers_share_one_bucket_per_tenant(server: RedisServer) -> None:
         assert await ask(two, 1) is None
 
 
-async def test_status_reports_whole_quota_with_redis_and_share_without(server: RedisServer) -> None:
+async def test_status_reports_the_whole_quota_with_redis_and_the_local_share_without_it(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
         whole = router.rate_limit_status(1, LIMIT)
         assert (whole.limit, whole.burst) == (LIMIT.rate, LIMIT.burst)
@@ -317,7 +317,7 @@ async def test_hanging_disconnect_does_not_block_reconnection(
         assert closing > 1
 
 
-async def test_new_failure_cause_is_logged_after_first_is_fixed(
+async def test_second_cause_of_a_redis_failure_is_logged_once_the_first_is_fixed(
     server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     router = buckets_of(server)

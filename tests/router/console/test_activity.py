@@ -61,7 +61,7 @@ async def test_usage_is_fetched_more_often_for_viewed_tenants() -> None:
     assert tenants.asked == [[0, 1, 2]] * 2
 
 
-async def test_history_is_bounded_but_includes_viewed_tenants() -> None:
+async def test_history_is_kept_for_a_limited_number_of_tenants_including_those_being_viewed() -> None:
     tenants = Tenants(3 * activity.TENANTS_KEPT)
     for _ in range(8):
         for tenant in tenants.counts:
@@ -79,7 +79,7 @@ async def test_history_is_bounded_but_includes_viewed_tenants() -> None:
     assert len([tenant for tenant in tenants.counts if tenants.activity.of(tenant)]) == activity.TENANTS_KEPT
 
 
-async def test_more_tenants_can_be_viewed_than_have_a_history() -> None:
+async def test_viewing_works_for_more_tenants_than_the_history_has_room_for() -> None:
     tenants = Tenants(activity.TENANTS_KEPT + 100)
 
     def known() -> int:

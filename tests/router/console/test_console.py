@@ -28,7 +28,7 @@ def test_root_redirects_only_browsers_to_console(served: Served) -> None:
 
 
 @pytest.mark.parametrize("path", ["/console", "/console/app.js", "/console/style.css", "/console/icon.svg"])
-def test_static_files_forbid_foreign_scripts_and_framing(served: Served, path: str) -> None:
+def test_static_files_forbid_third_party_scripts_and_embedding_in_frames(served: Served, path: str) -> None:
     answer = httpx.get(served.origin + path)
     policy = dict(part.strip().partition(" ")[::2] for part in answer.headers["content-security-policy"].split(";"))
     assert (policy["default-src"], policy["script-src"], policy["frame-ancestors"]) == ("'none'", "'self'", "'none'")
@@ -128,7 +128,7 @@ def test_throttled_tenant_can_still_use_console(served: Served, visitor: Visitor
     assert visitor.get("/console/awaited").status_code == 200
 
 
-def test_awaited_locks_are_sorted_by_number_of_waiters(served: Served, visitor: Visitor) -> None:
+def test_contended_locks_are_sorted_by_their_number_of_waiters(served: Served, visitor: Visitor) -> None:
     for name in ODD_NAMES:
         served.acquire(f"awaited/{name}", mode="permits", capacity=5, permits=5)
     visitor.sign_in(served.shop)

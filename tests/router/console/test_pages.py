@@ -154,7 +154,7 @@ def test_trace_of_contended_acquire_shows_every_hop(served: Served, browser: Bro
     browser.one("details[open] dt", "holdfast.raft.term")
 
 
-def test_request_id_finds_trace_and_caller_text_is_escaped(served: Served, browser: Browser) -> None:
+def test_trace_is_found_by_its_request_id_and_text_from_the_caller_is_escaped(served: Served, browser: Browser) -> None:
     served.traced("/v1/acquire", served.shop, {"X-Request-Id": "<i>#&", "tracestate": "a=<b>b</b>"}, name="found")
     browser.sign_in(served.shop)
     browser.open("trace?id=unknown")
@@ -274,7 +274,7 @@ def test_session_can_be_ended_from_sessions_page(served: Served, browser: Browse
     browser.one("tbody td", session["id"])
 
 
-def test_new_key_is_shown_once_and_revoking_it_signs_out(served: Served, browser: Browser) -> None:
+def test_new_key_is_shown_only_once_and_revoking_it_signs_its_user_out(served: Served, browser: Browser) -> None:
     browser.sign_in(served.shop)
     browser.open("keys")
     browser.press("Create key")

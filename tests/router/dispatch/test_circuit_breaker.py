@@ -30,7 +30,7 @@ def test_silence_counts_only_while_response_is_outstanding() -> None:
     assert not breaker.open
 
 
-def test_short_silences_without_response_add_up_and_open_breaker() -> None:
+def test_short_silences_add_up_and_open_the_breaker_if_no_response_comes_between_them() -> None:
     breaker = Breaker()
     for second in range(4):
         breaker.start_waiting(2.0 * second)
@@ -38,7 +38,7 @@ def test_short_silences_without_response_add_up_and_open_breaker() -> None:
     assert breaker.open
 
 
-def test_open_breaker_admits_single_probes_with_backoff() -> None:
+def test_open_breaker_lets_one_probe_through_at_a_time_with_backoff() -> None:
     breaker = opened()
     now = SILENT_S
     assert breaker.admits_in_s(now) == PROBE_S_MIN

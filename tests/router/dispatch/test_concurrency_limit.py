@@ -104,7 +104,7 @@ def test_light_load_changes_neither_limit_nor_throughput_estimate() -> None:
     assert limit.rate == float("inf")
 
 
-def test_nearly_full_window_does_not_allow_tiny_requests() -> None:
+def test_nearly_full_window_is_not_topped_up_with_a_tiny_part_of_the_backlog() -> None:
     limit = ConcurrencyLimit()
     sample = limit.sent(LIMIT_START - 10, 0.0)
     assert limit.room(1000) == 0

@@ -82,7 +82,7 @@ def test_backlogged_tenants_share_by_weight(weights: tuple[int, int], costs: lis
         assert abs(work[0] - work[1]) <= bound * (1 + 1e-9)
 
 
-def test_returned_batches_go_first_in_order_and_are_not_charged_again() -> None:
+def test_requeued_batches_go_first_in_their_original_order_and_are_not_charged_again() -> None:
     queue = FairQueue()
     for request in range(6):
         queue.push(batch(1 + request % 2, 100, request=request))
@@ -92,7 +92,7 @@ def test_returned_batches_go_first_in_order_and_are_not_charged_again() -> None:
     assert [queue.pop().request for _ in range(6)] == list(range(6))
 
 
-def test_rest_resets_service_history_of_all_tenants() -> None:
+def test_resting_the_queue_forgets_how_much_each_tenant_was_served() -> None:
     queue = FairQueue()
     queue.push(batch(1, 2048))
     queue.pop()
@@ -167,7 +167,7 @@ def test_removed_batches_do_not_count_against_tenant_share(order: list[int], tak
     assert not any(mine.values())
 
 
-def test_work_ahead_is_own_backlog_scaled_by_weight() -> None:
+def test_work_ahead_of_a_tenant_is_its_own_backlog_scaled_by_its_weight() -> None:
     queue = FairQueue()
     for _ in range(100):
         queue.push(batch(1, 10, weight=1))

@@ -112,7 +112,7 @@ def test_reads_and_writes_have_separate_windows() -> None:
     assert [group_request.kind for group_request in sent(dispatch)] == [Msg.READ]
 
 
-def test_expired_batch_is_rejected_if_unsent_and_has_unknown_outcome_if_sent() -> None:
+def test_expired_batch_is_rejected_if_unsent_but_has_an_unknown_outcome_if_sent() -> None:
     dispatch = GroupDispatch(7)
     dispatch.submit(batch(1, deadline=1.0))
     sent(dispatch)
@@ -137,7 +137,7 @@ def test_group_request_carries_time_left_of_each_batch() -> None:
     assert requests_of(group_request, dispatch) == [3, 1, 2]
 
 
-def test_batch_dropped_by_leader_is_rejected_unless_earlier_copy_may_have_effect() -> None:
+def test_batch_dropped_by_the_leader_is_rejected_unless_an_earlier_copy_may_still_be_applied() -> None:
     dispatch = led()
     dispatch.submit(batch(1))
     sent(dispatch)
@@ -173,7 +173,7 @@ def test_requests_to_lost_leader_are_resent_to_next_leader_in_order() -> None:
     assert outcomes(dispatch) == [(0, None), (1, None), (2, None)]
 
 
-def test_new_leader_gets_pending_batches_and_late_response_of_old_leader_is_ignored() -> None:
+def test_pending_batches_go_to_the_new_leader_and_a_late_response_from_the_old_one_is_ignored() -> None:
     dispatch = led(1, term=1)
     dispatch.submit(batch())
     (old,) = sent(dispatch)
@@ -191,13 +191,13 @@ def test_leader_with_older_term_is_ignored() -> None:
     assert dispatch.leader == 2
 
 
-def test_leader_report_from_another_node_is_ignored() -> None:
+def test_report_that_a_node_is_leader_is_ignored_if_it_comes_from_another_node() -> None:
     dispatch = GroupDispatch(7)
     dispatch.role(3, GroupRole(7, 1, 2, True))
     assert dispatch.leader == 0
 
 
-def test_not_leader_follows_hint_or_retries_after_delay() -> None:
+def test_batch_refused_by_a_non_leader_follows_the_leader_hint_or_is_retried_after_a_delay() -> None:
     dispatch = led(1)
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
@@ -239,7 +239,7 @@ def test_malformed_response_fails_batch_with_bad_message(body: bytes) -> None:
     assert outcomes(dispatch) == [(1, Code.BAD_MESSAGE)]
 
 
-def test_tenant_is_rejected_at_half_of_queue_while_others_find_room() -> None:
+def test_tenant_that_fills_half_of_the_queue_is_rejected_while_others_find_room() -> None:
     dispatch = GroupDispatch(7)
     for request in range(QUEUE_BYTES_MAX >> 21):
         dispatch.submit(batch(request, size=1 << 20))
@@ -294,7 +294,7 @@ def test_dropping_caller_does_not_touch_batches_of_other_callers() -> None:
     assert list(dispatch.unanswered) == ["another"]
 
 
-def test_rejection_after_earlier_unconfirmed_copy_has_unknown_outcome() -> None:
+def test_rejected_batch_has_an_unknown_outcome_if_an_earlier_copy_is_unconfirmed() -> None:
     dispatch = led(1)
     dispatch.submit(batch())
     sent(dispatch)
@@ -305,7 +305,7 @@ def test_rejection_after_earlier_unconfirmed_copy_has_unknown_outcome() -> None:
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
-def test_copy_with_unknown_outcome_makes_batch_unknown_at_deadline() -> None:
+def test_batch_has_an_unknown_outcome_at_its_deadline_if_any_copy_had_one() -> None:
     dispatch = led(1)
     dispatch.submit(batch(deadline=1.0))
     (group_request,) = sent(dispatch)
@@ -337,7 +337,7 @@ def test_batches_are_resent_to_same_leader_after_reconnect() -> None:
     assert outcomes(dispatch) == [(1, None)]
 
 
-def test_malformed_response_after_earlier_unconfirmed_copy_has_unknown_outcome() -> None:
+def test_malformed_response_means_an_unknown_outcome_if_an_earlier_copy_is_unconfirmed() -> None:
     dispatch = led(1)
     dispatch.submit(batch())
     sent(dispatch)
@@ -348,7 +348,7 @@ def test_malformed_response_after_earlier_unconfirmed_copy_has_unknown_outcome()
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
-def test_batch_whose_copies_were_all_rejected_or_unsent_is_rejected_at_deadline() -> None:
+def test_batch_is_rejected_at_its_deadline_if_every_copy_was_rejected_or_never_sent() -> None:
     dispatch = led(1)
     dispatch.submit(batch(deadline=1.0))
     (group_request,) = sent(dispatch)
@@ -476,7 +476,7 @@ def test_queue_length_is_limited_by_maximum_wait() -> None:
     assert all(500 * WAIT_S_MAX <= each <= 600 * WAIT_S_MAX for each in retry_ms)
 
 
-def test_batch_that_expires_in_queue_of_live_leader_is_rejected_as_overloaded() -> None:
+def test_batch_that_expires_while_queued_for_a_live_leader_is_rejected_as_overloaded() -> None:
     dispatch = led()
     filled(dispatch)
     dispatch.submit(batch(1, deadline=1.0))
@@ -569,7 +569,7 @@ def test_batches_beyond_resend_budget_fail_instead_of_being_resent() -> None:
 
 
 @given(st.data())
-def test_every_batch_completes_once_and_rejection_implies_no_live_copy(data: st.DataObject) -> None:
+def test_every_batch_completes_once_and_no_copy_of_a_rejected_batch_can_still_be_applied(data: st.DataObject) -> None:
     dispatch = GroupDispatch(7)
     living: dict[int, int] = {}
     ended: dict[int, int | None] = {}
@@ -630,7 +630,7 @@ def burst(dispatch: GroupDispatch, now: float, count: int = 100) -> list[int | N
     return [code for _, code in outcomes(dispatch)]
 
 
-def test_stall_with_few_batches_does_not_cause_later_burst_to_be_rejected() -> None:
+def test_stall_under_light_load_does_not_cause_a_later_burst_to_be_rejected() -> None:
     dispatch, group_requests = led(), []
     for request in range(REQUESTS_IN_FLIGHT_MAX + 1):
         dispatch.submit(batch(request))

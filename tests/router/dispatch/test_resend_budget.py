@@ -12,7 +12,7 @@ def taken(budget: ResendBudget, now: float) -> int:
     return count
 
 
-def test_budget_without_traffic_equals_floor() -> None:
+def test_budget_stays_at_its_minimum_without_traffic() -> None:
     budget = ResendBudget()
     assert taken(budget, 0.0) == FLOOR
 

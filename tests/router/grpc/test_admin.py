@@ -21,7 +21,7 @@ def operator(service: LocalCluster, channel: Any) -> Api:
     return Api(channel, service.operator_key)
 
 
-async def test_retried_change_is_applied_once_and_different_change_with_same_id_is_applied(operator: Api) -> None:
+async def test_retried_change_is_applied_once_but_a_different_change_may_reuse_its_id(operator: Api) -> None:
     asked = pb.CreateTenantRequest(id="twice", request_id="one")
     made = await operator.admin("CreateTenant", asked)
     again = await refused(operator.admin("CreateTenant", asked))

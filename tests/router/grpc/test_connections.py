@@ -66,7 +66,7 @@ async def dial(front: StubServer, says: bytes = PREFACE) -> tuple[bytes, asyncio
         return b"", reader, writer
 
 
-async def test_connection_limit_rejects_until_a_connection_closes(listening: Listening) -> None:
+async def test_connections_above_the_limit_are_rejected_until_one_closes(listening: Listening) -> None:
     assert dict(server._OPTIONS)["grpc.max_allowed_incoming_connections"] == CONNECTIONS_MAX
     front = await listening(max_allowed_incoming_connections=2)
     first, second, third = [await dial(front) for _ in range(3)]
@@ -173,7 +173,7 @@ def api_over(channel: Any) -> Api:
     return Api(channel, TENANT_KEY)
 
 
-async def test_per_address_call_limit_rejects_until_a_call_ends(
+async def test_calls_above_the_limit_for_one_address_are_rejected_until_one_ends(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
     monkeypatch.setattr(server, "CALLS_PER_ADDRESS_MAX", 1)
@@ -217,7 +217,7 @@ async def test_total_call_limit_is_shared_between_tenants(
         kept.cancel()
 
 
-async def test_release_is_admitted_above_per_address_call_limit(
+async def test_release_is_admitted_even_when_its_address_is_at_the_call_limit(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
     monkeypatch.setattr(server, "CALLS_PER_ADDRESS_MAX", 1)

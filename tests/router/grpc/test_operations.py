@@ -36,7 +36,9 @@ async def until_shows(watch: Any, held: bool) -> Lock:
             return lock
 
 
-async def test_acquire_renew_check_get_release(api: Api, sdk: holdfast.Client, name: str) -> None:
+async def test_lock_can_be_acquired_renewed_checked_read_and_released(
+    api: Api, sdk: holdfast.Client, name: str
+) -> None:
     grant = await api.acquire(name, ttl=seconds(20), metadata="ada")
     assert (grant.name, 0 < grant.expires_in.seconds < 20) == (name, True)
     info = await sdk.get(name)
@@ -248,7 +250,7 @@ async def test_late_retry_does_not_revive_ended_session(api, name):
     await api.sessions("KeepAlive", spb.KeepAliveRequest(session=second.session, seen=second.seen))
 
 
-async def test_handle_of_ended_session_cannot_affect_new_session_with_same_id(api, name):
+async def test_handle_of_an_ended_session_cannot_affect_a_new_session_with_the_same_id(api, name):
     asked = spb.CreateRequest(request_id=name)
     first = await api.sessions("Create", asked)
     await api.sessions("End", spb.EndRequest(session=first.session))
@@ -263,7 +265,7 @@ async def test_handle_of_ended_session_cannot_affect_new_session_with_same_id(ap
     assert await api.held(kept)
 
 
-async def test_keepalive_reports_more_lost_when_another_keepalive_has_acknowledged_a_loss(api, name):
+async def test_keepalive_flags_unlisted_losses_when_another_keepalive_has_acknowledged_one(api, name):
     made = await api.sessions("Create", spb.CreateRequest())
     for suffix in ("kept", "broken"):
         await api.acquire(f"{{{name}}}/{suffix}", session=made.session)
@@ -275,13 +277,15 @@ async def test_keepalive_reports_more_lost_when_another_keepalive_has_acknowledg
     assert (len(late.lost), late.more_lost) == (0, True)
 
 
-async def test_retry_of_released_acquire_gets_no_second_token(api, name):
+async def test_retrying_an_acquire_after_the_release_gets_no_second_token(api, name):
     await api.release(await api.acquire(name, request_id=name))
     assert (await refused(api.acquire(name, request_id=name))).reason == "NOT_HELD"
 
 
 @pytest.mark.parametrize(("request_id", "definite"), [("", "true"), ("deploy-7", "false")])
-async def test_rejected_steal_is_definite_only_without_request_id(channel, api, name, request_id, definite):
+async def test_rejected_steal_has_a_definite_outcome_only_if_it_has_no_request_id(
+    channel, api, name, request_id, definite
+):
     stranger = Api(channel, "hf_unknown")
     for call in (
         stranger.acquire(name, steal=True, request_id=request_id),

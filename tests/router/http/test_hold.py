@@ -66,7 +66,9 @@ async def test_hold_outlives_its_ttl_and_is_released_on_hang_up(router: Router, 
     assert asyncio.get_running_loop().time() - until < 1.2, "the lock was released, not expired"
 
 
-async def test_stolen_hold_gets_lost_event_and_passes_on_after_hang_up(router: Router, dial: Dial, node: Node) -> None:
+async def test_stolen_lock_passes_to_the_thief_only_after_the_notified_holder_hangs_up(
+    router: Router, dial: Dial, node: Node
+) -> None:
     caller = await dial()
     await hold(caller, name="taken", ttl_ms=60_000)
     thief = Acquire(name="taken", steal=True, reason="maintenance", wait_ms=30_000)
@@ -95,7 +97,7 @@ async def test_release_by_lock_id_passes_the_lock_on_only_after_the_hang_up(
     await other.close()
 
 
-async def test_broken_lock_stays_taken_when_its_router_stops(router: Router, node: Node) -> None:
+async def test_force_released_lock_stays_taken_when_the_router_of_its_holder_stops(router: Router, node: Node) -> None:
     stopping = await node.router()
     caller = await connect(stopping, node)
     await hold(caller, name="broken", ttl_ms=60_000)
@@ -106,7 +108,9 @@ async def test_broken_lock_stays_taken_when_its_router_stops(router: Router, nod
     caller.writer.close()
 
 
-async def test_connection_closed_by_the_router_is_no_hang_up(router: Router, dial: Dial, node: Node) -> None:
+async def test_lock_stays_taken_when_the_router_rather_than_the_client_closes_the_connection(
+    router: Router, dial: Dial, node: Node
+) -> None:
     caller = await dial()
     await hold(caller, name="dropped", ttl_ms=60_000)
     caller.say("this is not HTTP\r\n\r\n")
@@ -134,7 +138,7 @@ async def test_undelivered_grant_is_released_immediately(
 
 
 @pytest.mark.parametrize("resumable", [False, True])
-async def test_stopping_router_sends_left_and_leaves_the_lock_to_its_holder(
+async def test_stopping_router_sends_a_left_event_and_does_not_release_the_lock(
     router: Router, node: Node, resumable: bool
 ) -> None:
     stopping = await node.router()
@@ -192,7 +196,7 @@ async def test_resumable_hold_survives_hang_up_and_is_released_with_its_secret(
     await other.close()
 
 
-async def test_resumable_hold_counts_from_the_request_and_expires_after_a_hang_up(
+async def test_resumable_hold_expires_after_a_hang_up_at_a_deadline_counted_from_the_request(
     router: Router, dial: Dial, node: Node
 ) -> None:
     clock, caller = asyncio.get_running_loop().time, await dial()
@@ -260,7 +264,7 @@ async def test_retried_resumable_hold_gets_same_grant_on_another_router(router: 
     await assert_taken(router, node, "copied")
 
 
-async def test_grant_has_no_secret_below_level_5_and_a_hang_up_releases(
+async def test_below_level_5_a_grant_has_no_secret_and_hanging_up_releases_the_lock(
     router: Router, dial: Dial, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(locks, "_level_of", lambda core, name: 4)

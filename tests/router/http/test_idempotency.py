@@ -61,7 +61,7 @@ def test_replayed_batch_grants_keep_their_original_deadline() -> None:
     assert late.results[0].result == {"token": 7, "expires_in_ms": 0}
 
 
-async def test_replayed_response_is_aged_by_time_between_arrivals() -> None:
+async def test_replayed_response_subtracts_the_time_since_the_first_request_from_the_lease() -> None:
     first_answers, work = FirstAnswers(), Work(Renewed(expires_in_ms=30_000))
     first = await told(first_answers, caller(1, "a", 1000.0), "renew", work)
     assert (first.answer, first.age_ms) == (work.answer, 0.0)
@@ -89,7 +89,7 @@ async def test_results_are_cached_for_ten_minutes_and_retryable_errors_are_not(e
         assert busy.times == times
 
 
-async def test_error_with_side_effect_is_cached_so_steal_runs_once() -> None:
+async def test_failed_steal_is_cached_so_that_a_retry_does_not_steal_again() -> None:
     first_answers, work = FirstAnswers(), Work(steal_in_vain())
     for _ in range(2):
         with pytest.raises(LockTimeout):
@@ -110,7 +110,7 @@ async def kept(first_answers: FirstAnswers, tenant: int, keys: list[str], size: 
     return [key for key in keys if first_answers.knows(caller(tenant, key))]
 
 
-async def test_large_responses_evict_only_their_own_tenants_oldest() -> None:
+async def test_large_responses_evict_only_the_oldest_responses_of_the_same_tenant() -> None:
     first_answers, size = FirstAnswers(), idempotency.KEPT_BYTES_PER_TENANT_MAX // 5
     assert await kept(first_answers, 2, ["other"], size) == ["other"]
     assert await kept(first_answers, 1, list("abcde"), size) == list("abcde")
@@ -217,7 +217,7 @@ async def test_grant_is_undone_only_if_no_client_received_it(
     assert first_answers.knows(first)
 
 
-async def test_tenant_flood_does_not_evict_other_tenants_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_flood_from_one_tenant_does_not_evict_the_responses_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "KEPT_PER_TENANT_MAX", 3)
     monkeypatch.setattr(idempotency, "KEPT_MAX", 4)
     first_answers, quiet, loud = FirstAnswers(), Work(), Work()

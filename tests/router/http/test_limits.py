@@ -115,7 +115,9 @@ async def test_pipelined_requests_get_responses_in_order_or_not_at_all(dial: Dia
         assert await caller.until_closed() == b""
 
 
-async def test_hang_up_removes_waiter_despite_pipelined_request(router: Router, dial: Dial, node: Node) -> None:
+async def test_waiter_that_hangs_up_is_removed_even_if_it_has_pipelined_another_request(
+    router: Router, dial: Dial, node: Node
+) -> None:
     holder, waiting = await dial(), await dial()
     holder.say(holder.post("/v1/acquire", b'{"name": "missed"}'))
     assert (await holder.answer())[0] == 200
@@ -239,14 +241,14 @@ async def test_compressed_body_is_rejected(dial: Dial, coding: str) -> None:
 # Concurrency limits.
 
 
-async def test_per_address_connection_limit_rejects_until_a_connection_closes(
+async def test_connections_above_the_limit_for_one_address_are_rejected_until_one_closes(
     dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 2)
     await full_at_two(dial)
 
 
-async def test_total_connection_limit_rejects_until_a_connection_closes(
+async def test_connections_above_the_total_limit_are_rejected_until_one_closes(
     dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)

@@ -128,6 +128,8 @@ async def test_404_and_405_suggest_the_right_endpoint(method, path, hint) -> Non
 
 
 @pytest.mark.parametrize(("headers", "definite"), [((), True), (((b"idempotency-key", b"a"),), False)])
-async def test_error_before_the_body_is_read_is_definite_unless_the_request_may_be_a_retry(headers, definite) -> None:
+async def test_error_before_the_body_is_read_has_a_definite_outcome_unless_the_request_may_be_a_retry(
+    headers, definite
+) -> None:
     status, _, problem = await respond("POST", "/v1/fail", headers)
     assert (status, problem["definite"]) == (503, definite)

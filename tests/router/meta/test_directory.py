@@ -103,7 +103,7 @@ def test_directory_is_fresh_only_while_leader_heartbeats_arrive(directory: Direc
     directory.check_fresh()
 
 
-def test_directory_is_stale_until_first_matching_heartbeat(clock: Clock) -> None:
+def test_directory_is_stale_until_a_heartbeat_matches_its_version(clock: Clock) -> None:
     directory = Directory(clock)
     directory.beat(Beat(0, 1))
     assert not directory.is_fresh

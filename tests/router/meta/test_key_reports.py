@@ -77,7 +77,7 @@ async def test_unacknowledged_report_is_resent_unchanged(router: Router) -> None
     assert await router.report() == [(1, 5), (1, 5), (2, 2)]
 
 
-async def test_reports_are_sent_periodically_and_revoked_keys_are_dropped_afterwards(
+async def test_reports_are_sent_periodically_and_revoked_keys_are_forgotten_once_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reporter, "REPORT_EVERY_MS", 1)

@@ -113,7 +113,7 @@ async def test_timeout_error_shows_whether_change_may_have_been_applied(
         await mixed.make()
 
 
-async def test_make_returns_only_after_router_has_received_change() -> None:
+async def test_making_a_change_returns_only_after_the_router_has_received_it() -> None:
     meta = Meta(Changed(2, 1), Changed(9, 1))
     made = asyncio.create_task(meta.make())
     await asyncio.sleep(0.01)
@@ -124,7 +124,7 @@ async def test_make_returns_only_after_router_has_received_change() -> None:
         await meta.make()
 
 
-async def test_change_uses_callers_id_or_unique_random_id() -> None:
+async def test_change_uses_the_id_from_the_caller_or_else_a_unique_random_one() -> None:
     meta = Meta(*[Changed(1, 1)] * 3)
     await meta.make(b"i" * 16)
     await meta.make()
@@ -134,7 +134,7 @@ async def test_change_uses_callers_id_or_unique_random_id() -> None:
     assert len(set(ids)) == 3
 
 
-async def test_audit_record_is_written_before_action_and_outcome_after() -> None:
+async def test_audit_record_is_written_before_the_action_and_its_outcome_afterwards() -> None:
     meta = Meta(Changed(1, 1), NO_LEADER, Changed(1, 1))
     ended = await meta.metadata.note(
         OPERATOR_ADMIN,
@@ -158,7 +158,7 @@ async def test_rejected_audit_record_raises() -> None:
 
 
 @pytest.mark.parametrize(("number", "kind"), [(b"", Unavailable), (b"i" * 16, OutcomeUnknown)])
-async def test_audit_timeout_has_unknown_outcome_only_for_request_with_id(
+async def test_audit_timeout_has_an_unknown_outcome_only_if_the_request_has_an_id(
     monkeypatch: pytest.MonkeyPatch, number: bytes, kind: type[HoldfastError]
 ) -> None:
     monkeypatch.setattr(client, "CHANGE_WAIT_S", 0.01)
@@ -168,7 +168,7 @@ async def test_audit_timeout_has_unknown_outcome_only_for_request_with_id(
     assert type(caught.value) is kind
 
 
-def test_acts_of_finds_exactly_the_operations_that_need_auditing() -> None:
+def test_exactly_the_operations_that_need_auditing_are_picked_from_a_batch() -> None:
     kinds = bytes([Kind.ACQUIRE, Kind.FORCE, Kind.END, Kind.END, Kind.ACQUIRE, Kind.OPEN])
     n = len(kinds)
     another, now = Options(session=bytes(16)), Options(now=True)

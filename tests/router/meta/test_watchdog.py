@@ -64,7 +64,7 @@ async def test_nothing_is_logged_while_directory_is_fresh(meta: Heard, caplog: p
     assert caplog.messages == [], "the timer fired, but the directory was still fresh"
 
 
-async def test_heartbeat_for_unknown_version_does_not_end_silence(
+async def test_heartbeat_for_an_unknown_version_does_not_count_as_recovery(
     meta: Heard, caplog: pytest.LogCaptureFixture
 ) -> None:
     meta.beat()

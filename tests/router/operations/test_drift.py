@@ -81,7 +81,7 @@ def world() -> World:
 
 @pytest.mark.parametrize("ttl_ms", [1_000, 30_000])
 @pytest.mark.parametrize("in_session", [False, True])
-async def test_grant_after_long_wait_reports_nearly_full_ttl_and_never_outlasts_the_lease(
+async def test_grant_after_a_long_wait_reports_nearly_the_full_ttl_but_never_more_than_is_left(
     world: World, ttl_ms: int, in_session: bool
 ) -> None:
     router = Router(world)

@@ -87,7 +87,7 @@ async def until(node: Node, router: Router, name: str, *, held: bool = False, wa
 
 
 @pytest.mark.parametrize("in_session", [False, True])
-async def test_abandoning_first_copy_keeps_grant_delivered_to_second_copy(
+async def test_abandoning_a_request_keeps_the_grant_that_its_retry_received(
     node: Node, one: Router, two: Router, in_session: bool
 ) -> None:
     name = f"copies/{in_session}"
@@ -168,7 +168,9 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("request_id", [b"", REQUEST], ids=["plain", "once"])
-async def test_abandoned_session_acquire_is_released(node: Node, one: Router, way: str, request_id: bytes) -> None:
+async def test_lock_is_released_if_its_acquire_in_a_session_was_abandoned(
+    node: Node, one: Router, way: str, request_id: bytes
+) -> None:
     asked = Acquire(name=f"{way}/{len(request_id)}", session=await session_of(node, one, wanted=True))
     await WAYS[way](node, one, asked, request_id)
     await until(node, one, asked.name)
@@ -177,7 +179,7 @@ async def test_abandoned_session_acquire_is_released(node: Node, one: Router, wa
         await one.operations.acquire(node.caller(one), asked)
 
 
-async def test_error_of_partly_opened_session_is_not_definite(
+async def test_session_that_opened_in_only_some_groups_has_an_unknown_outcome(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for cut_off, definite in ((1, 2), True), ((2,), False):
@@ -195,7 +197,7 @@ async def test_error_of_partly_opened_session_is_not_definite(
         assert raised.value.definite is definite
 
 
-async def test_error_of_partly_applied_keepalive_is_not_definite(
+async def test_keepalive_that_reached_only_some_groups_has_an_unknown_outcome(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = await session_of(node, one, wanted=True)
@@ -289,7 +291,7 @@ async def test_idempotent_request_leaves_queue_after_all_clients_disconnect(
     await until(node, one, "queue", held=True)
 
 
-async def test_grant_after_disconnect_goes_to_retry_or_is_released(
+async def test_lock_granted_after_a_disconnect_goes_to_the_retry_or_is_released(
     node: Node, one: Router, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idempotency, "ABANDONED_S", 1.0)
@@ -323,7 +325,7 @@ async def test_stopping_router_releases_undelivered_grants(
     await until(node, two, "stops")
 
 
-async def test_request_abandoned_on_one_router_keeps_grant_of_retry_on_another(
+async def test_abandoning_a_request_keeps_the_grant_that_its_retry_received_on_another_router(
     node: Node, one: Router, two: Router, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idempotency, "ABANDONED_S", 0.5)
@@ -343,7 +345,7 @@ async def test_request_abandoned_on_one_router_keeps_grant_of_retry_on_another(
     assert held.json() == {"held": True}
 
 
-async def test_timed_out_steal_is_not_definite_and_is_not_repeated(
+async def test_steal_that_timed_out_has_an_unknown_outcome_and_is_not_repeated(
     node: Node, one: Router, http: httpx.AsyncClient
 ) -> None:
     key = {"Idempotency-Key": "steal"}

@@ -279,7 +279,7 @@ async def test_session_that_expires_while_opening_can_be_retried(
     assert (await one.operations.create_session(node.caller(one, request=number), CreateSession())).id == number.hex()
 
 
-async def test_session_ttl_above_quota_is_rejected_with_request_id(
+async def test_session_ttl_above_the_quota_is_rejected_when_the_request_has_an_id(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     quotas = one.directory.quotas[1]
@@ -291,7 +291,7 @@ async def test_session_ttl_above_quota_is_rejected_with_request_id(
 
 
 @pytest.mark.parametrize("in_session", [True, False])
-async def test_cancelled_copy_keeps_grant_delivered_to_first_copy(
+async def test_cancelling_a_duplicate_request_keeps_the_grant_that_the_original_received(
     node: Node, one: Router, two: Router, monkeypatch: pytest.MonkeyPatch, in_session: bool
 ) -> None:
     """This is a hedged call: two copies go through two routers, and the slower one is cancelled."""

@@ -48,7 +48,7 @@ async def test_failed_operation_stops_counting_as_in_flight() -> None:
     guard.close()
 
 
-async def test_waiting_operation_stops_counting_as_in_flight_once_after_timeout(
+async def test_waiting_operation_that_times_out_is_subtracted_from_the_in_flight_count_only_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(request_limits, "IN_FLIGHT_S", 0.05)

@@ -150,7 +150,7 @@ async def test_penalized_client_is_rejected_without_rechecking_queue() -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_penalty_does_not_reject_batches_that_might_fit() -> None:
+async def test_penalized_client_may_still_send_batches_that_might_fit_in_the_queue() -> None:
     caller = _Caller()
     for _ in range(2 + EARLY_MAX):
         caller.ask(Kind.ACQUIRE)

@@ -204,7 +204,7 @@ async def test_router_pauses_reading_from_client_with_too_many_requests_in_fligh
             await asyncio.sleep(0.001)
 
 
-async def test_client_that_ignores_retry_after_is_read_in_bulk_but_gets_every_response(
+async def test_client_that_ignores_retry_after_is_read_less_often_but_gets_every_response(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused: list[bool] = []

@@ -73,7 +73,7 @@ async def test_hello_waits_until_meta_group_is_reached(router: Router, monkeypat
     assert await turned_away(await router.caller((Msg.HELLO, hello()))) == Code.UNAVAILABLE
 
 
-async def test_waiting_handshakes_are_limited_and_disconnect_frees_slot(
+async def test_waiting_handshakes_are_limited_in_number_and_a_disconnect_frees_a_place(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener, "HELLOS_WAITING_MAX", 2)
@@ -185,7 +185,9 @@ async def test_revocation_and_suspension_close_only_affected_connections(router:
     assert not callers[3].connection.closed
 
 
-async def test_key_revoked_during_admin_change_blocks_requests_and_closes_after_response(router: Router) -> None:
+async def test_client_whose_key_is_revoked_during_an_admin_change_is_served_nothing_but_its_response(
+    router: Router,
+) -> None:
     router.hears(meta_of(tenant_of(1, key_of(KEY), key_of(key_text("b")))))
     caller = await router.caller((Msg.HELLO, hello()), (Msg.OPS, b"before"), (Msg.ADMIN, b""))
     assert [(await caller.next())[0] for _ in range(3)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES]

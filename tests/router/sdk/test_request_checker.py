@@ -34,7 +34,7 @@ def checker(owner: int = 1) -> RequestChecker:
     return RequestChecker(SlotTable(1, struct.pack("<H", owner) * SLOTS))
 
 
-def test_batch_gets_tenant_and_slots_and_is_otherwise_unchanged() -> None:
+def test_checker_adds_the_tenant_and_slots_to_a_batch_and_changes_nothing_else() -> None:
     names = ["a", "", "{tag}x", "{tag}y", "ü/ß", "{}z"]
     section = columns(names)
     body, shape = checker().check_batch(msgspec.structs.replace(CALLER, tenant=3), 1, Msg.OPS, section)
@@ -47,7 +47,7 @@ def test_batch_gets_tenant_and_slots_and_is_otherwise_unchanged() -> None:
     assert slots[2] == slots[3]
 
 
-def test_name_of_another_group_is_rejected_as_moved() -> None:
+def test_lock_that_belongs_to_another_group_is_rejected_as_moved() -> None:
     groups = [1] * SLOTS
     groups[slot_of(1, "theirs")] = 2
     table = RequestChecker(SlotTable(1, struct.pack(f"<{SLOTS}H", *groups)))
@@ -123,7 +123,7 @@ def test_each_role_is_allowed_exactly_its_operations() -> None:
         assert {kind for kind in WRITES | READS if not refused(Principal(1, "key", role), kind)} == kinds
 
 
-def test_only_admin_may_end_other_session_or_steal_without_waiting() -> None:
+def test_only_an_admin_may_end_the_session_of_another_client_or_steal_without_waiting() -> None:
     another, now = Options(session=bytes(16)), Options(now=True)
     for role in (KeyRole.LOCKS, KeyRole.ADMIN):
         principal = Principal(1, "key", role)
@@ -135,7 +135,7 @@ def test_only_admin_may_end_other_session_or_steal_without_waiting() -> None:
         assert not refused(principal, Kind.END, "")
 
 
-def test_key_prefix_is_enforced_on_names_and_lists() -> None:
+def test_prefix_of_an_api_key_restricts_lock_names_and_listings() -> None:
     narrow = Principal(1, "key", KeyRole.ADMIN, "orders/")
     for kind in (Kind.ACQUIRE, Kind.RELEASE, Kind.FORCE, Kind.GET, Kind.CHECK, Kind.LIST, Kind.KEEPALIVE):
         assert refused(narrow, kind, "order/1")

@@ -17,7 +17,7 @@ def test_client_that_honors_retry_after_is_never_penalized() -> None:
         assert not abuse.refused(1, 1000, float(at))
 
 
-def test_honoring_retry_after_once_resets_early_count() -> None:
+def test_honoring_retry_after_once_resets_the_count_of_early_retries() -> None:
     abuse = RetryAbuse()
     assert [abuse.refused(1, 1000, 0.0) for _ in range(2 + EARLY_MAX)][-1]
     assert not abuse.refused(1, 1000, 1.0)

@@ -76,7 +76,7 @@ def router() -> Router:
 NAME = WatchRequest("a")
 
 
-def test_watchers_of_same_name_share_one_watch_at_leader(router: Router) -> None:
+def test_watchers_of_the_same_lock_share_one_watch_at_the_leader(router: Router) -> None:
     one, two, late = Sdk(), Sdk(), Sdk()
     router.watches.begin(one, 1, 10, 1, NAME)
     router.watches.begin(two, 1, 20, 1, NAME)
@@ -154,7 +154,7 @@ def test_permanent_rejection_by_leader_ends_watch_and_notifies_watcher(router: R
     assert router.take() == []
 
 
-def test_slow_watcher_gets_fresh_notification_without_delaying_others(router: Router) -> None:
+def test_slow_watcher_is_told_to_reread_and_does_not_delay_other_watchers(router: Router) -> None:
     slow, quick = Sdk(), Sdk()
     for sdk in (slow, quick):
         router.watches.begin(sdk, 1, 10, 1, NAME)

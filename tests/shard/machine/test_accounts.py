@@ -60,7 +60,7 @@ def test_only_current_holder_can_change_metadata(one: Client) -> None:
     assert proclaim(one, "b", one.op(Kind.ACQUIRE, "b", token=SDK_HELD + 10).token, b"") == Status.MOVED
 
 
-def test_observer_is_notified_of_metadata_and_marks_but_not_waiting_claims(cluster: Cluster, one: Client) -> None:
+def test_observer_is_notified_of_metadata_and_marks_but_not_of_waiting_claims(cluster: Cluster, one: Client) -> None:
     token, told = one.acquire("leader").token, []
     cluster.machine.observe(SimpleNamespace(touched=lambda lock: told.append(lock.name)))
     proclaim(one, "leader", token, b"value")
@@ -129,7 +129,7 @@ def test_restore_rejects_corrupt_totals(cluster: Cluster) -> None:
         cluster.machine.restore([chunk.replace(encode(totals), damaged) for chunk in cluster.machine.export()])
 
 
-def test_waiters_read_returns_first_waiters_in_order(one: Client) -> None:
+def test_reading_the_waiters_returns_the_first_ones_in_order(one: Client) -> None:
     values = [b"%d" % number for number in range(WAITERS_SHOWN_MAX + 2)]
     one.batch([Op(Kind.ACQUIRE, name="a", wait=5000, options=Options(metadata=value)) for value in values])
     shown = msgspec.convert(one.look(Kind.WAITERS, "a").detail, list[WaiterView])
@@ -155,7 +155,7 @@ def test_contention_sample_is_bounded(one: Client) -> None:
     assert len(contended(one)) == CONTENDED_SHOWN_MAX
 
 
-def test_contention_read_stops_at_budget(one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_contention_stops_when_the_read_budget_is_spent(one: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "READ_ROWS_PER_GROUP_REQUEST_MAX", 10)
     for name in "ab":
         for _ in range(10):

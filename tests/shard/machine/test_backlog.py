@@ -36,7 +36,9 @@ class CheckedWorld(World):
     "seeds",
     [range(40), pytest.param(range(40, 1500), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600)))],
 )
-def test_traces_with_tiny_budgets_keep_all_invariants(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_traces_keep_all_invariants_with_tiny_work_budgets(
+    seeds: range, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_ROWS", 1)
     monkeypatch.setattr(name_index, "PAGE_MAX", 2)
     for seed in seeds:
@@ -72,7 +74,9 @@ def overdue(cluster: Cluster) -> None:
 
 @pytest.mark.usefixtures("behind")
 class TestWithUnprocessedDeadlines:
-    def test_expired_gate_is_neither_shown_nor_compared(self, cluster: Cluster, one: Client) -> None:
+    def test_expired_gate_mark_is_neither_shown_nor_compared_with_new_tokens(
+        self, cluster: Cluster, one: Client
+    ) -> None:
         one.mark("gate", MarkKind.GATE, 9, ttl=200)
         overdue(cluster)
         assert one.view("gate").marks == ()
@@ -105,14 +109,14 @@ class TestWithUnprocessedDeadlines:
         assert one.acquire("a", lease=lease).status == Status.LEASE_ENDED
         assert one.acquire("a", session=b"t" * 16).status == Status.LEASE_ENDED
 
-    def test_seal_does_not_revive_expired_session(self, cluster: Cluster, one: Client) -> None:
+    def test_sealing_does_not_revive_an_expired_session(self, cluster: Cluster, one: Client) -> None:
         lease = one.open(b"s" * 16, ttl=200)
         overdue(cluster)
         other = cluster.client()
         sealed = other.op(Kind.SEAL, token=one.number, lease=lease, options=Options(session=b"s" * 24))
         assert sealed.status == Status.LEASE_ENDED
 
-    def test_withdraw_does_not_overtake_postponed_offer(self, cluster: Cluster, one: Client) -> None:
+    def test_withdrawal_does_not_overtake_a_postponed_offer(self, cluster: Cluster, one: Client) -> None:
         cluster.allow(held=10)
         overdue(cluster)
         offer, withdrawal = Op(Kind.MARK, 0, "q/a", MarkKind.OFFER, ttl=0), Op(Kind.WITHDRAW, 0, "q/a")
@@ -136,7 +140,7 @@ class TestWithUnprocessedDeadlines:
         cluster.pass_time(0)
         assert one.acquire("a").status == Status.OK
 
-    def test_other_tenants_lock_is_handed_over_without_delay(self, cluster: Cluster) -> None:
+    def test_lock_of_another_tenant_is_handed_over_despite_the_backlog(self, cluster: Cluster) -> None:
         other = cluster.client(2)
         other.acquire("a", ttl=200)
         other.acquire("a", wait=5000)

@@ -44,7 +44,9 @@ def test_renew_never_shortens_lease_and_returns_time_left(one: Client) -> None:
     assert renew(one, "a", token, 1000).deadline == 9000
 
 
-def test_renew_rejects_wrong_token_ttl_name_or_session_hold(one: Client, two: Client, other: Client) -> None:
+def test_renewal_is_rejected_for_a_wrong_token_ttl_or_name_and_for_a_lock_held_by_a_session(
+    one: Client, two: Client, other: Client
+) -> None:
     assert renew(one, "a", 1).status == Status.NOT_HELD
     token = one.acquire("a").token
     assert renew(two, "a", token + 1).status == Status.NOT_HELD
@@ -91,7 +93,9 @@ def test_session_is_invisible_to_other_tenants(one: Client, other: Client) -> No
     assert hand_over(other, "a", token).status == Status.LEASE_ENDED
 
 
-def test_handed_over_hold_is_extended_and_ended_with_session(cluster: Cluster, one: Client, two: Client) -> None:
+def test_lock_handed_over_to_a_session_is_extended_and_released_with_it(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     lease = one.open(S, ttl=2000)
     answer = two.acquire("a", ttl=2000, session=S)
     assert answer.status == Status.OK
@@ -106,7 +110,9 @@ def test_handed_over_hold_is_extended_and_ended_with_session(cluster: Cluster, o
     assert not two.check("a", answer.token)
 
 
-def test_handover_does_not_shorten_hold(cluster: Cluster, one: Client, two: Client) -> None:
+def test_handing_a_lock_over_to_a_session_does_not_shorten_its_lease(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     one.open(S, ttl=1000)
     token = two.acquire("a", ttl=5000, session=S).token
     assert hand_over(two, "a", token).deadline == 5000
@@ -139,7 +145,7 @@ def test_session_holds_can_be_read_by_session_id(one: Client, two: Client, other
         assert client.look(Kind.HOLDS, options=Options(session=session)).detail[1] == Reason.RELEASED
 
 
-def test_session_cannot_get_name_twice_or_another_sessions_hold(one: Client, two: Client) -> None:
+def test_session_cannot_get_a_lock_twice_or_take_one_from_another_session(one: Client, two: Client) -> None:
     one.open(S)
     one.open(T)
     token = two.acquire("a", session=S).token
@@ -152,7 +158,7 @@ def test_session_cannot_get_name_twice_or_another_sessions_hold(one: Client, two
 
 
 @pytest.mark.parametrize("handed_over", ["the first", "the second"])
-def test_session_with_two_holds_of_name_reports_older_token(one: Client, two: Client, handed_over: str) -> None:
+def test_session_that_holds_a_lock_twice_reports_the_older_token(one: Client, two: Client, handed_over: str) -> None:
     """The order in which the session got the holds does not survive a snapshot, so it must not affect the response."""
     lease = one.open(S)
     if handed_over == "the first":
@@ -185,7 +191,7 @@ def test_repeated_handover_of_revoked_hold_does_not_extend_deadline(cluster: Clu
     assert (again.status, again.deadline) == (Status.CHANGED, 6000)
 
 
-def test_observer_sees_session_of_handed_over_hold(cluster: Cluster, one: Client, two: Client) -> None:
+def test_observer_sees_the_session_that_a_lock_was_handed_over_to(cluster: Cluster, one: Client, two: Client) -> None:
     one.open(S)
     token = two.acquire("a", session=S).token
     seen: list[str] = []
@@ -215,7 +221,7 @@ def test_request_repeated_through_other_client_finds_its_hold(cluster: Cluster, 
     assert two.acquire("a", request=R).status == Status.NOT_HELD
 
 
-def test_repeated_request_replaces_waiting_copy(cluster: Cluster, one: Client, two: Client) -> None:
+def test_repeated_request_replaces_the_original_in_the_queue(cluster: Cluster, one: Client, two: Client) -> None:
     held = two.acquire("a").token
     one.acquire("a", wait=5000, request=R)
     early = one.seq

@@ -26,7 +26,7 @@ def offer(client: Client, *names: str) -> None:
         assert client.mark(name, MarkKind.OFFER).status == Status.OK
 
 
-def test_claim_takes_first_free_name(one: Client, two: Client) -> None:
+def test_claim_takes_the_first_free_lock(one: Client, two: Client) -> None:
     one.shared("b")
     assert [claim(two, "", "b", "c", "a").detail for _ in range(2)] == ["c", "a"]
     assert claim(two, "", "b", "c", "a").status == Status.BUSY
@@ -66,7 +66,7 @@ def test_offer_can_be_claimed_again_after_lease_expires(cluster: Cluster, one: C
     assert one.op(Kind.WITHDRAW, "q/1", token=token).status == Status.NOT_HELD
 
 
-def test_offer_repeated_after_grant_survives_withdraw(one: Client, two: Client) -> None:
+def test_offer_that_was_repeated_after_the_grant_survives_a_withdrawal(one: Client, two: Client) -> None:
     offer(two, "q/1")
     token = claim(one, "q/").token
     offer(two, "q/1")
@@ -107,7 +107,7 @@ def test_timed_out_claim_is_not_granted(cluster: Cluster, one: Client, monkeypat
     assert [event.seq for event in cluster.take_events(EventKind.GRANTED)] == [5]
 
 
-def test_claim_recalls_names_from_agents_and_caches(cluster: Cluster, one: Client, two: Client) -> None:
+def test_claim_recalls_its_locks_from_agents_and_caches(cluster: Cluster, one: Client, two: Client) -> None:
     one.acquire("a")
     one.op(Kind.ACQUIRE, "b", token=SDK_HELD + 10)
     one.cache("c")
@@ -116,7 +116,7 @@ def test_claim_recalls_names_from_agents_and_caches(cluster: Cluster, one: Clien
     assert [event.name for event in cluster.take_events(EventKind.RECALL)] == ["b", "c"]
 
 
-def test_offered_names_are_neither_delegated_nor_cached(one: Client) -> None:
+def test_offered_locks_are_neither_delegated_nor_cached(one: Client) -> None:
     offer(one, "q/1")
     assert one.cache("q/1").status == Status.BUSY
     one.op(Kind.ACQUIRE, "q/1", token=SDK_HELD + 10)
@@ -139,7 +139,7 @@ def test_claim_with_invalid_prefix_or_names_is_rejected(one: Client, given: list
     assert claim(one, *given).status == Status.INVALID
 
 
-def test_claim_name_count_and_size_are_limited(one: Client) -> None:
+def test_names_in_a_claim_are_limited_in_number_and_size(one: Client) -> None:
     names = [str(number) for number in range(CLAIM_NAMES_MAX)]
     assert [claim(one, "", *names, *more).status for more in ([], ["x"])] == [Status.OK, Status.INVALID]
     names = ["é" * 127 + "x"] * (CLAIM_BYTES_MAX // 256 - 1)

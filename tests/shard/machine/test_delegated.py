@@ -84,7 +84,9 @@ def test_delegation_respects_ttl_token_and_hold_limits(
     assert delegated(one, "one too many").detail is None
 
 
-def test_token_ranges_stay_below_next_stamp(cluster: Cluster, one: Client) -> None:
+def test_delegated_token_ranges_stay_below_the_tokens_of_a_group_restored_from_backup(
+    cluster: Cluster, one: Client
+) -> None:
     """A group restored from a backup issues tokens above the next stamp, so no range may reach that far."""
     second = 1 << TOKENS_PER_SECOND_BITS
     for number in range(second // DELEGATED_TOKENS_MAX):
@@ -113,7 +115,9 @@ def test_group_below_level_3_neither_delegates_nor_settles() -> None:
 # Acquires by other clients.
 
 
-def test_nonblocking_acquire_waits_for_recall_and_gets_unused_lock(cluster: Cluster, one: Client, two: Client) -> None:
+def test_nonblocking_acquire_waits_for_the_recall_and_gets_the_lock_if_it_is_unused(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     first = delegated(one)
     assert two.acquire("a").status == Status.QUEUED
     assert recalls(cluster) == [(one.number, "a", first.token)]
@@ -151,7 +155,7 @@ def test_nonblocking_acquires_wait_for_silent_client_only_for_two_seconds(
 
 
 @pytest.mark.parametrize("limits", [(0, 100), (100, 0)], ids=["waiters", "waiters_per_lock"])
-def test_acquire_that_cannot_queue_is_not_denied_unused_lock(
+def test_acquire_that_cannot_queue_still_gets_an_unused_delegated_lock_on_retry(
     cluster: Cluster, one: Client, two: Client, limits: tuple[int, int]
 ) -> None:
     waiters, per_lock = limits
@@ -202,7 +206,9 @@ def test_recalled_hold_is_not_extended_until_settled(cluster: Cluster, one: Clie
 # Settling.
 
 
-def test_settle_creates_ordinary_hold_with_users_token(cluster: Cluster, one: Client, two: Client) -> None:
+def test_settling_turns_a_delegated_hold_into_an_ordinary_one_with_the_token_in_use(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     first = delegated(one)
     cluster.pass_time(5000)
     settle(one, first.token + 2, b"job 7", ttl=1200)
@@ -225,7 +231,7 @@ def test_any_client_can_settle_hold_of_dead_client(cluster: Cluster, one: Client
     assert two.acquire("a").status == Status.BUSY
 
 
-def test_renewing_client_can_free_dead_clients_hold_after_original_deadline(
+def test_client_that_renews_the_hold_of_a_dead_client_can_free_it_after_the_original_deadline(
     cluster: Cluster, one: Client, two: Client
 ) -> None:
     three = cluster.client()
@@ -258,7 +264,7 @@ def test_hold_settled_without_owner_can_be_released_by_any_client(one: Client, t
     assert two.acquire("b").status == Status.OK
 
 
-def test_client_that_takes_over_hold_is_notified_before_others_free_it(
+def test_new_owner_of_a_hold_is_notified_before_a_release_by_another_client_frees_it(
     cluster: Cluster, one: Client, two: Client
 ) -> None:
     three = cluster.client()
@@ -291,7 +297,9 @@ def test_client_that_takes_over_hold_can_free_it_immediately(
     assert one.acquire("a").status == Status.OK
 
 
-def test_settle_drops_metadata_over_quota_and_keeps_hold(cluster: Cluster, one: Client, two: Client) -> None:
+def test_settling_keeps_the_hold_but_drops_metadata_that_exceeds_the_quota(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     first = delegated(one)
     assert settle(one, first.token, b"m" * (METADATA_BYTES_MAX + 1)).status == Status.INVALID
     narrow = QuotaShare(1, 2, 100, 100, 100, metadata_bytes=3)
@@ -417,7 +425,7 @@ def test_delegated_holds_use_quota_and_are_recalled_when_it_is_full(cluster: Clu
     assert two.acquire("d").status == Status.OK
 
 
-def test_delegated_holds_are_recalled_when_share_drops_below_usage(cluster: Cluster, one: Client) -> None:
+def test_delegated_holds_are_recalled_when_the_quota_share_drops_below_usage(cluster: Cluster, one: Client) -> None:
     token = delegated(one).token
     allot(cluster, 2, 1)
     assert recalls(cluster) == []

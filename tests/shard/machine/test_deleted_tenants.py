@@ -61,7 +61,9 @@ def test_deleted_tenant_gets_no_grants_and_keeps_holds_until_deadline(cluster: C
     assert cluster.machine.counts()["held"] == 0
 
 
-def test_deleted_tenant_row_is_removed_ten_minutes_after_last_client_activity(cluster: Cluster, acme: Client) -> None:
+def test_row_of_a_deleted_tenant_is_removed_ten_minutes_after_its_last_client_activity(
+    cluster: Cluster, acme: Client
+) -> None:
     held = acme.acquire("a", ttl=5000, lock_delay_ms=60_000)
     delete(cluster)
     cluster.pass_time(CLIENT_IDLE_MS - 1)

@@ -44,7 +44,7 @@ def test_cancel_arriving_before_acquire_prevents_grant(one: Client, two: Client)
     assert two.acquire("a").status == Status.OK
 
 
-def test_cancel_frees_hold_of_acquire(one: Client, two: Client) -> None:
+def test_cancelling_a_granted_acquire_frees_the_lock(one: Client, two: Client) -> None:
     one.run([Op(Kind.ACQUIRE, 1, "a")])
     one.run([Op(Kind.CANCEL, 2, "a", token=1)], watermark=1)
     assert two.acquire("a").status == Status.OK
@@ -60,7 +60,7 @@ def test_cancel_removes_waiter_from_queue(cluster: Cluster, one: Client, two: Cl
     assert cluster.machine.counts()["waiters"] == 0
 
 
-def test_cancel_without_name_finds_hold_by_lease(one: Client, two: Client) -> None:
+def test_cancel_without_a_lock_name_finds_the_hold_by_its_lease(one: Client, two: Client) -> None:
     lease = one.open(A)
     one.acquire("a", lease=lease)
     assert one.op(Kind.CANCEL, lease=lease, token=one.seq).status == Status.OK
@@ -93,7 +93,7 @@ def test_late_acquire_after_session_end_changes_nothing(one: Client, two: Client
     assert two.acquire("a").status == Status.OK
 
 
-def test_seq_too_far_above_watermark_is_rejected(one: Client) -> None:
+def test_sequence_number_too_far_above_the_watermark_is_rejected(one: Client) -> None:
     last = ANSWERS_PER_CLIENT_MAX
     assert one.run([Op(Kind.RELEASE, last, "a", token=1)], watermark=1)[0].status == Status.NOT_HELD
     assert one.run([Op(Kind.RELEASE, last + 1, "a", token=1)], watermark=1)[0].status == Status.TOO_FAR

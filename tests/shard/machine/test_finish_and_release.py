@@ -7,7 +7,7 @@ def marks(client, name):
     return [(mark.kind, mark.value) for mark in client.view(name).marks]
 
 
-def test_finish_records_window_and_releases_when_quota_is_full(cluster, one):
+def test_finish_records_the_window_and_releases_the_lock_even_when_the_quota_is_full(cluster, one):
     cluster.allow(1)
     token = one.acquire("job").token
     assert one.op(Kind.FINISH, "job", token=token, lease=MarkKind.WINDOW, wait=7).status == Status.OK
@@ -24,7 +24,7 @@ def test_finish_with_stale_token_records_nothing(one, two):
     assert [kind for kind, _ in marks(one, "q/1")] == [MarkKind.OFFER]
 
 
-def test_finish_withdraws_offer_unless_repeated_after_grant(one):
+def test_finish_withdraws_the_offer_unless_it_was_offered_again_after_the_grant(one):
     one.mark("q/1", MarkKind.OFFER)
     token = one.acquire("q/1").token
     one.mark("q/1", MarkKind.OFFER)
@@ -34,7 +34,7 @@ def test_finish_withdraws_offer_unless_repeated_after_grant(one):
     assert not marks(one, "q/1")
 
 
-def test_third_party_release_revokes_and_holder_release_frees(one, two):
+def test_release_by_a_third_party_revokes_the_lock_and_release_by_the_holder_frees_it(one, two):
     token = one.op(Kind.ACQUIRE, "a", token=SDK_HELD).token
     assert one.op(Kind.RELEASE, "a", token=token, lease=FOR_OTHER).status == Status.OK
     assert [holder.leaving for holder in one.view("a").holders] == [Reason.RELEASED]

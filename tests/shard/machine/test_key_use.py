@@ -48,7 +48,7 @@ class Meta:
         return msgspec.convert(decode_answer_list(answers)[0].details[0], Reported)
 
 
-def test_duplicate_report_counts_once_across_snapshot() -> None:
+def test_duplicate_report_counts_once_even_after_a_restore_from_a_snapshot() -> None:
     meta, restored = Meta(), Meta()
     assert [meta.report(1), meta.report(1), meta.report(2), meta.report(1, "b")] == [Status.OK] * 4
     chunks, digest = meta.machine.export(), meta.machine.rows_digest()
@@ -72,7 +72,7 @@ def test_rate_is_sum_over_routers_that_still_report() -> None:
     assert meta.read().rate == 10
 
 
-def test_only_latest_addresses_and_revoked_keys_are_kept_but_total_counts_all() -> None:
+def test_total_counts_all_use_although_only_the_latest_addresses_and_revoked_keys_are_kept() -> None:
     meta = Meta()
     for seq in range(1, 21):
         meta.report(seq, "a", host=str(seq))

@@ -29,13 +29,13 @@ def test_duplicate_of_timed_out_steal_waits_like_normal_acquire(cluster, one, tw
     assert [(holder.token, holder.leaving) for holder in two.view("a").holders] == [(successor, 0)]
 
 
-def test_duplicate_of_cancelled_request_is_new_attempt(one):
+def test_duplicate_of_a_cancelled_request_counts_as_a_new_attempt(one):
     first = one.acquire("a", request=REQUEST).token
     one.op(Kind.CANCEL, "a", token=one.seq)
     assert one.acquire("a", request=REQUEST).token > first
 
 
-def test_third_party_release_waits_for_deadline_given_to_duplicate_request(cluster, one, two, three):
+def test_release_by_a_third_party_waits_for_the_deadline_that_a_duplicate_request_was_told(cluster, one, two, three):
     options = Options(request=REQUEST)
     token = one.op(Kind.ACQUIRE, "a", token=SDK_HELD, ttl=1000, options=options).token
     two.op(Kind.RENEW, "a", token=token, ttl=5000)
@@ -45,7 +45,7 @@ def test_third_party_release_waits_for_deadline_given_to_duplicate_request(clust
     assert one.check("a", token)
 
 
-def test_request_id_is_remembered_per_name_for_ten_minutes(cluster, one):
+def test_request_id_is_remembered_for_each_lock_for_ten_minutes(cluster, one):
     one.acquire("keeps the client known", ttl=2 * limits.REQUEST_ID_MS)
     one.release("a", one.acquire("a", request=REQUEST).token)
     assert one.acquire("b", request=REQUEST).status == Status.OK
@@ -55,7 +55,7 @@ def test_request_id_is_remembered_per_name_for_ten_minutes(cluster, one):
     assert one.acquire("a", request=REQUEST).status == Status.OK
 
 
-def test_request_id_is_evicted_only_by_same_tenant_and_kind(cluster, one, monkeypatch):
+def test_request_id_is_evicted_only_by_requests_of_the_same_tenant_and_kind(cluster, one, monkeypatch):
     monkeypatch.setattr(limits, "REQUEST_IDS_MAX", 2)
     stranger = cluster.client(tenant=2)
     one.release("a", one.acquire("a", steal=True, request=REQUEST).token)
@@ -71,7 +71,7 @@ def seal(client, lease, session):
     return client.op(Kind.SEAL, token=client.number, lease=lease, options=Options(session=session)).status
 
 
-def test_operations_for_ended_session_incarnation_do_not_affect_successor(cluster, one, two):
+def test_operations_for_an_ended_session_do_not_affect_a_new_session_with_the_same_id(cluster, one, two):
     first = one.open(SESSION)
     assert seal(one, first, FIRST) == Status.OK
     two.op(Kind.END, options=Options(session=FIRST, now=True))
@@ -87,7 +87,7 @@ def test_operations_for_ended_session_incarnation_do_not_affect_successor(cluste
     assert two.op(Kind.RENEW, "a", token=token, options=Options(session=SECOND)).status == Status.OK
 
 
-def test_session_holds_read_reports_latest_acknowledged_loss(cluster, one, two):
+def test_reading_the_holds_of_a_session_reports_the_latest_acknowledged_loss(cluster, one, two):
     lease = one.open(SESSION)
     for name in "ab":
         one.acquire(name, lease=lease)

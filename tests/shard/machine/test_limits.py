@@ -222,7 +222,7 @@ def test_tenant_metadata_quota_is_enforced(cluster: Cluster, one: Client) -> Non
 
 
 @pytest.mark.parametrize("limit", [0, 2])
-def test_tenant_waiters_per_lock_quota_is_enforced(cluster: Cluster, one: Client, limit: int) -> None:
+def test_quota_of_a_tenant_on_waiters_per_lock_is_enforced(cluster: Cluster, one: Client, limit: int) -> None:
     allot(cluster, waiters_per_lock=limit)
     other = cluster.client(tenant=2)
     for client in (one, other):

@@ -56,7 +56,7 @@ def test_reader_waits_behind_waiting_writer(one: Client, two: Client, three: Cli
     assert three.shared("a", wait=5000).status == Status.QUEUED
 
 
-def test_semaphore_grants_up_to_capacity_and_large_waiter_is_not_overtaken(
+def test_semaphore_grants_up_to_its_capacity_and_a_waiter_for_many_permits_is_not_overtaken(
     cluster: Cluster, one: Client, two: Client
 ) -> None:
     first = one.permits("s", 2, 4)
@@ -78,7 +78,7 @@ def test_free_semaphore_accepts_new_capacity(one: Client, two: Client) -> None:
     assert two.permits("s", 1, 5).status == Status.OK
 
 
-def test_capacity_is_not_shown_after_last_permit_waiter_leaves(one: Client, two: Client) -> None:
+def test_capacity_is_not_shown_after_the_last_waiter_for_permits_leaves(one: Client, two: Client) -> None:
     one.acquire("s", ttl=60_000)
     two.permits("s", 1, 4, wait=60_000)
     ticket = two.seq
@@ -118,7 +118,7 @@ def test_wait_times_out_at_deadline_on_group_clock(cluster: Cluster, one: Client
     assert (event.kind, event.reason, event.client) == (EventKind.ENDED, Reason.TIMED_OUT, two.number)
 
 
-def test_grant_deadline_is_relative_to_waiters_acquire(cluster: Cluster, one: Client, two: Client) -> None:
+def test_deadline_of_a_grant_is_counted_from_when_the_waiter_asked(cluster: Cluster, one: Client, two: Client) -> None:
     held = one.acquire("a", ttl=60_000)
     two.acquire("a", wait=60_000, ttl=10_000)
     cluster.pass_time(4000)
@@ -129,7 +129,7 @@ def test_grant_deadline_is_relative_to_waiters_acquire(cluster: Cluster, one: Cl
     assert event.deadline_ms == 14_000
 
 
-def test_waiter_whose_lease_expires_in_same_entry_is_skipped(
+def test_waiter_is_skipped_if_its_lease_expires_in_the_same_log_entry(
     cluster: Cluster, one: Client, two: Client, three: Client
 ) -> None:
     one.acquire("a", ttl=1000)
@@ -198,7 +198,7 @@ def test_ending_own_session_frees_all_locks_immediately(one: Client, two: Client
     assert one.acquire("d", lease=lease).status == Status.LEASE_ENDED
 
 
-def test_session_can_reacquire_name_only_if_reentrant(one: Client, two: Client) -> None:
+def test_session_can_reacquire_a_lock_only_if_it_is_reentrant(one: Client, two: Client) -> None:
     lease = one.open(A)
     first = one.acquire("a", lease=lease)
     assert one.acquire("a", lease=lease).status == Status.ALREADY_HELD
@@ -244,7 +244,9 @@ def test_queued_steal_reports_no_waiters_ahead(one: Client, two: Client, three: 
     assert two.acquire("a", steal=True, wait=60_000).detail[0] == 0
 
 
-def test_stolen_session_hold_ends_at_last_reported_deadline(cluster: Cluster, one: Client, two: Client) -> None:
+def test_lock_stolen_from_a_session_is_held_until_the_last_reported_deadline(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     lease = one.open(A, ttl=10_000)
     one.acquire("a", lease=lease)
     one.acquire("b", lease=lease)
@@ -259,7 +261,7 @@ def test_stolen_session_hold_ends_at_last_reported_deadline(cluster: Cluster, on
     assert two.acquire("b").status == Status.BUSY
 
 
-def test_missed_steal_event_is_detected_by_change_number(cluster: Cluster, one: Client, two: Client) -> None:
+def test_holder_detects_a_missed_steal_event_from_the_change_number(cluster: Cluster, one: Client, two: Client) -> None:
     lease = one.open(A)
     held = one.acquire("a", lease=lease)
     assert one.keepalive(lease, change=0).status == Status.OK
@@ -281,7 +283,7 @@ def test_plain_hold_being_stolen_is_not_extended(cluster: Cluster, one: Client, 
     assert len(cluster.take_events(EventKind.GRANTED)) == 1
 
 
-def test_immediate_steal_over_limit_leaves_holder_intact(
+def test_immediate_steal_that_exceeds_a_limit_does_not_affect_the_holder(
     cluster: Cluster, one: Client, two: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast_shard.machine.acquire.LOCKS_PER_SESSION_MAX", 1)
@@ -295,7 +297,9 @@ def test_immediate_steal_over_limit_leaves_holder_intact(
     assert cluster.take_events() == []
 
 
-def test_force_revokes_by_default_and_frees_immediately_with_now(cluster: Cluster, one: Client, two: Client) -> None:
+def test_force_release_revokes_by_default_and_frees_at_once_with_the_now_option(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     held = one.acquire("a")
     assert two.op(Kind.FORCE, "a", token=held.token + 1).status == Status.NOT_HELD
     assert two.op(Kind.FORCE, "a", options=Options(reason="stuck")).status == Status.OK
@@ -305,7 +309,7 @@ def test_force_revokes_by_default_and_frees_immediately_with_now(cluster: Cluste
     assert [event.reason for event in cluster.take_events(EventKind.LOST)] == [Reason.FORCED]
 
 
-def test_ending_other_clients_session_notifies_it_and_waits_for_deadline(
+def test_ending_the_session_of_another_client_notifies_it_and_waits_for_the_deadline(
     cluster: Cluster, one: Client, two: Client
 ) -> None:
     lease = one.open(A, ttl=5000)
@@ -318,7 +322,9 @@ def test_ending_other_clients_session_notifies_it_and_waits_for_deadline(
     assert two.op(Kind.END, options=Options(session=A)).status == Status.LEASE_ENDED
 
 
-def test_ending_other_clients_session_with_now_frees_immediately(one: Client, two: Client) -> None:
+def test_ending_the_session_of_another_client_with_the_now_option_frees_its_locks_at_once(
+    one: Client, two: Client
+) -> None:
     lease = one.open(A)
     one.acquire("a", lease=lease)
     two.op(Kind.END, options=Options(session=A, now=True))
@@ -346,7 +352,7 @@ def test_session_losses_are_listed_until_acknowledged(cluster: Cluster, one: Cli
     assert one.holds(lease)[4] == [["a", second.token, Reason.FORCED]]
 
 
-def test_session_cannot_wait_twice_for_same_name(one: Client, two: Client) -> None:
+def test_session_cannot_wait_twice_for_the_same_lock(one: Client, two: Client) -> None:
     for name in "abc":
         two.acquire(name)
     lease = one.open(A)
@@ -387,7 +393,7 @@ def test_cache_entry_with_lock_delay_is_rejected(one: Client, two: Client) -> No
     assert two.acquire("a").status == Status.OK
 
 
-def test_held_name_cannot_be_cached_and_cache_entry_is_not_a_hold(one: Client, two: Client) -> None:
+def test_held_lock_cannot_be_cached_as_free_and_a_cache_entry_is_not_a_hold(one: Client, two: Client) -> None:
     one.acquire("a")
     assert two.cache("a").status == Status.BUSY
     assert two.cache("b").status == Status.OK
@@ -414,7 +420,7 @@ def test_usage_counts_are_exact_and_quotas_are_enforced(cluster: Cluster, one: C
     assert (counts["held"], counts["waiters"]) == (2, 0)
 
 
-def test_older_quota_share_is_ignored_and_lower_share_revokes_nothing(cluster: Cluster, one: Client) -> None:
+def test_outdated_quota_share_is_ignored_and_a_lower_share_revokes_nothing(cluster: Cluster, one: Client) -> None:
     def allot(version: int, held: int) -> None:
         quota_share = QuotaShare(1, version, held, 10, 10)
         cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=Options(quota_share=quota_share))])))
@@ -490,7 +496,7 @@ def test_list_tolerates_bad_limit_and_rejects_bad_cursor(one: Client) -> None:
             assert one.look(kind, options=Options(cursor=cursor)).status == Status.INVALID
 
 
-def test_reads_over_request_budget_must_be_retried(one: Client) -> None:
+def test_reads_beyond_the_budget_of_one_request_must_be_retried(one: Client) -> None:
     for n in range(300):
         one.acquire(f"jobs/{n}", metadata=b"m" * 1024)
     answers = one.run([Op(Kind.LIST, 0, "jobs/") for _ in range(200)], read=True)
@@ -558,7 +564,7 @@ def test_ticket_state_can_be_read(cluster: Cluster, one: Client, two: Client) ->
     assert two.look(Kind.TICKETS, "a", token=ticket).detail[1] == Status.NOT_HELD
 
 
-def test_name_owned_by_other_group_returns_moved() -> None:
+def test_lock_that_belongs_to_another_group_is_reported_as_moved() -> None:
     slot = slot_of(1, "mine")
     cluster = Cluster(LockMachine(Genesis("cluster", 1, (slot,), GENESIS.quota_shares)))
     one = cluster.client()

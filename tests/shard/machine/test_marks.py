@@ -13,13 +13,13 @@ from tests.shard.machine.driver import ALL_SLOTS, GENESIS, Client, Cluster
 GATE, WINDOW, OFFER = MarkKind
 
 
-def test_gate_accepts_same_token_and_rejects_lower_token(one: Client, two: Client) -> None:
+def test_gate_mark_accepts_the_same_token_and_rejects_a_lower_one(one: Client, two: Client) -> None:
     assert [one.mark("db", GATE, token).status for token in (5, 5, 7)] == [Status.OK] * 3
     late = two.mark("db", GATE, 6)
     assert (late.status, late.token) == (Status.BUSY, 7)
 
 
-def test_window_is_accepted_once_and_outlives_client(cluster: Cluster, one: Client) -> None:
+def test_window_mark_is_accepted_once_and_outlives_the_client_that_set_it(cluster: Cluster, one: Client) -> None:
     assert one.mark("job", WINDOW, 60).status == Status.OK
     cluster.pass_time(CLIENT_IDLE_MS)
     cluster.restart()
@@ -37,7 +37,7 @@ def test_mark_expiry_is_never_shortened(cluster: Cluster, one: Client) -> None:
     assert [len(one.view(name).marks) for name in "ab"] == [0, 1]
 
 
-def test_force_keeps_marks_and_unmark_keeps_lock(one: Client) -> None:
+def test_force_release_keeps_the_marks_and_removing_marks_keeps_the_lock(one: Client) -> None:
     one.mark("a", GATE, 1)
     one.mark("a", WINDOW, 1)
     one.acquire("a")

@@ -27,7 +27,7 @@ class Meta:
         return self.run([Op(Kind.ANNOUNCE, name=address, token=node)])[0]
 
 
-def test_announce_records_address_and_is_idempotent() -> None:
+def test_announcing_an_address_records_it_and_is_idempotent() -> None:
     meta = Meta()
     assert meta.announce(2, "c:3") == Status.OK
     assert meta.announce(2, "c:3") == Status.OK
@@ -43,7 +43,7 @@ def test_invalid_address_changes_nothing(address: str) -> None:
     assert meta.machine.record == RECORD
 
 
-def test_announce_is_accepted_only_from_service_for_known_node() -> None:
+def test_announcement_is_accepted_only_from_the_service_and_for_a_known_node() -> None:
     meta = Meta()
     good = Op(Kind.ANNOUNCE, name="c:3", token=1)
     assert meta.announce(3, "c:3") == Status.INVALID

@@ -71,7 +71,7 @@ def test_every_mutant_is_caught_within_default_traces(name: str) -> None:
         "ended_session_frees_at_once",
     ],
 )
-def test_mutants_that_end_holds_early_are_caught_without_reference(name: str) -> None:
+def test_mutants_that_end_holds_early_are_caught_without_the_reference_model(name: str) -> None:
     """The machine and the reference could share a bug. The responses that clients received depend on neither."""
     with pytest.MonkeyPatch.context() as patch:
         PATCHES[name](patch)

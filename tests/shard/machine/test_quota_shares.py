@@ -152,7 +152,7 @@ def move(world: World) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_operations_never_exceed_total(seed: int) -> None:
+def test_random_operations_never_exceed_the_total_quota(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, rng.choice([1, 7, 10, 100]), tuple(range(1, rng.choice([2, 3, 5]))))
     moved = 0
@@ -166,7 +166,7 @@ def test_random_operations_never_exceed_total(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_lowered_total_revokes_nothing_and_blocks_grants_until_usage_fits(seed: int) -> None:
+def test_lowering_the_total_quota_revokes_nothing_but_blocks_grants_until_usage_fits(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, 20, (1, 2, 3))
     for _ in range(10):
@@ -189,7 +189,7 @@ def test_lowered_total_revokes_nothing_and_blocks_grants_until_usage_fits(seed: 
 
 @pytest.mark.parametrize("total", [1, 2, 10, 11, 1000])
 @pytest.mark.parametrize("groups", [1, 2, 3, 16])
-def test_one_group_can_use_whole_total(total: int, groups: int) -> None:
+def test_one_group_can_use_the_whole_quota(total: int, groups: int) -> None:
     world = World(Random(1), total, tuple(range(1, groups + 1)), lossy=0.0)
     last = world.numbers[-1]
     while world.used < total:
@@ -204,7 +204,7 @@ def test_one_group_can_use_whole_total(total: int, groups: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_whole_total_follows_demand_between_groups(seed: int) -> None:
+def test_whole_quota_moves_between_groups_as_demand_moves(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, 10, (1, 2, 3, 4), lossy=0.0)
     for _ in range(5):
@@ -319,7 +319,7 @@ def test_snapshot_round_trips_and_mismatched_tenants_are_rejected() -> None:
             QuotaShares.restored(world.numbers, {TENANT: quotas(10)}, 2, wrong)
 
 
-def test_even_and_max_min_fair_splits() -> None:
+def test_quota_is_split_evenly_or_by_max_min_fairness() -> None:
     assert even_split(10, 3) == [4, 3, 3]
     assert max_min_fair(10, [1, 8, 8]) == [1, 4, 5]
     assert max_min_fair(100, [1, 8, 8]) == [1, 8, 8]

@@ -122,7 +122,9 @@ def test_snapshot_taken_during_apply_restores_identical_replica(seed: int, cut: 
     [range(4), pytest.param(range(4, 100), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600)))],
 )
 @pytest.mark.parametrize("freed_max", [1, 2, 3, 1000])
-def test_row_invariants_hold_after_every_entry(freed_max: int, seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_row_invariants_hold_after_every_log_entry(
+    freed_max: int, seeds: range, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", freed_max)
     for seed in seeds:
         machine = LockMachine(GENESIS)
@@ -190,7 +192,7 @@ def test_arbitrary_bytes_do_not_crash_apply_or_read(payload: bytes, framed: bool
     machine.read(payload)
 
 
-def test_entry_is_applied_only_once() -> None:
+def test_log_entry_is_applied_only_once() -> None:
     cluster = Cluster()
     client = cluster.client()
     client.acquire("a")
@@ -257,7 +259,7 @@ def test_mismatched_columns_and_unknown_kinds_change_nothing() -> None:
     assert cluster.machine.counts()["held"] == 0
 
 
-def test_entry_built_in_other_term_changes_neither_state_nor_clock() -> None:
+def test_log_entry_built_in_another_term_changes_neither_the_state_nor_the_clock() -> None:
     cluster = Cluster()
     client = cluster.client()
     body = frame(1, section(client.number, 1, [Op(Kind.ACQUIRE, 1, "a")]))
@@ -299,7 +301,7 @@ def test_diverged_replicas_have_different_digests() -> None:
     assert one.machine.digest != other.machine.digest
 
 
-def test_different_response_to_same_entry_changes_digest() -> None:
+def test_different_response_to_the_same_log_entry_changes_the_digest() -> None:
     one, other = Cluster(), Cluster()
     client = one.client()
     other.client()
@@ -325,7 +327,7 @@ def test_clock_continues_across_terms() -> None:
     assert cluster.machine.clock_ms == 5700
 
 
-def test_large_slot_and_client_are_written_in_bounded_chunks() -> None:
+def test_large_slot_and_large_client_are_written_to_a_snapshot_in_bounded_chunks() -> None:
     """All names with the same hash tag share a slot, so one slot can be larger than the largest allowed chunk."""
     cluster = Cluster()
     client = cluster.client()
@@ -344,7 +346,7 @@ def test_large_slot_and_client_are_written_in_bounded_chunks() -> None:
     assert restored.counts() == cluster.machine.counts()
 
 
-def test_mass_lease_expiry_is_spread_over_entries_without_blocking_others() -> None:
+def test_mass_lease_expiry_is_spread_over_log_entries_without_blocking_other_requests() -> None:
     cluster = Cluster()
     client = cluster.client()
     for batch in range(10):
@@ -365,7 +367,7 @@ def test_mass_lease_expiry_is_spread_over_entries_without_blocking_others() -> N
     assert cluster.machine.counts()["held"] == 1
 
 
-def test_mass_waiter_timeout_is_spread_over_entries() -> None:
+def test_mass_timeout_of_waiters_is_spread_over_log_entries() -> None:
     cluster = Cluster()
     holder, waiter = cluster.client(), cluster.client()
     names = [f"n{n}" for n in range(10)]

@@ -73,14 +73,14 @@ def test_unsupported_old_version_is_named_in_error(chunks: list[Chunk]) -> None:
     assert "version 2" in refused([encode(chunk) for chunk in chunks])
 
 
-def test_newer_version_raises_newer_release(chunks: list[Chunk]) -> None:
+def test_snapshot_with_a_newer_version_is_reported_as_from_a_newer_release(chunks: list[Chunk]) -> None:
     """A replica that treated the snapshot as corrupt would request it again forever."""
     head_of(chunks)[0] = 99
     with pytest.raises(NewerRelease, match="version 99"):
         LockMachine(GENESIS).restore([encode(chunk) for chunk in chunks])
 
 
-def test_newer_level_raises_newer_release(chunks: list[Chunk]) -> None:
+def test_snapshot_with_a_newer_level_is_reported_as_from_a_newer_release(chunks: list[Chunk]) -> None:
     """Otherwise the replica would apply the group's entries by the rules of an older level."""
     head_of(chunks)[8] = NEWEST + 1
     with pytest.raises(NewerRelease, match=f"level {NEWEST + 1}"):
@@ -93,7 +93,7 @@ def test_truncated_slot_table_is_rejected(chunks: list[Chunk]) -> None:
 
 
 @pytest.mark.parametrize("place", [{"token": 99}, {"seq": 99}, {"name": "b", "token": 1}])
-def test_unfreed_item_without_row_is_rejected(chunks: list[Chunk], place: dict[str, object]) -> None:
+def test_expired_item_that_refers_to_a_missing_row_is_rejected(chunks: list[Chunk], place: dict[str, object]) -> None:
     globals_row = of_kind(chunks, 0)[2]
     lock_chunk = of_kind(chunks, 2)
     assert isinstance(globals_row, list)

@@ -12,7 +12,7 @@ NOTHING = SLOTS // SLOTS_PER_ROW + 1
 """The cost of a list that finds nothing."""
 
 
-def test_list_and_holds_report_rows_scanned() -> None:
+def test_listing_locks_or_holds_reports_the_number_of_rows_scanned() -> None:
     cluster = Cluster(LockMachine(GENESIS))
     mine, theirs = cluster.client(), cluster.client(2)
     assert mine.look(Kind.LIST).token == NOTHING

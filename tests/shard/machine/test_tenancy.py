@@ -112,7 +112,7 @@ def test_non_admin_revoked_or_suspended_key_cannot_make_changes(meta: Meta) -> N
     assert meta.make(CreateKey("tenant1", new("x"))).code == 0, "the operator may"
 
 
-def test_prefixed_key_cannot_create_broader_key(meta: Meta) -> None:
+def test_key_limited_to_a_prefix_cannot_create_a_broader_key(meta: Meta) -> None:
     meta.make(CreateKey("tenant1", new("narrow", KeyRole.ADMIN, "a/")))
     narrow = new("narrow").id
     assert meta.code(CreateKey("tenant1", new("x")), narrow) == Code.FORBIDDEN
@@ -124,7 +124,7 @@ def test_prefixed_key_cannot_create_broader_key(meta: Meta) -> None:
     assert meta.make(RevokeKey(new("x").id), narrow).code == 0
 
 
-def test_operator_cannot_lock_itself_out_or_have_lock_keys(meta: Meta) -> None:
+def test_operator_cannot_shut_itself_out_or_own_keys_for_locking(meta: Meta) -> None:
     assert meta.code(SuspendTenant("operator")) == Code.CONFLICT
     assert meta.code(DeleteTenant("operator")) == Code.CONFLICT
     assert meta.make(CreateKey("operator", new("viewer", KeyRole.READ))).code == 0
@@ -297,7 +297,7 @@ def test_audit_records_are_filtered_by_tenant_action_target_key_and_time(meta: M
     assert meta.page(0, below=first["cursor"], limit=2, action="lock")["seqs"] == [3]
 
 
-def test_deleted_tenants_records_are_found_by_reused_id(meta: Meta) -> None:
+def test_audit_records_of_a_deleted_tenant_are_found_by_its_id_even_after_reuse(meta: Meta) -> None:
     acme = new("acme", KeyRole.ADMIN)
     meta.make(create(key=acme))
     meta.make(Note(2, "lock.break", "a"), acme.id)
@@ -308,7 +308,7 @@ def test_deleted_tenants_records_are_found_by_reused_id(meta: Meta) -> None:
     assert meta.page(0, tenant="acme", number=3)["seqs"] == [5, 4, 3, 2, 1]
 
 
-def test_audit_page_scans_bounded_records_and_next_page_continues(meta: Meta) -> None:
+def test_audit_page_scans_a_bounded_number_of_records_and_the_next_page_continues_from_there(meta: Meta) -> None:
     """One record in a hundred matches, so no page is full. Every match must be returned exactly once."""
     for at in range(AUDIT_TAIL_MAX + 100):
         meta.make(Note(1, "a" if at % 100 else "b", "c"))
@@ -330,7 +330,7 @@ def test_invalid_audit_filter_is_rejected(meta: Meta, asked: bytes) -> None:
     assert list(decode_answer_list(read)[0].statuses) == [Status.INVALID]
 
 
-def test_audit_tail_is_bounded_and_readable_from_seq(meta: Meta) -> None:
+def test_tail_of_the_audit_log_is_bounded_and_can_be_read_from_a_sequence_number(meta: Meta) -> None:
     for _ in range(AUDIT_TAIL_MAX + 2):
         meta.make(Note(1, "a", "b"))
     audit = meta.machine.tenancy.audit

@@ -60,7 +60,7 @@ def full(tenants: int, more_keys: int) -> Meta:
     return Meta(meta_of(*TENANTS, *made))
 
 
-def test_full_key_table_still_allows_first_key_and_rotation() -> None:
+def test_first_key_of_a_tenant_and_key_rotation_are_allowed_when_the_key_table_is_full() -> None:
     meta = full(300, KEYS_MAX - TENANTS_MAX)
     last = meta.tenant(299).id
     assert meta.code(CreateKey(meta.tenant(298).id, new("second"))) == Code.CONFLICT

@@ -36,7 +36,7 @@ def rise(meta: Meta) -> None:
     meta.machine.apply(meta.machine.applied_index + 1, 1, entry)
 
 
-def test_audit_records_evict_only_same_tenants_records(meta: Meta) -> None:
+def test_audit_records_evict_only_records_of_the_same_tenant(meta: Meta) -> None:
     meta.make(SetTenant("tenant1", weight=2))
     meta.make(Note(2, "lock.break", "theirs"), ACME.id)
     for at in range(AUDIT_TAIL_MAX):
@@ -49,7 +49,7 @@ def test_audit_records_evict_only_same_tenants_records(meta: Meta) -> None:
     assert meta.page(1, below=3)["seqs"] == [1], "what the operator did to it is there, too"
 
 
-def test_changes_evict_only_same_tenants_responses(meta: Meta) -> None:
+def test_changes_evict_only_remembered_responses_of_the_same_tenant(meta: Meta) -> None:
     theirs = Change(b"t" * 16, ACME.id, "", 1, CreateKey("acme", new("worker")))
     mine = Change(b"m" * 16, OWNER, "", 1, CreateKey("tenant1", new("mine")))
     answers = meta.send(theirs), meta.send(mine)
@@ -111,7 +111,7 @@ def test_retention_matches_model_across_restart(seed: int) -> None:
                 assert kept.add(owner, item) is None
 
 
-def test_tenant_visible_numbers_are_unaffected_by_other_tenants(meta: Meta) -> None:
+def test_numbers_that_a_tenant_sees_are_unaffected_by_other_tenants(meta: Meta) -> None:
     def seen() -> tuple[int, int]:
         meta.make(CreateKey("acme", new(f"k{'bcdefgh'[meta.tenant(2).version]}")), ACME.id)
         return meta.page(2)["seqs"][0], meta.tenant(2).version
@@ -137,7 +137,7 @@ def test_only_operator_sees_records_of_deleted_tenant(meta: Meta) -> None:
     assert copy.page(0) == meta.page(0)
 
 
-def test_tenant_visible_numbers_do_not_decrease_after_upgrade_from_level_1(meta: Meta) -> None:
+def test_numbers_that_a_tenant_sees_do_not_decrease_after_an_upgrade_from_level_1(meta: Meta) -> None:
     old = Meta(level=1)
     old.make(create(key=ACME))
     for _ in range(3):
@@ -171,7 +171,7 @@ def test_restored_replica_stays_identical_across_level_upgrade(level: int) -> No
         assert (other.machine.level, other.machine.stamp) == (NEWEST, STAMP_MIN)
 
 
-def test_upgrades_above_level_2_keep_tenant_visible_numbers() -> None:
+def test_upgrades_above_level_2_keep_the_numbers_that_a_tenant_sees() -> None:
     meta = Meta(level=2)
     meta.make(create(key=ACME))
     for _ in range(3):

@@ -69,7 +69,7 @@ def test_items_are_taken_as_soon_as_they_are_due(steps: list[tuple[str, int]], s
     assert (timers.next_due() is None) == (not timed)
 
 
-def test_next_due_is_exact_for_single_item() -> None:
+def test_next_due_time_is_exact_for_a_single_item() -> None:
     timers = Timers()
     for due in (1, 127, 128, 5000, 86_400_000):
         item = Item(1, due)
@@ -112,7 +112,7 @@ class CountedItem(Item):
 
 
 @pytest.mark.parametrize("spread_ms", [1, 5000])
-def test_taking_few_of_many_due_items_scans_one_bucket(spread_ms: int) -> None:
+def test_taking_a_few_of_many_due_items_scans_only_one_bucket(spread_ms: int) -> None:
     timers, rng = Timers(), Random(0)
     items = [CountedItem(number, 100 + rng.randrange(spread_ms)) for number in rng.sample(range(12_000), 12_000)]
     for item in items:

@@ -15,7 +15,9 @@ WRITE, READ = Mode.TREE, Mode.TREE_SHARED
 
 @pytest.mark.parametrize("held", [WRITE, READ])
 @pytest.mark.parametrize("asked", [WRITE, READ])
-def test_locks_above_and_below_conflict_unless_both_are_shared(one: Client, held: Mode, asked: Mode) -> None:
+def test_locks_on_an_ancestor_and_a_descendant_conflict_unless_both_are_shared(
+    one: Client, held: Mode, asked: Mode
+) -> None:
     one.acquire("{t}/a/b", mode=held)
     for name in ("{t}", "{t}/a", "{t}/a/b", "{t}/a/b/c/d"):
         assert one.acquire(name, mode=asked).status == (Status.OK if held == asked == READ else Status.BUSY)
@@ -28,7 +30,7 @@ def test_ordinary_lock_conflicts_with_tree_lock_only_on_same_name(cluster: Clust
     assert cluster.client(2).acquire("{t}/a", mode=WRITE).status == Status.OK
 
 
-def test_folder_waits_for_earlier_files_and_blocks_later_files(cluster: Cluster, one: Client) -> None:
+def test_folder_lock_waits_for_earlier_file_locks_and_blocks_later_ones(cluster: Cluster, one: Client) -> None:
     files = [(name, one.acquire(name, mode=WRITE).token) for name in (f"{{t}}/{number}" for number in range(20))]
     for name in ("{t}", "{t}/z", "{t}/y"):
         one.acquire(name, mode=WRITE, wait=5000)
@@ -41,7 +43,7 @@ def test_folder_waits_for_earlier_files_and_blocks_later_files(cluster: Cluster,
     assert cluster.granted() == ["{t}/z", "{t}/y"]
 
 
-def test_folder_timeout_unblocks_later_files(cluster: Cluster, one: Client) -> None:
+def test_folder_lock_that_times_out_unblocks_later_file_locks(cluster: Cluster, one: Client) -> None:
     for name, wait in [("{t}/a", 0), ("{t}", 100), ("{t}/b", 5000)]:
         one.acquire(name, mode=WRITE, wait=wait)
     cluster.pass_time(100)
@@ -57,7 +59,9 @@ def test_session_does_not_wait_for_tree_lock_it_holds(one: Client, two: Client) 
     assert two.acquire("{t}", mode=WRITE, wait=5000, session=session).status == Status.ALREADY_HELD
 
 
-def test_revoked_folder_blocks_files_until_holders_deadline(cluster: Cluster, one: Client, two: Client) -> None:
+def test_revoked_folder_lock_blocks_file_locks_until_the_deadline_of_its_holder(
+    cluster: Cluster, one: Client, two: Client
+) -> None:
     one.acquire("{t}", mode=WRITE, ttl=1000)
     two.acquire("{t}/a", mode=READ, wait=5000)
     two.op(Kind.FORCE, "{t}")

@@ -132,7 +132,7 @@ def test_observer_sees_every_change_and_replica_stays_identical(steps: list[tupl
     assert (unobserved.digest, unobserved.rows_digest()) == (machine.digest, machine.rows_digest())
 
 
-def test_observer_survives_restore_and_view_creates_no_row() -> None:
+def test_observer_survives_a_restore_and_viewing_a_lock_creates_no_row() -> None:
     cluster, notes = Cluster(), Notes()
     other = LockMachine(GENESIS)
     other.observe(notes)

@@ -55,7 +55,7 @@ def seqs(cluster: Cluster, kind: EventKind) -> list[int]:
     return [event.seq for event in cluster.take_events(kind)]
 
 
-def test_releasing_folder_grants_files_in_order_with_bounded_work(cluster, one) -> None:
+def test_releasing_a_folder_lock_grants_file_locks_in_order_with_bounded_work(cluster, one) -> None:
     token = one.acquire("{site}", mode=Mode.TREE).token
     waiting = many(one, Kind.ACQUIRE, "{site}/a/b/#", wait=LONG_MS, options=TREE)
     one.release("{site}", token)
@@ -64,7 +64,7 @@ def test_releasing_folder_grants_files_in_order_with_bounded_work(cluster, one) 
     assert seqs(cluster, EventKind.GRANTED) == waiting
 
 
-def test_blocked_files_are_examined_with_bounded_work(cluster, one) -> None:
+def test_blocked_file_locks_are_examined_with_bounded_work(cluster, one) -> None:
     token = one.acquire("{site}", mode=Mode.TREE).token
     one.acquire("{site}/a", mode=Mode.TREE, wait=5000)
     many(one, Kind.ACQUIRE, "{site}/a/#", wait=LONG_MS, options=TREE)
@@ -110,7 +110,7 @@ def test_mass_expiry_is_processed_with_bounded_work(cluster, one, kind, fields) 
     assert not any(cluster.machine._lock_table.tables)
 
 
-def test_large_session_frees_quota_immediately_and_locks_with_bounded_work(cluster, one) -> None:
+def test_ending_a_large_session_frees_its_quota_at_once_and_its_locks_with_bounded_work(cluster, one) -> None:
     lease = one.open(b"s" * 16)
     many(one, Kind.ACQUIRE, "a#", lease=lease)
     one.op(Kind.END, lease=lease)
@@ -127,7 +127,7 @@ def test_delegated_holds_are_recalled_with_bounded_work(cluster, one) -> None:
     assert seqs(cluster, EventKind.RECALL) == held
 
 
-def test_deleted_tenants_offers_are_removed_with_bounded_work(cluster, one) -> None:
+def test_offers_of_a_deleted_tenant_are_removed_with_bounded_work(cluster, one) -> None:
     many(one, Kind.MARK, "q/#", lease=MarkKind.OFFER, ttl=0)
     gone = Options(quota_share=QuotaShare(1, GONE, 0, 0, 0))
     cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=gone)])))
@@ -140,7 +140,7 @@ def test_deleted_tenants_offers_are_removed_with_bounded_work(cluster, one) -> N
     assert not any(cluster.machine._lock_table.tables)
 
 
-def test_entry_breaks_one_crowded_lock_per_tenant_and_postpones_next(cluster, one) -> None:
+def test_one_log_entry_breaks_at_most_one_lock_with_many_holders_per_tenant(cluster, one) -> None:
     for name in "ab":
         many(one, Kind.ACQUIRE, name, options=SHARED)
     answers = one.batch([Op(Kind.FORCE, 0, "a"), Op(Kind.FORCE, 0, "b"), Op(Kind.ACQUIRE, 0, "c")])
@@ -205,7 +205,7 @@ def test_deep_name_uses_no_more_memory_than_flat_name_of_same_length(kind, field
     assert sizes[0] == sizes[1] < 2500
 
 
-def test_waiting_claim_memory_is_proportional_to_its_names(cluster, one) -> None:
+def test_memory_of_a_waiting_claim_is_proportional_to_its_lock_names(cluster, one) -> None:
     names = [f"printer/{at:04}" for at in range(limits.CLAIM_NAMES_MAX)]
     one.batch([Op(Kind.ACQUIRE, 0, name) for name in names])
     one.acquire("raises the watermark")

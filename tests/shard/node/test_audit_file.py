@@ -77,7 +77,7 @@ def test_invalid_trailing_data_is_truncated(tmp_path: Path) -> None:
     assert followed(tmp_path, audit_of(3)) == [1, 2, 3]
 
 
-def test_file_longer_than_tail_window_is_continued(tmp_path: Path) -> None:
+def test_writing_continues_in_a_file_that_is_longer_than_the_tail_read_at_startup(tmp_path: Path) -> None:
     count = 2 * TAIL_BYTES // 1_000
     assert followed(tmp_path, audit_of(count, "t" * 1_000)) == list(range(1, count + 1))
     assert followed(tmp_path, audit_of(count + 1, "t" * 1_000)) == list(range(1, count + 2))

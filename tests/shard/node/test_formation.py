@@ -87,7 +87,7 @@ def test_slot_counts_of_groups_differ_by_at_most_one(groups: int) -> None:
 
 
 @pytest.mark.parametrize("groups", [4, 16])
-def test_adding_group_moves_few_more_slots_than_its_share(groups: int) -> None:
+def test_adding_a_group_moves_only_slightly_more_slots_than_its_share(groups: int) -> None:
     before, after = place_slots(range(1, groups + 1)), place_slots(range(1, groups + 2))
     moved = sum(old != new for old, new in zip(before, after, strict=True))
     assert moved < 1.25 * SLOTS / (groups + 1)
@@ -222,7 +222,7 @@ def test_replacing_node_updates_its_identity_and_rejects_old_disk(tmp_path: Path
         load_directory(RealDisk(lost))
 
 
-def test_replacement_directory_without_fresh_marker_is_rejected(tmp_path: Path) -> None:
+def test_replacement_directory_is_rejected_if_its_marker_file_is_missing(tmp_path: Path) -> None:
     _, paths = formed(tmp_path)
     new = tmp_path / "new"
     replace_node(2, [paths[0], paths[2]], new)
@@ -249,7 +249,7 @@ def test_unsupported_formation_version_is_reported_as_version_error(tmp_path: Pa
             load_directory(RealDisk(paths[0]))
 
 
-def test_replacing_node_leaves_meta_group_genesis_unchanged(tmp_path: Path) -> None:
+def test_replacing_a_node_leaves_the_initial_state_of_the_meta_group_unchanged(tmp_path: Path) -> None:
     """Otherwise a replica that starts from a snapshot and one that starts empty would store different identities."""
     formation, paths = formed(tmp_path)
     replace_node(2, [paths[0], paths[2]], tmp_path / "new")
@@ -306,7 +306,9 @@ def test_replacing_node_syncs_surviving_directories(tmp_path: Path, monkeypatch:
     assert {paths[0], paths[2]} <= directories.kept.keys()
 
 
-def test_fresh_marker_is_durable_before_identity_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_marker_file_of_a_new_directory_is_synced_before_the_node_identity_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, paths = formed(tmp_path)
     directories = Directories(monkeypatch)
     new = tmp_path / "new"
@@ -344,7 +346,7 @@ def test_updating_marker_on_full_disk_raises_disk_full(
         doing(RealDisk(tmp_path))
 
 
-def test_replacing_node_requires_all_survivors_of_same_cluster(tmp_path: Path) -> None:
+def test_replacing_a_node_requires_the_directories_of_all_surviving_nodes_of_the_same_cluster(tmp_path: Path) -> None:
     _, paths = formed(tmp_path / "one")
     _, others = formed(tmp_path / "two")
     with pytest.raises(FormationError, match="must be those of the surviving nodes"):

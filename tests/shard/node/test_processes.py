@@ -74,7 +74,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster.stop()
 
 
-async def test_grant_survives_leader_and_cluster_crash_and_retry_returns_same_result(
+async def test_retry_gets_the_same_grant_after_a_crash_of_the_leader_or_the_whole_cluster(
     cluster: Cluster,
 ) -> None:
     caller = await cluster.leader()
@@ -431,6 +431,6 @@ def test_unreachable_advertised_address_is_rejected(arguments: list[str], hint: 
     assert (refused.returncode, hint in refused.stderr, "--advertise" in refused.stderr) == (2, True, True)
 
 
-def test_form_rejects_wildcard_node_address(tmp_path: Path) -> None:
+def test_forming_a_cluster_rejects_a_wildcard_node_address(tmp_path: Path) -> None:
     refused = run("form", "--nodes", "0.0.0.0:7001", "--replicas", "1", "--out", str(tmp_path))
     assert (refused.returncode, "got the wildcard" in refused.stderr) == (2, True)

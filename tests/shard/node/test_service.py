@@ -38,7 +38,7 @@ from tests.shard.node.fake_leader import Leader
 REGISTER = frame(1, section(0, 0, [Op(Kind.REGISTER)]))
 
 
-def test_requests_arriving_while_entries_are_in_flight_share_one_entry() -> None:
+def test_requests_that_arrive_during_replication_share_one_log_entry() -> None:
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -55,7 +55,7 @@ def test_requests_arriving_while_entries_are_in_flight_share_one_entry() -> None
     assert len(set(numbers)) == len(numbers)
 
 
-def test_entry_does_not_exceed_size_limit() -> None:
+def test_log_entry_does_not_exceed_the_size_limit() -> None:
     leader = Leader()
     for _ in range(5):
         leader.service.write(GroupRequest("r", 1, bytes(1 << 20)))
@@ -112,7 +112,7 @@ def test_entry_refused_by_state_machine_is_rejected_as_not_leader() -> None:
     assert leader.codes() == [Code.NOT_LEADER]
 
 
-def test_proposal_covered_by_installed_snapshot_has_unknown_outcome() -> None:
+def test_proposal_has_an_unknown_outcome_if_an_installed_snapshot_replaces_its_log_entry() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
     leader.service.turn(0.0)
@@ -136,7 +136,7 @@ def test_read_waits_for_entry_proposed_after_its_arrival() -> None:
     assert [reply.request for reply in leader.service.replies] == [1, 2]
 
 
-def test_large_reads_are_spread_over_several_turns() -> None:
+def test_large_reads_are_spread_over_several_turns_of_the_loop() -> None:
     leader = Leader()
     much = frame(1, section(0, 0, [Op(Kind.LIST, 0, "none/")] * 100))
     for number in range(3):
@@ -192,7 +192,7 @@ def test_leader_proposes_entry_when_lease_expires_and_not_earlier() -> None:
     assert [event.kind for event in leader.service.events] == [EventKind.LOST]
 
 
-def test_entry_time_is_read_when_entry_is_proposed() -> None:
+def test_time_of_a_log_entry_is_read_when_it_is_proposed() -> None:
     """An operation that joins a queued entry must not get a deadline that starts before the operation was sent."""
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
@@ -210,7 +210,7 @@ def test_entry_time_is_read_when_entry_is_proposed() -> None:
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
-def test_first_entry_of_term_carries_stamp_from_level_2(level: int) -> None:
+def test_first_log_entry_of_a_term_carries_a_stamp_at_level_2_and_above(level: int) -> None:
     leader = Leader(level)
 
     def stamps() -> list[int | None]:
@@ -230,7 +230,7 @@ def test_first_entry_of_term_carries_stamp_from_level_2(level: int) -> None:
     assert stamps() == expected
 
 
-def test_expiry_backlog_triggers_further_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backlog_of_expiries_triggers_further_log_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 1)
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
@@ -310,7 +310,7 @@ def test_read_that_expires_before_being_served_is_dropped() -> None:
     assert told(leader) == {1: [False]}
 
 
-def test_queued_request_makes_turn_due_only_when_it_can_proceed() -> None:
+def test_queued_request_wakes_the_service_only_when_it_can_proceed() -> None:
     leader = Leader()
     assert leader.due_at(0.0) == inf
     leader.service.write(GroupRequest("r", 1, REGISTER))

@@ -46,7 +46,7 @@ async def node() -> AsyncIterator[Node]:
     node.instruments.close()
 
 
-async def test_only_led_terms_are_counted_when_leader_changes_between_scrapes(node: Node) -> None:
+async def test_node_counts_only_the_terms_it_led_when_the_leader_changes_between_scrapes(node: Node) -> None:
     for grants in (1, 2, 4, 8):
         for _ in range(grants):
             node.grant()

@@ -113,7 +113,7 @@ async def test_small_change_within_large_share_is_not_reported(reporting: Report
     assert await reporting.scan() == [use(2, 48, version=3)], "usage above the share is reported exactly"
 
 
-async def test_exhausted_share_is_reported_promptly_and_demand_expires(reporting: Reporting) -> None:
+async def test_exhausted_quota_share_is_reported_promptly_and_its_demand_expires_later(reporting: Reporting) -> None:
     await reporting.begin()
     client = reporting.cluster.client()
     statuses = [client.acquire(name).status for name in "abcd"]

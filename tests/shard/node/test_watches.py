@@ -48,7 +48,7 @@ def scene() -> Scene:
     return Scene()
 
 
-def test_watch_starts_fresh_and_reports_latest_state_of_matching_names(scene: Scene) -> None:
+def test_watch_starts_by_asking_for_a_reread_and_then_reports_the_latest_state_of_matching_locks(scene: Scene) -> None:
     scene.ask("one", 1, "a")
     scene.ask("one", 2, "jobs/", prefix=True)
     scene.ask("two", 1, "jobs/7")
@@ -133,7 +133,9 @@ def test_watches_beyond_group_limit_are_rejected(scene: Scene, monkeypatch: pyte
     assert scene.told() == {("one", 3): (True, [])}
 
 
-def test_changes_beyond_read_budget_are_reported_in_later_turns(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_beyond_the_read_budget_are_reported_in_later_turns_of_the_loop(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("holdfast_shard.machine.base.READ_ROWS_PER_GROUP_REQUEST_MAX", 4)
     scene.ask("one", 1, "", prefix=True)
     scene.told()

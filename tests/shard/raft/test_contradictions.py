@@ -31,7 +31,7 @@ def disk_of(*records: tuple[bytes, int]) -> SimDisk:
     return disk
 
 
-def test_truncation_of_released_entry_is_rejected() -> None:
+def test_journal_that_truncates_a_committed_entry_is_rejected() -> None:
     entries = [(ENTRY, index) for index in (1, 2, 3)]
     assert Recovery(disk_of(*entries, (RELEASE, 2), (TRUNCATE, 3))).recovered()[1].released == 2
     with pytest.raises(JournalDamaged, match=r"byte \d+: group 1: committed entry 2 is truncated"):
@@ -43,6 +43,6 @@ def test_gap_between_entries_is_rejected() -> None:
         Recovery(disk_of((ENTRY, 1), (ENTRY, 3)))
 
 
-def test_unknown_record_kind_is_attributed_to_another_release() -> None:
+def test_unknown_record_kind_is_blamed_on_another_software_release() -> None:
     with pytest.raises(DiskError, match="another release"):
         Recovery(disk_of((b"HFR?", 1)))

@@ -55,7 +55,7 @@ def test_open_file_is_read_by_offset_even_after_removal(disk: Disk) -> None:
     file.close()
 
 
-def test_names_reflect_renames_and_removals(disk: Disk) -> None:
+def test_directory_listing_reflects_renames_and_removals(disk: Disk) -> None:
     for name in ("b", "a", "c"):
         put(disk, name, name.encode())
     disk.rename("c", "a")
@@ -65,7 +65,7 @@ def test_names_reflect_renames_and_removals(disk: Disk) -> None:
     assert (disk.read("a"), disk.exists("a"), disk.exists("b")) == (b"c", True, False)
 
 
-def test_write_atomic_replaces_file_and_stale_temporary(disk: Disk) -> None:
+def test_atomic_write_replaces_the_file_and_any_stale_temporary_file(disk: Disk) -> None:
     disk.write_atomic("a", b"first")
     put(disk, "a.tmp", b"left behind by a crash")
     disk.write_atomic("a", b"second")
@@ -105,7 +105,9 @@ def test_directory_locked_by_another_user_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", LOCK_FILE])
-def test_lock_on_directory_or_lock_file_blocks_node(tmp_path: Path, name: str) -> None:
+def test_node_cannot_lock_its_directory_while_the_directory_or_its_lock_file_is_locked(
+    tmp_path: Path, name: str
+) -> None:
     """The first release locks only the directory, and another machine on NFS sees only the lock on the file."""
     (tmp_path / LOCK_FILE).touch()
     other = os.open(tmp_path / name, os.O_RDONLY)

@@ -147,7 +147,7 @@ def test_leadership_transfer_keeps_in_flight_entries() -> None:
     assert cluster.machine(1).payloads() == [b"before", b"under way", b"after"]
 
 
-def test_hand_over_all_transfers_leadership_to_follower() -> None:
+def test_handing_over_all_groups_transfers_leadership_to_a_follower() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     behind, abreast = others(cluster, old)
@@ -160,7 +160,7 @@ def test_hand_over_all_transfers_leadership_to_follower() -> None:
     assert cluster.elect(limit_s=0.5) in (behind, abreast)
 
 
-def test_hand_over_all_does_nothing_without_connected_peers() -> None:
+def test_handing_over_all_groups_does_nothing_without_connected_peers() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     for other in others(cluster, old):

@@ -85,7 +85,7 @@ def state(node: Node) -> tuple[object, ...]:
     return found.term, found.role, found.leader, found.last_index, found.log.commit_index, found.log.first_index
 
 
-def test_resigned_and_timeout_now_from_non_leader_are_ignored(talk: Talk) -> None:
+def test_resigned_and_timeout_now_messages_are_ignored_unless_the_leader_sent_them(talk: Talk) -> None:
     term = replica(talk.one).term
     before = state(talk.one)
     talk.say(talk.two, talk.one, Resigned(1, term), TimeoutNow(1, term))
@@ -112,7 +112,7 @@ def test_entries_of_unknown_type_are_rejected(talk: Talk) -> None:
     assert found.refused == refused + 1
 
 
-def test_append_starting_in_compacted_log_is_matched_from_first_index(talk: Talk) -> None:
+def test_append_that_starts_in_the_compacted_log_is_matched_from_the_first_remaining_index(talk: Talk) -> None:
     found, before = replica(talk.one), state(talk.one)
     assert found.log.first_index > 2, "the log must have been compacted"
     entries = [

@@ -158,7 +158,7 @@ def test_journal_rejects_appends_after_write_failure() -> None:
     journal.close()
 
 
-def test_corrupt_record_found_while_carrying_stops_journal() -> None:
+def test_journal_stops_if_it_finds_a_corrupt_record_while_copying_entries_forward() -> None:
     disk = SimDisk()
     journal = grown(disk)
     disk.rot(disk.names()[0], 180)
@@ -166,7 +166,9 @@ def test_corrupt_record_found_while_carrying_stops_journal() -> None:
         busy(journal, 1, 2000)
 
 
-def test_unreadable_segment_found_while_carrying_stops_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_stops_if_it_finds_an_unreadable_segment_while_copying_entries_forward(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     disk = SimDisk()
     journal = grown(disk)
 

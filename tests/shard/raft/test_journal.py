@@ -217,7 +217,9 @@ def test_random_schedules_detect_seeded_journal_bug(name: str, monkeypatch: pyte
 
 @settings(max_examples=200, deadline=None)
 @given(position=st.floats(0, 1, exclude_max=True), mask=st.integers(1, 255), rests=st.booleans())
-def test_corrupt_byte_is_rejected_or_truncated_but_never_returned(position: float, mask: int, rests: bool) -> None:
+def test_corrupt_byte_causes_an_error_or_a_truncation_but_is_never_returned(
+    position: float, mask: int, rests: bool
+) -> None:
     disk = SimDisk()
     journal = written(disk, 30, segment_bytes=1024)
     if rests:
@@ -250,7 +252,7 @@ def test_damage_error_names_file_and_offset() -> None:
     assert (error.value.file, error.value.offset) == (name, at - files.HEADER_BYTES)
 
 
-def test_corrupt_last_entry_is_detected_after_idle_sync_record() -> None:
+def test_corrupt_last_entry_is_detected_once_the_idle_journal_has_written_a_sync_record() -> None:
     disk = SimDisk()
     journal = written(disk)
     rest(journal)
@@ -298,7 +300,7 @@ def test_preallocated_zeros_are_not_reported_as_torn_tail(tmp_path: Path) -> Non
     assert (tmp_path / last).stat().st_size <= 10_000
 
 
-def test_zeros_beyond_preallocation_limit_are_torn_tail() -> None:
+def test_zeros_beyond_the_preallocation_limit_count_as_a_torn_tail() -> None:
     disk = SimDisk()
     written(disk)
     disk.append(segments(disk)[-1]).write(bytes(AHEAD_BYTES + 1))
@@ -308,7 +310,7 @@ def test_zeros_beyond_preallocation_limit_are_torn_tail() -> None:
     assert journal.torn.size_bytes == AHEAD_BYTES + 1
 
 
-def test_zeroed_last_record_is_detected_by_next_segment() -> None:
+def test_zeroed_last_record_of_a_segment_is_detected_from_the_next_segment() -> None:
     """A segment that lost its last record ends in zeros, just like one that was not trimmed before a crash."""
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=2000)
@@ -385,7 +387,7 @@ def test_start_record_keeps_later_entries_only_if_snapshot_term_matches(term: in
     assert indices(Journal.open(disk)[1]) == [*kept, len(kept) + 5]
 
 
-def test_entries_of_idle_group_are_carried_so_old_segments_are_deleted() -> None:
+def test_entries_of_an_idle_group_are_copied_forward_so_that_old_segments_can_be_deleted() -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=10_000)
     journal.append_vote(2, 5, 1)
@@ -411,7 +413,7 @@ def test_entries_of_idle_group_are_carried_so_old_segments_are_deleted() -> None
 
 
 @pytest.mark.parametrize("busy_bytes", [500, 30_000, 150_000])
-def test_large_segments_are_carried_incrementally(busy_bytes: int) -> None:
+def test_large_segments_are_copied_forward_incrementally(busy_bytes: int) -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=300_000)
     kept = [(index, 1, Random(index).randbytes(10_000)) for index in range(1, 41)]

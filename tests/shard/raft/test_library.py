@@ -47,7 +47,7 @@ def test_library_sets_each_attribute_that_engine_uses(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", engine.GLOBALS)
-def test_library_reads_replaced_globals_at_run_time(name: str) -> None:
+def test_library_looks_up_the_globals_that_the_engine_replaces_at_run_time(name: str) -> None:
     assert hasattr(syncobj, name)
     assert re.search(rf"\b{name}\(", LIBRARY)
 
@@ -58,7 +58,7 @@ def test_engine_defines_each_listed_override(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(MODULES))
-def test_names_listed_in_replaces_exist_in_library(name: str) -> None:
+def test_every_name_that_the_engine_claims_to_replace_exists_in_the_library(name: str) -> None:
     module = importlib.import_module(f"holdfast_shard.raft.{name}")
     for replaced in getattr(module, "REPLACES", ()):
         plain = replaced.removeprefix("_SyncObj")

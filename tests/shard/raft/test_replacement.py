@@ -25,7 +25,7 @@ def lost_with_an_entry_that_one_survivor_has() -> tuple[Cluster, Node, Node, Nod
     return cluster, leader, without, replaced
 
 
-def test_replacement_does_not_elect_survivor_missing_committed_entry() -> None:
+def test_replacement_node_does_not_elect_a_survivor_that_lacks_a_committed_entry() -> None:
     cluster, having, without, replaced = lost_with_an_entry_that_one_survivor_has()
     cluster.run(20.0)
     assert cluster.leader() is None

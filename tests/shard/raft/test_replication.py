@@ -50,7 +50,7 @@ def test_entry_costs_two_messages_per_follower() -> None:
 
 @pytest.mark.parametrize("blocks", [1, 2, 3])
 @pytest.mark.parametrize("less", [0, 1, 2, 3, 16, 17, 18, 40])
-def test_entries_near_multiple_of_append_size_replicate(blocks: int, less: int) -> None:
+def test_entries_replicate_when_their_size_is_near_a_multiple_of_the_append_size(blocks: int, less: int) -> None:
     cluster = Cluster(3, config=ReplicaConfig(append_bytes=1 << 16))
     cluster.put(bytes(blocks * (1 << 16) - less))
     cluster.put(b"after")

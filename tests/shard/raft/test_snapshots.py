@@ -108,7 +108,7 @@ def test_open_snapshot_stays_readable_after_being_replaced() -> None:
 
 
 @given(position=st.floats(0, 1, exclude_max=True), mask=st.integers(1, 255))
-def test_corrupt_byte_in_only_snapshot_raises_snapshot_damaged(position: float, mask: int) -> None:
+def test_corrupt_byte_in_the_only_snapshot_is_reported_as_damage(position: float, mask: int) -> None:
     disk = SimDisk()
     size = taken(disk, chunks=(bytes(60), bytes(20))).size
     disk.rot(disk.names()[0], int(position * size), mask)

@@ -90,7 +90,7 @@ def test_leadership_transfer_to_spare_follower_is_not_delayed():
     cluster.run_until(lambda: cluster.leader() is spare, 4 * ROUND_TRIP_S)
 
 
-def test_lagging_follower_campaigns_at_once_if_spare_follower_cannot_win(monkeypatch):
+def test_lagging_follower_campaigns_at_once_if_the_spare_follower_cannot_win(monkeypatch):
     cluster, leader, (fast, spare) = busy()
     monkeypatch.setattr(fast.host.replicas[1].durability, "appliable", lambda commit: 1)
     commit_times(cluster, LAGGING_ENTRIES + 4)

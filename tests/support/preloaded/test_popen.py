@@ -30,7 +30,7 @@ def started(directory: Path, **options: object) -> subprocess.Popen[str]:
     return process
 
 
-def test_fork_is_child_with_own_command_line_directory_group_and_exit_code(tmp_path: Path) -> None:
+def test_forked_process_behaves_like_an_ordinary_child_process(tmp_path: Path) -> None:
     with started(tmp_path, start_new_session=True) as process:
         about = Path(f"/proc/{process.pid}")
         assert about.joinpath("cwd").resolve() == tmp_path
@@ -46,7 +46,7 @@ def test_fork_is_child_with_own_command_line_directory_group_and_exit_code(tmp_p
         assert "JSON is malformed" in why
 
 
-def test_closing_guardian_kills_fork(tmp_path: Path) -> None:
+def test_closing_the_guardian_kills_the_forked_process(tmp_path: Path) -> None:
     guardian = Guardian()
     with started(tmp_path, start_new_session=True, preexec_fn=guardian.enlist) as process:
         guardian.close()

@@ -71,7 +71,7 @@ async def test_replayed_acquire_of_released_lock_returns_not_held(http: httpx.As
     assert results[1]["problem"]["code"] == "not-held"
 
 
-async def test_retried_session_delete_replays_success(http: httpx.AsyncClient) -> None:
+async def test_retried_deletion_of_a_session_replays_the_success(http: httpx.AsyncClient) -> None:
     """A client that missed the first response must not conclude that its session had been lost earlier."""
     session = (await http.post("/v1/sessions", json={})).json()["session"]
     key = {"Idempotency-Key": "ended"}
@@ -170,7 +170,7 @@ async def test_key_revocation_releases_locks_of_unfinished_batch(
 
 
 @pytest.mark.parametrize("headers", [{}, {"Idempotency-Key": "suspended"}], ids=["plain", "once"])
-async def test_request_aborted_by_suspension_is_definite_only_if_fully_undone(
+async def test_request_aborted_by_a_suspension_has_a_definite_outcome_only_if_fully_undone(
     cluster: LocalCluster, headers: dict[str, str]
 ) -> None:
     tenant = f"cut-off-{len(headers)}"
@@ -341,7 +341,7 @@ async def test_etag_matches_until_lock_state_changes(http: httpx.AsyncClient) ->
     assert (changed.status_code, changed.json()["held"]) == (200, False)
 
 
-async def test_integer_field_accepts_number_with_zero_fraction(http: httpx.AsyncClient) -> None:
+async def test_integer_field_accepts_a_whole_number_written_with_a_decimal_point(http: httpx.AsyncClient) -> None:
     """JSON Schema counts such numbers as integers, and some languages have only floating-point numbers."""
     asked = {"operations": [{"op": "acquire", "name": "whole", "ttl_ms": 30_000.0, "wait_ms": 0.0}]}
     granted = (await http.post("/v1/batch", json=asked)).json()["results"][0]

@@ -74,7 +74,7 @@ async def test_tenant_cannot_read_metrics(http: httpx.AsyncClient, cluster: Loca
         assert (await nobody.get("/metrics")).status_code == 401
 
 
-async def test_deleted_tenant_remains_only_in_totals(cluster: LocalCluster) -> None:
+async def test_deleted_tenant_is_counted_only_in_the_totals(cluster: LocalCluster) -> None:
     async with client_of(cluster, cluster.operator_key) as operator:
         made = (await operator.post("/v1/admin", json={"type": "tenant.create", "id": "passing"})).json()["result"]
         async with client_of(cluster, made["api_key"]) as passing, asyncio.timeout(10):

@@ -29,14 +29,14 @@ def timeline(*lines: str) -> Timeline:
         pytest.param(("closed 2", "relies 3 9", "stopped 4"), 3, id="closed by its own program"),
     ],
 )
-def test_next_grant_is_refused_until_the_holder_must_have_stopped(reports, free_at) -> None:
+def test_check_fails_if_the_next_grant_comes_before_the_holder_must_have_stopped(reports, free_at) -> None:
     holder = timeline("granted 1 7", *reports)
     check_grants([holder, timeline(f"granted {free_at + 0.001} 8")])
     with pytest.raises(AssertionError, match="had to stop"):
         check_grants([holder, timeline(f"granted {free_at - 0.001} 8")])
 
 
-def test_thief_that_does_not_wait_may_overlap_but_needs_a_higher_token() -> None:
+def test_immediate_steal_may_overlap_with_the_holder_but_needs_a_higher_token() -> None:
     holder, thief = timeline("granted 1 7", "relies 5 9"), timeline("granted 2 8")
     thief.note("does not wait")
     check_grants([holder, thief])
@@ -44,7 +44,7 @@ def test_thief_that_does_not_wait_may_overlap_but_needs_a_higher_token() -> None
         check_grants([timeline("granted 1 8"), thief])
 
 
-def test_loss_reported_long_after_the_next_grant_is_refused() -> None:
+def test_check_fails_if_a_loss_is_reported_long_after_the_next_grant() -> None:
     holder = timeline("granted 1 7", "relies 1 2", f"lost {3.1 + LATE_S} on_lost")
     with pytest.raises(AssertionError, match="'on_lost' came"):
         check_grants([holder, timeline("granted 3 8")])
@@ -58,7 +58,7 @@ def test_loss_reported_long_after_the_next_grant_is_refused() -> None:
         (("lost 5 held", "lost 5 on_lost expired"), "must be 'stolen'"),
     ],
 )
-def test_missing_late_or_wrong_report_of_a_loss_is_refused(reports, complaint) -> None:
+def test_check_fails_if_the_report_of_a_loss_is_missing_late_or_wrong(reports, complaint) -> None:
     check_loss(timeline("lost 5 held", "lost 5 on_lost stolen"), ("held", "on_lost"), 5, "stolen")
     with pytest.raises(AssertionError, match=complaint):
         check_loss(timeline(*reports), ("held", "on_lost"), 5, "stolen")

@@ -38,6 +38,6 @@ def test_every_single_file_client_is_in_matrix() -> None:
 
 
 @pytest.mark.parametrize("exemption", EXEMPTIONS, ids=lambda exemption: exemption.scenarios[0])
-def test_exemption_names_existing_scenarios_and_covers_some_but_not_all_holder_types(exemption) -> None:
+def test_each_exemption_names_existing_scenarios_and_applies_to_only_some_holder_types(exemption) -> None:
     assert set(exemption.scenarios) <= {scenario.id for scenario in SCENARIOS}
     assert 0 < sum(map(exemption.covers, WAYS)) < len(WAYS)

@@ -84,7 +84,7 @@ def test_servers_exit_with_code_5_when_port_is_in_use(tmp_path: Path) -> None:
         assert plain == f"holdfast {server}: {last['why']}"
 
 
-def test_server_commands_pass_on_server_exit_codes(tmp_path: Path) -> None:
+def test_server_commands_exit_with_the_code_of_their_server(tmp_path: Path) -> None:
     holdfast("node", "form", "--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", str(tmp_path))
     data, formation = str(tmp_path / "node-1"), str(tmp_path / "formation.json")
     for listen in ("127.0.0.1:99999", "no.such.host.invalid:1", ""):

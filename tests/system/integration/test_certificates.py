@@ -128,7 +128,7 @@ def test_node_that_is_not_cluster_member_is_rejected(secured: LocalCluster, tmp_
     assert "node-9" in refusal(first_answer(secured, 1, context, hello(secured))).message
 
 
-async def test_peer_from_other_ca_is_rejected_and_logged_once_without_disruption(
+async def test_peer_from_another_ca_is_rejected_and_logged_once_without_disturbing_the_cluster(
     secured: LocalCluster, tmp_path: Path
 ) -> None:
     """The peer has the right names, the cluster secret and a node's identity, but its certificates come from another

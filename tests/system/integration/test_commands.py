@@ -125,7 +125,9 @@ async def test_signal_while_waiting_leaves_queue(
     ("options", "begins_s"),
     [("", 0), ("--offset 1h30m", 5400), ("--timezone Asia/Kolkata", 66_600), ("--tolerance 12h", 0)],
 )
-def test_daily_window_follows_its_options(settings: dict[str, str], name: str, options: str, begins_s: int) -> None:
+def test_once_a_day_window_follows_its_options(
+    settings: dict[str, str], name: str, options: str, begins_s: int
+) -> None:
     early_s = 43_200 if "tolerance" in options else 0
     before = time.time()
     arguments = ["lock", name, "--once-per", "1d", *options.split(), "--", "sh", "-c", "echo $HOLDFAST_LOCK_WINDOW"]
@@ -343,7 +345,7 @@ async def test_non_ascii_output_is_escaped_on_ascii_terminal(
 
 
 @pytest.mark.parametrize("command", [["tenant", "create", "acme"], ["upgrade", "--yes"]])
-def test_operator_command_without_operator_key_names_variable_to_set(
+def test_operator_command_without_an_operator_key_says_which_variable_to_set(
     settings: dict[str, str], command: list[str]
 ) -> None:
     done = holdfast(*command, environment={**settings, "HOLDFAST_OPERATOR_KEY": ""})
@@ -358,7 +360,7 @@ def test_lock_is_released_when_command_is_not_found(settings: dict[str, str], na
 
 
 @pytest.mark.parametrize("command", [["status"], ["get", "a"], ["lock", "a", "--", "true"], ["bench"]])
-def test_wrong_key_unreachable_router_and_missing_settings_have_distinct_exit_codes(
+def test_wrong_key_and_unreachable_router_and_missing_settings_each_have_their_own_exit_code(
     settings: dict[str, str], tmp_path: Path, command: list[str]
 ) -> None:
     denied = holdfast(*command, environment={**settings, "HOLDFAST_API_KEY": "hf_wrong", "HOLDFAST_OPERATOR_KEY": ""})

@@ -84,14 +84,14 @@ def scene(service, settings, tmp_path):
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_term_reaches_every_descendant_and_the_lock_waits_for_it(scene, shape):
+def test_sigterm_reaches_every_descendant_and_the_lock_is_held_until_they_exit(scene, shape):
     worker = scene.start(SHAPES[shape])
     scene.process.terminate()
     scene.check_held_until_the_worker_ends(worker)
     assert scene.process.wait(20) == -signal.SIGTERM
 
 
-def test_descendant_that_outlasts_term_is_killed_in_the_end(scene):
+def test_descendant_that_survives_sigterm_is_eventually_killed(scene):
     worker = scene.start(SHAPES["double_fork"], "--kill-after", "200ms")
     scene.process.terminate()
     scene.check_next_holder_is_alone(worker)
@@ -99,7 +99,7 @@ def test_descendant_that_outlasts_term_is_killed_in_the_end(scene):
 
 
 @pytest.mark.long
-def test_loss_kills_a_descendant_that_is_awaited_after_term(scene):
+def test_losing_the_lock_kills_a_descendant_that_is_still_running_after_sigterm(scene):
     worker = scene.start(SHAPES["double_fork"], "--ttl", "3s", "--kill-after", "1h")
     scene.process.terminate()
     scene.wait_for("asked")
@@ -108,7 +108,7 @@ def test_loss_kills_a_descendant_that_is_awaited_after_term(scene):
     assert scene.process.wait(20) == 70
 
 
-def test_descendant_is_awaited_if_the_command_obeys_term_before_the_wrapper_sees_it(scene):
+def test_wrapper_waits_for_descendants_even_if_the_command_exits_before_the_wrapper_sees_sigterm(scene):
     # A service manager signals all processes at once, and the wrapper may be the last to run.
     worker = scene.start("trap 'exit 0' TERM; echo $$ > shell; " + SHAPES["new_session"], "--ttl", "60s")
     shell = int((scene.folder / "shell").read_text())
@@ -121,7 +121,7 @@ def test_descendant_is_awaited_if_the_command_obeys_term_before_the_wrapper_sees
     scene.check_held_until_the_worker_ends(worker)
 
 
-def test_stopped_descendant_is_continued_to_handle_term(scene):
+def test_suspended_descendant_is_resumed_so_that_it_can_handle_sigterm(scene):
     worker = scene.start(SHAPES["new_session"])
     os.kill(worker, signal.SIGSTOP)
     scene.process.terminate()
@@ -138,7 +138,7 @@ def test_process_forked_after_the_signal_is_stopped_and_awaited(scene):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGUSR1])
-def test_descendant_that_ignores_or_misses_the_signal_gets_term(scene, number):
+def test_descendant_that_ignores_or_misses_the_first_signal_gets_sigterm(scene, number):
     worker = scene.start(SHAPES["new_session"])
     scene.process.send_signal(number)
     scene.check_held_until_the_worker_ends(worker)
@@ -152,7 +152,7 @@ def test_descendants_of_a_killed_command_are_stopped_and_awaited(scene):
 
 
 @pytest.mark.parametrize("number", [None, signal.SIGUSR1])
-def test_command_that_ends_by_itself_releases_the_lock_and_keeps_its_daemon(scene, number):
+def test_command_that_exits_normally_releases_the_lock_and_leaves_its_daemon_running(scene, number):
     script = "trap ': > end' USR1; (setsid sh worker &); until [ -e end ]; do sleep 0.05; done; exit 0"
     daemon = scene.start(script)
     if number is None:
@@ -165,14 +165,14 @@ def test_command_that_ends_by_itself_releases_the_lock_and_keeps_its_daemon(scen
     assert not (scene.folder / "asked").exists()
 
 
-def test_lost_lock_passes_on_after_the_descendants_cleanup(scene):
+def test_lost_lock_passes_to_the_next_holder_after_the_descendants_have_cleaned_up(scene):
     worker = scene.start(SHAPES["double_fork"], "--ttl", "60s")
     scene.client.force_release(scene.name)
     scene.check_held_until_the_worker_ends(worker)
     assert scene.process.wait(20) == 70
 
 
-def test_lost_lock_kills_a_descendant_that_ignores_term(scene):
+def test_losing_the_lock_kills_a_descendant_that_ignores_sigterm(scene):
     worker = scene.start(SHAPES["double_fork"], "--ttl", "3s")
     scene.client.force_release(scene.name)
     scene.check_next_holder_is_alone(worker)

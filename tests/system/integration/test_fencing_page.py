@@ -122,7 +122,7 @@ class Balance:
             raise TokenTooOld("7", token, self.store.execute("SELECT fence FROM accounts").fetchone()[0])
 
 
-def test_paused_holder_corrupts_only_unclaimed_rows(store: sqlite3.Connection) -> None:
+def test_paused_holder_corrupts_rows_only_if_holders_do_not_claim_them_first(store: sqlite3.Connection) -> None:
     assert wrong_totals(Balance(store, claims=True)) == 0
     store.execute("UPDATE accounts SET fence = 0")
     assert wrong_totals(Balance(store, claims=False)) == RUNS // 2  # unless the next holder writes first
@@ -137,5 +137,5 @@ def test_multi_row_sql_example_rejects_stale_token(store: sqlite3.Connection) ->
         assert store.execute(statement, {"name": "accounts", "token": token}).rowcount == rows
 
 
-def test_example_for_store_without_fencing_acts_while_lock_is_held(settings: dict[str, str]) -> None:
+def test_example_for_a_store_without_fencing_acts_while_the_lock_is_held(settings: dict[str, str]) -> None:
     assert run([sys.executable, "-c", python("Stores without conditional writes")], settings) == "sent\n"

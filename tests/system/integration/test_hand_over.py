@@ -44,7 +44,7 @@ def cluster():
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_release_by_id_frees_the_name_only_after_an_orderly_exit(cluster, name):
+def test_release_by_id_frees_the_lock_only_if_its_holder_exited_cleanly(cluster, name):
     program, is_handed_over = PROGRAMS[name]
     environment = {**os.environ, **cluster.environment}
     lock_id = subprocess.check_output([sys.executable, "-c", program, name], env=environment, text=True, timeout=60)

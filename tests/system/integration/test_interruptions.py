@@ -260,7 +260,9 @@ client.lock("exit/left", renew=False).acquire()
         assert [info.name for info in client.list("exit/") if info.held] == ["exit/left"]
 
 
-def test_exit_of_asyncio_program_releases_auto_renewed_locks_without_close(cluster: LocalCluster) -> None:
+def test_asyncio_program_that_exits_without_closing_its_client_releases_auto_renewed_locks(
+    cluster: LocalCluster,
+) -> None:
     program = """
 import asyncio
 import holdfast
@@ -279,7 +281,7 @@ asyncio.run(main())
         assert [info.name for info in client.list("aio/") if info.held] == ["aio/left"]
 
 
-def test_unreachable_lock_of_finished_thread_is_released(cluster: LocalCluster) -> None:
+def test_lock_is_released_when_its_thread_has_ended_and_nothing_refers_to_it(cluster: LocalCluster) -> None:
     program = """
 import gc, threading, time, warnings
 import holdfast.sync

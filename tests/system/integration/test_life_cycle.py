@@ -109,7 +109,7 @@ async def test_with_block_interrupted_at_any_step_leaks_no_lock(run: Run, depth:
 
 
 @pytest.mark.long
-async def test_interrupted_exit_of_session_or_client_leaks_no_lock(run: Run) -> None:
+async def test_interrupt_while_leaving_a_session_or_client_block_leaks_no_lock(run: Run) -> None:
     program = """
 def holding(manager, name, **ttl):
     return manager, lambda: kept.append(manager.lock(name, **ttl).acquire())

@@ -119,7 +119,7 @@ def test_ctrl_c_while_waiting_stops_the_calling_script(wrappers, settings):
         assert "next step" not in shell.shown
 
 
-def test_ctrl_c_arrives_once_and_kill_is_still_forwarded(wrappers, settings):
+def test_ctrl_c_reaches_the_command_once_and_a_signal_sent_with_kill_is_still_forwarded(wrappers, settings):
     # Blocked signals are taken one by one, with their sender. The terminal has the process id 0.
     program = """
 from signal import *
@@ -138,7 +138,7 @@ while (info := sigwaitinfo([SIGINT, SIGQUIT])).si_signo == SIGINT:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
-def test_signal_to_the_group_on_a_terminal_arrives_once(wrappers, settings, number):
+def test_signal_to_the_process_group_on_a_terminal_reaches_the_command_once(wrappers, settings, number):
     program = f"""
 from signal import *
 pthread_sigmask(SIG_BLOCK, [{number:d}, SIGALRM])
@@ -161,7 +161,7 @@ for count in range(1, 100):
 
 
 @pytest.mark.parametrize("prefix", ["", "setsid"])
-def test_term_passes_through_nested_wrappers_once(wrappers, settings, prefix):
+def test_sigterm_passes_through_nested_wrappers_once(wrappers, settings, prefix):
     program = """
 import os
 from signal import *
@@ -181,7 +181,7 @@ print("again:", sigtimedwait([SIGTERM], 0.3))
         assert "again: None" in shell.shown
 
 
-def test_term_to_the_wrappers_children_stops_the_command(terminal):
+def test_sigterm_to_the_children_of_the_wrapper_stops_the_command(terminal):
     with terminal("exec $W sh -c 'echo ready; exec sleep 60'") as shell:
         shell.expect("ready")
         with open(f"/proc/{shell.process.pid}/task/{shell.process.pid}/children") as children:
@@ -197,7 +197,7 @@ def test_command_prompts_on_the_terminal_while_stdin_is_a_pipe(terminal):
         shell.expect("got secret data")
 
 
-def test_pager_behind_the_command_keeps_the_terminal(terminal):
+def test_pager_that_reads_the_output_of_the_command_keeps_the_terminal(terminal):
     pager = "{ read line; echo $line; read key < /dev/tty; echo got $key; : > seen; }"
     with terminal(f"set -m; $W sh -c 'echo page; until [ -e seen ]; do sleep 0.05; done' | {pager}") as shell:
         shell.expect("page")

@@ -216,7 +216,7 @@ async def test_tenant_admin_can_see_and_manage_only_own_tenant(
         assert [record["address"] == "" for record in seen] == [False, False, True]
 
 
-async def test_lock_break_and_session_end_are_audited_before_and_after(
+async def test_breaking_a_lock_and_ending_a_session_are_audited_before_and_after(
     cluster: LocalCluster, admin: holdfast.admin.Admin
 ) -> None:
     async with holdfast.connect(cluster.url, cluster.api_key) as client:

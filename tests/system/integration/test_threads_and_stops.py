@@ -68,7 +68,7 @@ def test_sync_client_supports_operations_of_async_client(client: holdfast.sync.C
     assert not client.get("plain").holders
 
 
-def test_sync_with_blocks_exit_like_async_ones(client: holdfast.sync.Client) -> None:
+def test_sync_context_managers_exit_like_async_ones(client: holdfast.sync.Client) -> None:
     tried = client.try_lock("block")
     assert tried is not None
     with tried, pytest.raises(AlreadyHeld), tried:
@@ -219,7 +219,7 @@ asyncio.run(main())
 """
 
 
-def test_holder_paused_past_lease_expiry_sees_loss_on_resume(
+def test_holder_that_was_paused_past_its_lease_sees_the_loss_when_it_resumes(
     service: LocalCluster, client: holdfast.sync.Client
 ) -> None:
     holder = subprocess.Popen(

@@ -106,26 +106,26 @@ def test_cli_uses_system_trust_store(service: Service) -> None:
     assert (distrusting.returncode, "certificate" in distrusting.stderr) == (69, True), distrusting.stderr
 
 
-async def test_untrusted_certificate_error_names_cause_and_fix(service: Service) -> None:
+async def test_error_for_an_untrusted_certificate_states_the_cause_and_the_fix(service: Service) -> None:
     told = await refused(f"holdfasts://{service.with_tls}", service.key)
     assert service.with_tls in told
     assert "TLS: the router's certificate cannot be verified: unable to get local issuer certificate" in told
     assert "tls=" in told
 
 
-async def test_hostname_mismatch_error_names_host(service: Service) -> None:
+async def test_error_for_a_hostname_mismatch_names_the_host(service: Service) -> None:
     port = service.with_tls.rpartition(":")[2]
     told = await refused(f"holdfasts://localhost:{port}", service.key, service.trust)
     assert "TLS: the router's certificate cannot be verified" in told
     assert "'localhost'" in told
 
 
-async def test_plaintext_client_of_tls_router_gets_url_scheme_hint(service: Service) -> None:
+async def test_plaintext_client_of_a_tls_router_gets_a_hint_about_the_url_scheme(service: Service) -> None:
     told = await refused(f"holdfast://{service.with_tls}", service.key)
     assert "if the router uses TLS, the URL must start with holdfasts://" in told
 
 
-async def test_tls_client_of_plaintext_router_gets_url_scheme_hint(service: Service) -> None:
+async def test_tls_client_of_a_plaintext_router_gets_a_hint_about_the_url_scheme(service: Service) -> None:
     told = await refused(f"holdfasts://{service.without}", service.key, service.trust)
     assert "TLS: " in told
     assert "(if the router does not use TLS, the URL must start with holdfast://)" in told

@@ -121,7 +121,7 @@ def test_sigterm_stops_command_and_cluster(tmp_path: Path) -> None:
     assert gone(int(pids.read_text().split()[0]))
 
 
-def test_port_in_use_exits_with_69(up: Up, tmp_path: Path) -> None:
+def test_up_exits_with_code_69_when_its_port_is_in_use(up: Up, tmp_path: Path) -> None:
     up.await_ready()
     listen = up.credentials().url.removeprefix("holdfast://")
     done = holdfast("up", "--listen", listen, "--", "true", environment=environment_in(tmp_path / "other"))

@@ -80,7 +80,7 @@ class Scraped(LocalCluster):
 
 
 @pytest.mark.long
-async def test_non_meta_node_labels_metrics_by_tenant_and_its_loss_fails_usage_query() -> None:
+async def test_node_outside_the_meta_group_reports_tenant_metrics_and_is_needed_for_usage_queries() -> None:
     with Scraped(Shape(2, 2, 1)) as cluster:
         await work(cluster, "abcdefgh")
         wait_until(lambda: 0 < cluster.grants(2) == 8 - cluster.grants(1), "metrics of both nodes", 20)

@@ -194,7 +194,7 @@ async def test_audit_records_are_numbered_per_tenant(pair: Pair) -> None:
         assert numbers == list(range(numbers[0], numbers[0] - len(numbers), -1)), "no gap tells of another"
 
 
-async def test_same_name_in_other_tenant_has_separate_queue(pair: Pair) -> None:
+async def test_lock_with_the_same_name_in_another_tenant_has_its_own_queue(pair: Pair) -> None:
     mine, theirs = pair
     name = f"same/{type(mine).__name__}"
     held = await mine.acquire(name)

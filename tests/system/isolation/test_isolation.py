@@ -144,7 +144,7 @@ async def test_client_number_of_other_tenant_is_treated_as_unknown(service: Serv
             assert encode(reads[0]) == encode(reads[1])
 
 
-async def test_using_client_number_of_other_tenant_receives_none_of_its_events(service: Service) -> None:
+async def test_client_that_uses_a_client_number_of_another_tenant_receives_none_of_its_events(service: Service) -> None:
     """The same holds if both tenants were assigned the same number, which then identifies two different clients."""
     holder, number = await _registered(service, service.key, 1)
     name = next(f"n{n}" for n in range(100) if holder.group_of(f"n{n}", 1) == 1)
@@ -163,7 +163,7 @@ async def test_using_client_number_of_other_tenant_receives_none_of_its_events(s
     assert stranger.events == []
 
 
-async def test_read_of_name_held_by_other_tenant_equals_read_of_free_name(service: Service) -> None:
+async def test_lock_held_by_another_tenant_reads_as_free(service: Service) -> None:
     """The responses are compared byte for byte, as evidence that both reads take the same code path."""
     holder, number = await _registered(service, service.key, 1)
     name = next(f"n{n}" for n in range(100) if holder.group_of(f"n{n}", 1) == 1 == holder.group_of(f"n{n}", 2))
@@ -181,7 +181,7 @@ async def test_read_of_name_held_by_other_tenant_equals_read_of_free_name(servic
         assert encode(foreign).replace(name.encode(), free.encode()) == encode(absent)
 
 
-async def test_read_of_name_held_by_other_tenant_takes_as_long_as_free_name(two: Two) -> None:
+async def test_reading_a_lock_held_by_another_tenant_takes_as_long_as_reading_a_free_lock(two: Two) -> None:
     times: dict[str, list[float]] = {"taken": [], ABSENT: []}
     async with two.mine.lock("taken"):
         for _ in range(300):
@@ -209,7 +209,7 @@ def test_known_key_with_wrong_secret_takes_as_long_as_unknown_key() -> None:
     assert max(medians) / min(medians) < 1.5
 
 
-def test_status_shows_tenant_leaders_but_no_activity_of_other_tenants(service: Service) -> None:
+def test_status_shows_a_tenant_the_leaders_but_no_activity_of_other_tenants(service: Service) -> None:
     url = parse_url(f"holdfast://{service.address}")
     status = fetch_status(url, OTHER_KEY)
     assert not status.whole

@@ -175,7 +175,7 @@ async def test_every_interface_shows_holders_waiters_and_past_holders(contended:
     assert [(each.name, each.used) for each in usage.quotas[:3]] == [("held", 2), ("waiters", 1), ("sessions", 0)]
 
 
-async def test_history_top_usage_and_unmark_commands_show_lock_state(contended: Shop) -> None:
+async def test_commands_for_history_top_usage_and_unmark_show_the_state_of_a_lock(contended: Shop) -> None:
     shop = contended
     history = await shop.command("locks", "history", "jobs/a")
     assert history.count(shop.key_id) == 4
@@ -236,7 +236,7 @@ async def test_history_and_usage_respect_key_roles_and_prefixes(contended: Shop)
                 await asked
 
 
-async def test_unmark_is_idempotent_and_audited_also_over_frame_stream(contended: Shop) -> None:
+async def test_removing_marks_is_idempotent_and_is_audited_over_the_frame_stream_too(contended: Shop) -> None:
     shop = contended
     await shop.frame(Kind.UNMARK, "jobs/a")
     assert not (await shop.admin.lock("jobs/a")).marks

@@ -76,7 +76,7 @@ def assert_ends(program, cluster, name):
     await_free(cluster, f"{name} last")
 
 
-def test_lock_survives_lost_response_and_disconnect_and_is_released_after_break(command, cluster, name):
+def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_broken(command, cluster, name):
     with (
         Proxy(cluster.http_url, lose_first=True) as proxy,
         Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
@@ -138,7 +138,9 @@ with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
 
 @pytest.mark.long
 @pytest.mark.parametrize("loss", ["break", "cut"])
-def test_client_releases_by_disconnecting_when_router_is_older_release(command, released_cluster, name, loss):
+def test_client_releases_its_lock_by_disconnecting_if_the_router_runs_an_older_version(
+    command, released_cluster, name, loss
+):
     with (
         Proxy(released_cluster.http_url) as proxy,
         Program([*command, "120", name, f"{name} last"], released_cluster, proxy.url) as program,

@@ -40,7 +40,7 @@ func main() {
 """
 
 
-def test_requests_use_transport_wrapped_by_program(cluster, tmp_path):
+def test_requests_go_through_the_transport_that_the_program_has_wrapped(cluster, tmp_path):
     with Program([build_go(PROGRAM, tmp_path)], cluster) as running:
         assert [running.said(), running.said()] == ["/v1/hold", "/v1/release"]
         await_free(cluster, "wrapped")

@@ -39,7 +39,7 @@ class Main {
 """
 
 
-def test_close_throws_for_a_loss_whether_or_not_the_program_has_noticed_it(cluster, tmp_path):
+def test_close_throws_if_the_lock_was_lost_even_when_the_program_already_knows(cluster, tmp_path):
     (tmp_path / "Main.java").write_text(PROGRAM)
     subprocess.run(["javac", "-d", tmp_path, CLIENTS / "java/Holdfast.java", tmp_path / "Main.java"], check=True)
     with Program(["java", "-cp", tmp_path, "Main"], cluster) as running:

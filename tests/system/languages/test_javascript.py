@@ -16,7 +16,7 @@ pytestmark = [needs("node"), pytest.mark.long]
 CLIENT = Path(__file__).parents[3] / "clientsdk/languages/javascript/holdfast.mjs"
 
 
-def test_loss_aborts_signal_and_appears_in_watch(cluster: LocalCluster) -> None:
+def test_losing_the_lock_fires_the_abort_signal_and_appears_in_a_watch(cluster: LocalCluster) -> None:
     program = f"""
 import {{ Holdfast }} from '{CLIENT}'
 import {{ setTimeout as sleep }} from 'node:timers/promises'
@@ -45,7 +45,7 @@ try {{
         assert [running.said() for _ in range(4)] == ["forced", "free", "invalid-argument", "(the end)"]
 
 
-def test_synchronous_step_longer_than_the_ttl_keeps_the_lock_and_unknown_options_are_refused(cluster):
+def test_lock_survives_blocking_longer_than_its_ttl_and_unknown_options_are_refused(cluster):
     program = f"""
 import {{ Holdfast }} from '{CLIENT}'
 import {{ execSync }} from 'node:child_process'

@@ -35,7 +35,7 @@ end
         assert running.said() == "forced"
 
 
-def test_loss_is_a_standard_error_outside_its_block_and_passes_through_an_inner_block(cluster):
+def test_lost_lock_error_passes_through_an_inner_block_and_is_a_standard_error_outside_its_own(cluster):
     program = """
 $stdout.sync = true
 begin

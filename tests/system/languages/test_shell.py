@@ -103,7 +103,7 @@ def test_lock_is_kept_after_a_signal_until_the_last_descendant_has_ended(cluster
 
 @needs("curl")
 @pytest.mark.parametrize("shell", ["sh", "bash"])
-def test_job_inherits_caller_variables_but_no_client_internals(cluster, shell):
+def test_job_inherits_the_variables_of_the_caller_but_none_internal_to_the_client(cluster, shell):
     script = f"""
 . {CLIENT}
 export secret='my "own"' token=mine name=

@@ -84,14 +84,14 @@ every_label = pytest.mark.parametrize("labelled", LABELLED.values(), ids=LABELLE
 
 
 @every_label
-def test_labels_follow_the_rule_of_lock_names_from_level_5(labelled):
+def test_labels_follow_the_same_rule_as_lock_names_at_level_5_and_above(labelled):
     for label in (PINK_HEART, "a\u200db\xa0", "\U00050000"):
         assert Replica(HARDENED, "3.11").make(labelled(label)).code == 0
     for label in ("a\nb", "\x7f", "\x9f", "x" * 1000):
         assert Replica(HARDENED).make(labelled(label)).code == Code.INVALID
 
 
-def test_label_rule_changes_with_the_entry_that_raises_the_level():
+def test_rule_for_labels_changes_at_the_log_entry_that_raises_the_level():
     replica = Replica(COORDINATING, "3.11")
     assert replica.make(tenant("shop", PINK_HEART)).code == Code.INVALID
     replica.machine.apply(2, 1, build_entry(1, 10, [], Control(HARDENED)))
@@ -100,7 +100,7 @@ def test_label_rule_changes_with_the_entry_that_raises_the_level():
 
 
 @every_label
-def test_version_dependent_label_below_level_5_is_validated_as_by_configured_python(labelled):
+def test_below_level_5_an_ambiguous_label_is_validated_as_the_configured_python_would(labelled):
     accepted = {
         label: [python for python in PYTHONS if Replica(1, python).restored(python).make(labelled(label)).code == 0]
         for label in (PINK_HEART, TIRED_FACE, "\U00050000")
@@ -109,12 +109,12 @@ def test_version_dependent_label_below_level_5_is_validated_as_by_configured_pyt
 
 
 @every_label
-def test_version_dependent_label_below_level_5_stops_replica_without_configured_python(labelled):
+def test_below_level_5_a_replica_stops_at_an_ambiguous_label_if_no_python_is_configured(labelled):
     with pytest.raises(PythonUnknown, match="U0001fa77"):
         Replica(COORDINATING).make(labelled(PINK_HEART))
 
 
-def test_version_independent_label_needs_no_configured_python():
+def test_unambiguous_label_needs_no_configured_python_version():
     replica = Replica(COORDINATING)
     for label in (f"{PINK_HEART}\u200d", PINK_HEART * DISPLAY_BYTES_MAX):
         refusal = replica.make(tenant("shop", label)).message
@@ -122,7 +122,7 @@ def test_version_independent_label_needs_no_configured_python():
     assert replica.make(tenant("shop", "Läden \U0001f600")).code == 0
 
 
-def test_version_dependent_labels_in_snapshot_do_not_block_later_changes():
+def test_ambiguous_labels_in_a_snapshot_do_not_block_later_changes():
     writer = Replica(COORDINATING, "3.12")
     writer.make(tenant("shop", PINK_HEART, PINK_HEART, key(PINK_HEART, PINK_HEART)))
     reader = writer.restored()
@@ -132,7 +132,7 @@ def test_version_dependent_labels_in_snapshot_do_not_block_later_changes():
     assert reader.machine.digest == writer.machine.digest
 
 
-def test_port_with_newer_unicode_digits_is_validated_by_level_and_configured_python():
+def test_validity_of_a_port_with_new_unicode_digits_depends_on_the_level_and_the_configured_python():
     address = "b:\U00011f50"
     assert Replica(COORDINATING, "3.11").announce(address) == Status.INVALID
     assert Replica(COORDINATING, "3.12").announce(address) == Status.OK
@@ -152,7 +152,7 @@ def test_refusal_quotes_prefix_identically_in_every_python_version():
         assert quoted(printable) == repr(printable)
 
 
-def test_response_to_undecodable_change_omits_decoder_message_from_level_5():
+def test_from_level_5_the_response_to_an_undecodable_change_does_not_quote_the_decoder():
     changes = [Op(Kind.CHANGE, options=Options(change=bad)) for bad in (b"", b"\xc1", encode([1]), b"\x91" * 5000)]
     answers = Replica(HARDENED).apply(frame(0, section(0, 0, changes)))
     assert len({tuple(detail[2:4]) for detail in answers.details.values()}) == 1
@@ -168,7 +168,7 @@ HARMLESS = {
 }
 
 
-def test_state_machines_call_no_interpreter_dependent_functions():
+def test_state_machines_call_no_function_that_varies_between_python_versions():
     found = set()
     for file in Path(holdfast_shard.machine.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
@@ -211,7 +211,7 @@ async def cluster(tmp_path):
     await Caller.close_all()
 
 
-async def test_leader_below_level_5_does_not_propose_version_dependent_label(cluster):
+async def test_leader_below_level_5_does_not_propose_an_ambiguous_label(cluster):
     directory, create = cluster
     node = NodeProcess(directory)
     try:
@@ -223,7 +223,9 @@ async def test_leader_below_level_5_does_not_propose_version_dependent_label(clu
 
 
 @pytest.mark.parametrize(("python", "number"), [("3.11", 2), ("3.12", 3)])
-async def test_node_stops_at_version_dependent_entry_and_starts_with_replay_as_python(cluster, python, number):
+async def test_node_stops_at_an_ambiguous_log_entry_and_restarts_once_a_python_version_is_configured(
+    cluster, python, number
+):
     directory, create = cluster
     with earlier_node(directory, python) as earlier:
         try:
@@ -244,7 +246,7 @@ async def test_node_stops_at_version_dependent_entry_and_starts_with_replay_as_p
         assert node.stop() == 0
 
 
-def test_node_rejects_unsupported_replay_as_python_version(tmp_path):
+def test_node_rejects_an_unsupported_python_version_for_replay(tmp_path):
     refused = run("node", "--data", str(tmp_path), "--replay-as-python", "3.10")
     assert refused.returncode == 2
     assert "must be one of 3.11, " in refused.stderr
