@@ -19,7 +19,7 @@ from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Splitter, open_socket, pack
 
 SILENCE_S: Final = 4.0
-"""The time after which a silent agent is pinged while a response is pending. It then has the same time to respond."""
+"""How long the client waits for a response before it pings a silent agent, and then how long it waits for the pong."""
 
 _RECEIVED_BYTES: Final = 65_536
 _DONTWAIT: Final = int(socket.MSG_DONTWAIT)

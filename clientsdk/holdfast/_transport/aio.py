@@ -35,8 +35,8 @@ RESTART_S: Final = 0.1
 
 _links: weakref.WeakSet[Link] = weakref.WeakSet()
 _unclosed: dict[Link, None] = {}
-"""The most recent unclosed transports. This keeps them alive after ``asyncio.run``, so that they can release their
-locks at exit."""
+"""The most recent transports that were not closed. These references keep them alive after ``asyncio.run`` returns, so
+that they can release their locks at exit."""
 
 
 class Link(Connector):
@@ -132,7 +132,8 @@ class Link(Connector):
                     await asyncio.sleep(FAREWELL_LOOK_S)
 
     def _hang_up(self) -> None:
-        """Disconnect without using the event loop. The asyncio transport closes its descriptor when it is collected."""
+        """Disconnect without using the event loop. The socket's descriptor is closed later, during garbage
+        collection."""
         connection, self._connection = self._connection, None
         if connection is not None and connection.transport is not None and not connection.transport.is_closing():
             with contextlib.suppress(OSError, TypeError):  # uvloop's sockets raise TypeError for this call.
@@ -185,7 +186,7 @@ class Link(Connector):
     # Cleaning up after a client that was garbage collected.
 
     def end_with(self, client: object) -> None:
-        """Disconnect when the program no longer refers to ``client`` or to any object that it has returned."""
+        """Disconnect when the program no longer refers to ``client`` or to any object that the client has returned."""
         self.owner = weakref.ref(client, self._forgotten)
 
     def _forgotten(self, _: object) -> None:
@@ -200,7 +201,11 @@ class Link(Connector):
         warn_of_forgotten_client()
 
     def _end_when_idle(self) -> None:
-        """Close once no lock is held. A task may still rely on a lock whose object was collected with the client."""
+        """Close the transport once no lock is held.
+
+        The client and its lock objects have been garbage collected, but a task may still be relying on one of the
+        locks.
+        """
         core = self.core
         if core.closing:
             return

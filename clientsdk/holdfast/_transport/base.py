@@ -39,12 +39,14 @@ if TYPE_CHECKING:
     from holdfast.otel import Reporter
 
 DIAL_S: Final = 2.0
-"""The longest connection attempt to one router before the next one is tried."""
+"""The timeout for connecting to one router, after which the next router is tried."""
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 1.0
 RETRY_REFUSED_S: Final = 10.0
-"""The pause after the API key was rejected. The key may become valid later, but frequent retries would get other
-clients at the same address throttled."""
+"""The pause before reconnecting after the API key was rejected.
+
+The key may become valid later. But if the client retried often, routers would throttle other clients at its address.
+"""
 FAREWELL_S: Final = 1.0
 """The longest time that closing a client waits for the service to confirm its releases."""
 FAREWELL_LOOK_S: Final = 0.001
@@ -102,7 +104,8 @@ class Connector:
     """Whether the client releases its locks at program exit if it was not closed."""
 
     owner: Callable[[], object] = staticmethod(lambda: None)
-    """A weak reference to the asyncio client. Objects that the client returns keep it alive with a strong reference."""
+    """A weak reference to the asyncio client. The objects that the client returns hold strong references to the
+    client."""
 
     origin: Origin | None = None
     """The ``connect`` call that created this asyncio client."""
@@ -121,7 +124,7 @@ class Connector:
     """The event loop. Only the asyncio transport has one."""
 
     hold: type[Hold] = Hold
-    """The class of the holds behind this transport's lock objects."""
+    """The hold class that this transport's lock objects use to track the state of their locks."""
 
     def current_task(self) -> asyncio.Task[Any] | None:
         """Return the calling asyncio task, or None for threads. Raise ``RuntimeError`` in a different event loop."""

@@ -47,11 +47,11 @@ from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg, Welcome
 
 LOOK_S: Final = 0.02
-"""The time without calls after which the keeper becomes the listener."""
+"""How long the program must make no calls before the keeper thread takes over reading the socket."""
 DOZE_S: Final = 1.0
-"""The longest sleep of the listener and of the keeper."""
+"""The longest time that the listener thread or the keeper thread sleeps."""
 OVERDUE_MS: Final = 50.0
-"""The timer delay after which the keeper takes over from a listener that is stuck."""
+"""How overdue a timer must be before the keeper thread assumes that the listener thread is stuck, and takes over."""
 RETRY_MS: Final = 100.0
 """The pause before retrying when the system could not start a thread."""
 ALARMS_MAX: Final = 4096
@@ -117,8 +117,10 @@ class BlockingCall(Generic[T]):
         self.is_over = False
 
     def go_on(self, error: BaseException | None = None) -> None:
-        """Run the coroutine until it waits again. Raise an exception only if it is an interruption of the current
-        thread."""
+        """Run the coroutine until it waits again.
+
+        An exception is stored for the caller. This method raises only if the current thread is interrupted.
+        """
         if self.is_over:
             return
         try:
@@ -164,7 +166,10 @@ class BlockingCall(Generic[T]):
 
 
 def _is_own(error: BaseException) -> bool:
-    """Return whether a call can raise this error itself. Interruptions come from other libraries or end the program."""
+    """Return whether the error could come from the call itself, as opposed to being an interruption.
+
+    An interruption is an exception that another library raises in the thread, or one that ends the program.
+    """
     if isinstance(error, HoldfastError | asyncio.CancelledError | msgspec.MsgspecError):
         return True
     return isinstance(error, Exception) and type(error).__module__ == "builtins"
@@ -196,11 +201,12 @@ class BlockingLink(Connector):
         super().__init__(address, api_key, timeout_s, tls, clock_ms, wall, rng)
         self._main = threading.main_thread().ident
         self._using = threading.Lock()
-        """The mutex that is held during a turn."""
+        """The mutex that a thread holds during its turn, that is, while it uses the core."""
         self._user = 0
-        """The id of the thread that is in a turn, or 0."""
+        """The id of the thread that is currently using the core, or 0."""
         self._listener = 0
-        """The id of the listener thread, or 0. It is only a hint, because two listeners do no harm."""
+        """The id of the thread that is reading the socket, or 0. This is only a hint: it is harmless if two threads
+        listen."""
         self._alarm, self._alarmed = socketpair()
         self._alarm.setblocking(False)
         self._alarmed.setblocking(False)
@@ -214,9 +220,9 @@ class BlockingLink(Connector):
         self._waiting: dict[BlockingCall[Any], None] = {}
         """The calls whose threads sleep while another thread listens."""
         self._served: dict[BlockingCall[Any], None] = {}
-        """The calls whose turns the keeper runs."""
+        """The calls that the keeper thread runs on behalf of their callers."""
         self._calls = 0
-        """The number of calls so far that ran their own turns."""
+        """The number of calls so far that ran in their own thread instead of in the keeper thread."""
         self._keeper: threading.Thread | None = None
         self._bell = threading.Lock()
         """A mutex that is released to wake the keeper."""
@@ -228,14 +234,16 @@ class BlockingLink(Connector):
         self._is_dialing = False
         self._closed = threading.Event()
         self._news = Teller("holdfast news")
-        """The queue that sets events. A turn must not do that, because a program thread may be holding an event's
-        mutex."""
+        """The queue of callbacks that set threading events.
+
+        Events must not be set during a turn, because one of the program's threads may be holding the event's mutex.
+        """
         self._callbacks = Teller("holdfast callbacks")
         """The queue for the program's callbacks, which may block."""
         self._logs = Teller("holdfast log")
         """The queue for log records. A log handler may block, or wait for a thread that is waiting for a turn."""
         self.is_broken = False
-        """Whether a turn was interrupted, which leaves the state of the core unreliable."""
+        """Whether a thread was interrupted while it was using the core, which leaves the core's state unreliable."""
 
     # Calls.
 
@@ -310,7 +318,7 @@ class BlockingLink(Connector):
                 ring(self._bell)
 
     def _run_in_keeper(self, call: BlockingCall[Any]) -> None:
-        """Let the keeper run the call's turns, and sleep until the call has finished or the client is closed."""
+        """Let the keeper thread run the call, and sleep until the call has finished or the client is closed."""
         call.expect_ring()
         self._served[call] = None
         try:
@@ -620,14 +628,15 @@ class BlockingLink(Connector):
         ring(self._bell)
 
     def surely(self, callback: Callable[[], object]) -> None:
-        """Schedule a callback like :meth:`soon`, and start the keeper so that it runs even if no call follows."""
+        """Schedule a callback like :meth:`soon`. Start the keeper too, so that the callback runs even if no call
+        follows."""
         self._start_keeper()
         self.soon(callback)
 
     # Threads.
 
     def watch(self) -> None:
-        """Start reporting lost locks as soon as they are lost, which requires the keeper."""
+        """Start reporting lost locks as soon as they are lost. This requires the keeper thread."""
         self._start_keeper()
 
     def _start_keeper(self) -> bool:

@@ -1,7 +1,7 @@
 """Keeps the clients of a test away from real clusters (``docs/guide/test-kit.md``).
 
-The test kit sets the rule. It is applied here because a test's child processes do not import the kit: they find the
-rule in an environment variable.
+The test kit decides which clusters are allowed. The rule is enforced here because a test's child processes do not
+import the kit. They read the rule from an environment variable.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from holdfast.errors import Forbidden, InvalidArgument
 
 VARIABLE: Final = "HOLDFAST_TEST_CONFINEMENT"
 NOWHERE: Final = Address((("simulation.invalid", 8420),), tls=False)
-"""The placeholder address of clients for which the test has no cluster. Clients never resolve it or connect to it."""
+"""The placeholder address that a client gets when its test has no cluster. It is never resolved or connected to."""
 NO_KEY: Final = "hf_simulation"
 
 

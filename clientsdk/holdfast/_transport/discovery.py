@@ -1,7 +1,8 @@
 """Finds the clusters that ``holdfast up`` runs on this machine.
 
 While it runs, ``up`` keeps a file (mode 0600) in the user's state directory, so that other terminals need no settings.
-The file name contains the listen address and the process id, so removing an old file never removes a newer cluster's.
+The file name contains the listen address and the process id, so cleaning up after an old cluster never removes the file
+of a newer one.
 """
 
 from __future__ import annotations

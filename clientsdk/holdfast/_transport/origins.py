@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from holdfast.otel import Telemetry
 
 Way = tuple[Address, str, float, ssl.SSLContext | None]
-"""The arguments of a link: the address, the API key, the timeout in seconds and the TLS context."""
+"""The settings of a connection: the address, the API key, the timeout in seconds and the TLS context."""
 
 _numbers: Final = count()
 _origins: Final[weakref.WeakValueDictionary[int, Origin]] = weakref.WeakValueDictionary()
 
 
 class Kit(Protocol):
-    """The interface of the test kit that ``connect`` uses."""
+    """The methods of the test kit that ``connect`` calls."""
 
     def way_of(self, resolve: Callable[[], Way], timeout_s: float) -> Way: ...
     def adopt(self, origin: Origin) -> None: ...
@@ -34,7 +34,7 @@ class Origin:
     """The record of one ``connect`` call. It lives as long as any part of the resulting client."""
 
     kit: ClassVar[Kit | None] = None
-    """The test kit, once it has been used in this process."""
+    """The test kit, or None if this process has not used it yet."""
 
     def __init__(self, resolve: Callable[[], Way], timeout_s: float, telemetry: Telemetry | bool) -> None:
         """Record a call. ``resolve`` returns the connection settings from the call's arguments and the environment."""

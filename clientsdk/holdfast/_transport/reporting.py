@@ -23,7 +23,10 @@ def check_telemetry(telemetry: object) -> None:
 def reporter_of(
     telemetry: Telemetry | bool, clock: Callable[[], float], log: Callable[..., None], *, defers: bool = False
 ) -> Reporter | None:
-    """Return the reporter for a new link, or None. With ``telemetry=True``, a global provider must already be set."""
+    """Return the telemetry reporter for a new transport, or None.
+
+    With ``telemetry=True``, a global OpenTelemetry provider must already be set.
+    """
     if telemetry is False or not ("opentelemetry.trace" in sys.modules or "opentelemetry.metrics" in sys.modules):
         return None
     try:

@@ -22,7 +22,7 @@ from threading import get_ident, get_native_id
 from typing import Final
 
 COUNTED_MS: Final = 5.0
-"""The time for which the count of the program's threads is cached, unless Python starts or ends a thread."""
+"""How long the count of the program's threads is cached. It is refreshed earlier if a Python thread starts or ends."""
 
 START_S: Final = 0.1
 """The time after which a new thread that has not started running is assumed to have been killed."""
@@ -59,7 +59,7 @@ class _Main:
     counted = 0
     """The number of Python threads at the last count."""
     blocks: Iterable[int] = ()
-    """The signals that the program itself had blocked at the last count."""
+    """The signals that the program itself had blocked when the threads were last counted."""
 
 
 def signals_can_be_blocked(now_ms: float) -> bool:
@@ -91,7 +91,7 @@ def block_signals() -> Iterable[int]:
 
 
 def unblock_signals(blocked: Iterable[int] | None) -> None:
-    """Restore the mask that :func:`block_signals` returned. Pass None if that call raised.
+    """Restore the signal mask that :func:`block_signals` returned. Pass None if :func:`block_signals` raised.
 
     Handlers of signals that arrived in the meantime run during this call.
     """
@@ -129,7 +129,10 @@ def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None
 
 
 def start_thread_from_finalizer(name: str, work: Callable[[], None]) -> None:
-    """Start a thread without waiting for it. A finalizer may run while its thread holds a mutex of ``threading``."""
+    """Start a thread without waiting for it to run.
+
+    This is for finalizers, which may run while the current thread holds an internal mutex of ``threading``.
+    """
     blocked = None
     try:
         blocked = block_signals()  # New threads inherit the mask.

@@ -38,8 +38,10 @@ VARIABLES: Final = frozenset(
 )
 """The environment variables that any part of Holdfast reads or sets."""
 _OF_OTHERS: Final = re.compile(rf"HOLDFAST_(TEST_.+|(NODE|ROUTER|AGENT)_.+|{SET_BY_KUBERNETES})")
-"""The variables that cause no warning: those of tests, of Kubernetes, and the settings that servers check
-themselves."""
+"""The environment variables that never cause an "unknown variable" warning.
+
+These are the variables of tests, those set by Kubernetes, and the settings that servers check themselves.
+"""
 _warned: Final[set[str]] = set()
 
 
@@ -170,7 +172,8 @@ def _host(part: str, url: str) -> tuple[str, int]:
 
 
 def _bare_ipv6(part: str, url: str) -> tuple[str, str, str]:
-    """Split an IPv6 address without brackets into host, colon and port. Its last group could also be a port."""
+    """Split an IPv6 address without brackets into host, colon and port. The last hex group could also be a port
+    number."""
     host, colon, port = part.rpartition(":")
     if not _is_ipv6(part):
         return host, colon, port
@@ -211,8 +214,7 @@ def key_of_environment() -> str:
 
 
 def key_of_file(file: str, source: str) -> str:
-    """Read an API key from a file. ``source`` is the setting that named the file, for use in
-    :class:`InvalidArgument`."""
+    """Read an API key from a file. ``source`` is the setting that named the file, and appears in error messages."""
     try:
         with Path(file).expanduser().open("rb") as opened:
             data = opened.read(KEY_FILE_BYTES_MAX)

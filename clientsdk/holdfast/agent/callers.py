@@ -63,9 +63,9 @@ def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int |
 
 
 def memory_of(pidfd: int | None) -> int | None:
-    """Open a descriptor for :func:`is_memory_gone`. Return None if the agent may not inspect the process.
+    """Open the process's ``pagemap`` for :func:`is_memory_gone`. Return None if the agent may not inspect the process.
 
-    An open ``pagemap`` stays bound to the address space that the process had when it was opened, and an exec destroys
+    An open ``pagemap`` stays bound to the address space that the process had when the file was opened. An exec destroys
     that address space.
     """
     if pidfd is None:
@@ -83,7 +83,8 @@ def memory_of(pidfd: int | None) -> int | None:
 
 
 def is_memory_gone(memory: int) -> bool:
-    """Return whether the address space is destroyed, which proves that no thread of its program runs any more."""
+    """Return whether the process's address space is gone, which proves that no thread of its program is still
+    running."""
     try:
         # While the address space exists, Linux rejects a partial read of an entry. So this call neither reads the
         # process's memory nor waits for the process.

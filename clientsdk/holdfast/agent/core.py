@@ -66,9 +66,9 @@ from .tracing import Tracer, context_in, with_hop
 REQUESTS_MAX: Final = 10_000
 """The maximum number of locks that one process may wait for at a time."""
 CANCELLED_MAX: Final = 1_000
-"""The maximum number of ids remembered per process for CANCELs that arrived before their ACQUIRE."""
+"""The maximum number of early CANCELs remembered per process. A CANCEL is early if it arrives before its ACQUIRE."""
 CLAIM_WAIT_MS: Final = 250.0
-"""The longest time that a partial CLAIM waits for the service."""
+"""How long a CLAIM with the ``partial`` flag waits for the service before the agent responds to it."""
 SWEEP_MS: Final = 1_000.0
 """The interval at which :meth:`Agent.sweep` must be called."""
 
@@ -76,7 +76,7 @@ _DONE = int(AgentMsg.DONE)
 
 
 class _Gathering(Nobody):
-    """A waiter that responds to a request when all its parts have finished, with the last error if there was one."""
+    """A waiter that responds to a request once all its operations have finished. It reports the last error, if any."""
 
     def __init__(self, reply: Reply, parts: int) -> None:
         self._reply = reply
@@ -155,7 +155,7 @@ class Process(Holder):
         self.key = key
         self._end_is_seen = end_is_seen
         self.hides_exec = False
-        """Whether the process could call exec without the agent noticing, so that :meth:`replaced` is not called."""
+        """Whether the process could call exec without the agent noticing. :meth:`replaced` would then not be called."""
         self.is_replaced = False
         self.predecessors: list[Process] = []
         """The earlier clients with the same process id that still held locks when this client connected."""
@@ -192,7 +192,8 @@ class Process(Holder):
     def disconnected(self, outlet: Outlet, *, unread: bool = False) -> None:
         """Handle a closed connection, and cancel the acquires that were waiting on it. The process may still be alive.
 
-        ``unread`` means that the process left a message unread, which may have been the grant for its last acquire.
+        ``unread`` means that the process left a message unread. That message may have been the grant for its last
+        acquire.
         """
         latest = self._latest.pop(outlet, None)
         if unread:
@@ -213,13 +214,14 @@ class Process(Holder):
     def replaced(self) -> None:
         """Let the locks expire, because the process has executed another program.
 
-        The locks are not released. As without an agent, the new program may rely on the rest of their leases.
+        The locks are not released: the new program may rely on them until their leases end, as it could without an
+        agent.
         """
         self.is_replaced = True
         self._renew_for(0.0)
 
     def _yield_to_successor(self, name: str, tenant: int) -> None:
-        """Give up this name, because a later client in the same process is requesting it."""
+        """Give up the lock with this name, because a newer client in the same process is requesting it."""
         for key, lock in [*self.held.items()]:
             if lock.name != name or lock.upstream.core.tenant != tenant or not lock.renews:
                 continue
@@ -255,7 +257,8 @@ class Process(Holder):
         return all(lock.is_settled for lock in self.asked.values())
 
     def uses(self, upstream: Upstream) -> bool:
-        """Return whether the process needs this client, for new requests or for a lock that it holds or awaits."""
+        """Return whether the process needs this upstream client, either for new requests or for a lock it holds or
+        awaits."""
         locks = chain(self.asked.values(), self.held.values())
         return upstream is self.upstream or any(lock.upstream is upstream for lock in locks)
 
@@ -481,13 +484,13 @@ class Agent:
             self.forget(process)
 
     def sweep(self) -> None:
-        """Stop renewing the locks of silent processes, and forget locks that were lost long ago."""
+        """Stop renewing the locks of processes that show no sign of life, and forget locks that were lost long ago."""
         for process in [*self.processes.values()]:
             process.sweep(process.upstream.core.clock())
 
 
 def check_acquire(asked: Acquire) -> None:
-    """Raise :class:`InvalidArgument` for an invalid acquire. A router would reject the whole batch that contains it."""
+    """Raise :class:`InvalidArgument` if the acquire is invalid. Otherwise a router would reject its whole batch."""
     check_name(asked.name)
     _check_range("ttl_ms", asked.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
     _check_range("wait_ms", asked.wait_ms, 0, WAIT_MS_MAX)

@@ -1,7 +1,7 @@
 """Delegated locks that no process is using. The agent can grant them without contacting the service.
 
-Delegation pays off only for reused locks. The agent requests one token for a new name, which keeps its release cheap,
-and more tokens each time the previous range is used up.
+Delegation pays off only for locks that are reused. The first time a lock is acquired, the agent requests just one
+fencing token, which keeps the release cheap. It requests more tokens each time the previous range is used up.
 """
 
 from __future__ import annotations
@@ -19,25 +19,28 @@ from holdfast.protocol.frames import Options, Reason
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
 
 VALID_SHARE: Final = 0.5
-"""The fraction of the TTL that must remain for a local grant. The process depends on it if the service goes down."""
+"""The fraction of the TTL that must remain for the agent to grant an idle lock by itself.
+
+If the service goes down, this remaining time is all that the process has.
+"""
 UNRENEWED_SHARE: Final = 0.95
-"""The fraction of the TTL that must remain for a local grant with ``renew=False``, which relies on the whole TTL."""
+"""Like ``VALID_SHARE``, but for an acquire with ``renew=False``, whose caller relies on getting the whole TTL."""
 RELEASED_SHARE: Final = 0.1
 """The fraction of the idle locks that is released at once when there are too many."""
 TOKENS_AGAIN: Final = 16
-"""The number of tokens requested when a name is used for the second time."""
+"""The number of fencing tokens that the agent requests when a lock is acquired for the second time."""
 TOKENS_GROWTH: Final = 4
 RECALLED_MS: Final = 30_000.0
-"""The time for which the agent does not request delegation of a name after it was recalled."""
+"""How long the agent refrains from requesting delegation of a lock after the service has recalled that lock."""
 NAMES_MAX: Final = 10_000
-"""The maximum number of recently used names, and of recalled names, that the agent remembers."""
+"""The maximum number of lock names that the agent remembers as recently used, and likewise as recalled."""
 LOOK_MS: Final = 1_000.0
 
 T = TypeVar("T")
 
 
 class IdleHold:
-    """An idle delegated lock. This object is the listener of its hold."""
+    """A delegated lock that no process is using. This object receives the notifications about the underlying hold."""
 
     __slots__ = ("_locks", "_since_ms", "hold")
 
@@ -79,9 +82,9 @@ class IdleLocks:
         self._awaited: dict[str, int] = {}
         """The number of acquires pending in the service, by name."""
         self._tokens: dict[str, int] = {}
-        """The number of tokens that were last requested, by name."""
+        """The number of fencing tokens that the agent last requested, by lock name."""
         self._recalled: dict[str, float] = {}
-        """The time until which delegation is not requested, by name."""
+        """For each recalled lock, the time until which the agent does not request its delegation again."""
         self.recalls = 0
         self._is_timed = False
         self._delayed: set[DelegatedHold] = set()
@@ -93,7 +96,8 @@ class IdleLocks:
     # Acquires that go to the service.
 
     def asks(self, name: str) -> int:
-        """Record that an acquire of this name is being sent to the service, and return how many tokens to request."""
+        """Record that an acquire of this lock is being sent to the service, and return how many fencing tokens to
+        request."""
         self._awaited[name] = self._awaited.get(name, 0) + 1
         if not self.limit or self._recalled.get(name, 0.0) > self._core.clock():
             return 0
@@ -103,7 +107,7 @@ class IdleLocks:
         return tokens
 
     def answered(self, name: str) -> None:
-        """Record that an acquire of this name got its response or was cancelled."""
+        """Record that an acquire of this lock got its response or was cancelled."""
         left = self._awaited.pop(name) - 1
         if left:
             self._awaited[name] = left
@@ -117,7 +121,7 @@ class IdleLocks:
     # Idle locks.
 
     def add(self, hold: DelegatedHold) -> None:
-        """Keep a lock that its process has released, or release it in the service if it cannot be granted again."""
+        """Keep a lock for reuse after a process has released it. If it cannot be reused, release it in the service."""
         name = hold.name
         if not hold.has_next or name in self._awaited or not self.is_open:
             hold.release(None)
@@ -143,7 +147,8 @@ class IdleLocks:
         return None
 
     def release_later(self, hold: DelegatedHold, delay_ms: int) -> None:
-        """Release an exited process's lock after its lock delay, because its last writes may still be in flight."""
+        """Release an exited process's lock after the lock delay, because the process's last writes may still be in
+        flight."""
         self._delayed.add(hold)
         self._core.after(delay_ms, partial(self._end_delay, hold))
 

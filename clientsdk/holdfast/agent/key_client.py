@@ -87,7 +87,7 @@ class Upstream:
         self.core.check_acquire(name, options)
 
     def knows_free(self, name: str) -> bool:
-        """Return whether the negative cache shows the name as free. Return False if the API key has been rejected."""
+        """Return whether the negative cache shows the lock as free. Return False if the API key has been rejected."""
         return self.idle.is_open and self.cache.knows(name)
 
     def release_when_due(self, release: SavedRelease) -> None:
@@ -100,7 +100,8 @@ class Upstream:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the client can be saved. Retries under a rejected API key never finish, so they are ignored."""
+        """Whether the client's state can be saved. Retries with a rejected API key are ignored, as they never
+        finish."""
         return self.core.is_settled and not self.reads and not (self.core.repeats and self.idle.is_open)
 
     def save(self, key: str, welcome: Welcome | None) -> SavedKey:
@@ -174,7 +175,8 @@ class Reply:
     def held(self, token: int, until_ms: float) -> float:
         """Send HELD, and return the latest time until which the process may rely on the lock.
 
-        The process counts the remaining time from before it sent the request, so its own deadline is earlier.
+        The process's own deadline is earlier, because it counts the remaining time from just before it sent the
+        request.
         """
         remaining_ms = max(int(until_ms - self.arrived_ms), 0)
         self.outlet.send(_HELD, 0, self.number, encode(Held(token, remaining_ms)))

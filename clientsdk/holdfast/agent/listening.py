@@ -25,7 +25,10 @@ FAILURES_MAX: Final = 5
 PATH_BYTES_MAX: Final = 107
 """Linux's limit for the path of a Unix socket."""
 _FOLDER_MODE: Final = 0o755
-"""Every user can reach the socket, whose own mode decides who may connect. No other user can replace it."""
+"""The mode of the socket's directory. Every user can reach the socket, but no other user can replace it.
+
+The mode of the socket itself decides who may connect.
+"""
 _FIRST_PASSED: Final = 3
 """The number of the first descriptor that systemd passes to a service."""
 
@@ -40,8 +43,8 @@ def default_path() -> Path:
 class Listening:
     """The sockets on which the agent accepts connections, and the file lock on their path.
 
-    The file lock is held until the process exits. A stopped agent may resume, and must not find that another agent has
-    taken over its locks.
+    The file lock is held until the process exits. Otherwise an agent that was suspended could resume and find that
+    another agent has taken over its locks.
     """
 
     def __init__(self, path: Path, mode: int, lock: int) -> None:
@@ -53,7 +56,7 @@ class Listening:
         self.activated: socket.socket | None = None
         """The socket that systemd created."""
         self._file: os.stat_result | None = None
-        """The status of the socket file that leads to one of these sockets."""
+        """The ``stat`` result of the socket file through which processes reach the agent."""
         self._failures = 0
 
     @classmethod
@@ -101,8 +104,10 @@ class Listening:
 
     @property
     def sockets(self) -> list[socket.socket]:
-        """The listening sockets, systemd's first. That one stays in use because its file may be in another mount
-        namespace."""
+        """The listening sockets, starting with the one from systemd.
+
+        The systemd socket always stays in use, because its file may be in another mount namespace.
+        """
         return [each for each in (self.activated, self.own) if each is not None]
 
     @property
@@ -166,7 +171,7 @@ class Listening:
 
 
 def _is_at(path: Path, file: os.stat_result) -> bool:
-    """Return False if the path is known not to lead to this file any more."""
+    """Return whether the path still leads to this file. If that cannot be determined, return True."""
     try:
         return os.path.samestat(path.stat(), file)
     except OSError as error:

@@ -1,6 +1,6 @@
 """The locks that the agent holds for processes: how they are granted, renewed, lost and released.
 
-Each lock is a hold of the agent's own client, so the requests and renewals of many processes share batches.
+The agent acquires every lock through its own client, so the requests and renewals of many processes share batches.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ from .saved import SavedAdoptedLock, SavedOwnLock, SavedRelease, SavedReply
 __all__ = ["DEFAULTS", "DETACHED_MS", "AdoptedLock", "HeldLock", "Holder", "OwnLock", "Settings"]
 
 DETACHED_MS: Final = 600_000.0
-"""The time for which locks are renewed after a live process has closed all its connections, as a daemon does when it
-closes its inherited descriptors."""
+"""How long the agent keeps renewing the locks of a live process that has closed all its connections.
+
+A daemon does this when it closes its inherited descriptors.
+"""
 
 
 class _Nowhere:
@@ -51,11 +53,12 @@ class Holder:
         self.asked: dict[int, OwnLock] = {}
         """The pending acquires, by id."""
         self.held: dict[tuple[str, int], HeldLock] = {}
-        """The held locks, by name and token. Locks in different groups can have the same token."""
+        """The held locks, by name and token. The token alone is not unique across shard groups."""
         self.deserted_ms = inf
         """The time at which renewals stop because the process has no connection left."""
         self.hands_over = False
-        """Whether the process sends HAND_OVER before it exits, so that an exit without that message is a crash."""
+        """Whether the process has promised to send HAND_OVER before it exits. An exit without that message is then a
+        crash."""
 
 
 class HeldLock:
@@ -120,8 +123,10 @@ class HeldLock:
         raise NotImplementedError
 
     def hand_over(self, waiter: Waiter) -> None:
-        """Leave the lock to callers that know its LockID. The waiter completes when their release would free it at
-        once."""
+        """Leave the lock to callers that know its LockID.
+
+        The waiter completes as soon as a release by such a caller would free the lock immediately.
+        """
         if not self.until_ms:
             self.release_if_lost()
             waiter.set_result(None)
@@ -136,7 +141,7 @@ class HeldLock:
         """Handle a change of ``is_silent``."""
 
     def release_if_lost(self) -> None:
-        """Release the lock in the service if it is lost. The process no longer relies on it."""
+        """If the lock is lost, release it in the service. Call this once the process no longer relies on the lock."""
 
     @property
     def in_doubt(self) -> bool:
@@ -235,7 +240,10 @@ class _HandingOver(Nobody):
 
 
 class OwnLock(HeldLock):
-    """A lock that was requested from this agent. It is the waiter of its hold, and after the grant its listener."""
+    """A lock that a process requested from this agent.
+
+    This object receives the result of the acquire and, after the grant, the notifications about the hold.
+    """
 
     __slots__ = ("hold", "id", "reply")
 
@@ -263,7 +271,7 @@ class OwnLock(HeldLock):
         hold.acquire(lock, lock)
 
     def _take_over(self, asked: Acquire) -> None:
-        """Grant an idle lock to the process, with the next token of its range."""
+        """Grant an idle lock to the process, with the next fencing token of the delegated range."""
         hold, process = self.hold, self.process
         self.token = hold.grant_next()
         hold.listen(self)
@@ -357,7 +365,7 @@ class OwnLock(HeldLock):
     def _release_locally(self, reply: Reply | None = None) -> bool:
         """Release a delegated lock locally, and return whether that was possible.
 
-        The service does not need to know, because it recalls the lock when another client requests it.
+        The service does not need to know. If another client requests the lock, the service recalls it from the agent.
         """
         hold = self.hold
         if hold.state is not HELD or not hold.is_delegated or hold.is_recalled:

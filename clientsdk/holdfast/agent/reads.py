@@ -58,7 +58,7 @@ class _Read(Nobody):
 
 
 class _Learning(_Read):
-    """The waiter for a negative cache entry."""
+    """The waiter for a request that adds a "not held" entry to the negative cache."""
 
     def set_result(self, result: Any, /) -> None:
         name, reply = self._name, self._reply

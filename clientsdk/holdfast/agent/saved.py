@@ -100,10 +100,10 @@ class SavedAgent(Struct, array_like=True):
 
 
 class Passed(Struct, array_like=True):
-    """The contents of the state file.
+    """The contents of the state file that the agent passes to its next run.
 
-    Every release can read the descriptors, even if it cannot decode ``agent``. It must close those that it cannot use,
-    or processes would wait on them forever.
+    Every version of the agent can read the descriptor fields, even if it cannot decode ``agent``. The new agent must
+    close the descriptors that it cannot use, or processes would wait on those connections forever.
     """
 
     lock: int

@@ -54,16 +54,16 @@ from .tunnel import End, Routers
 from .upstream import KeyLink
 
 REQUEST_BYTES_MAX: Final = 1 << 20
-"""The largest message that a process may send. A CLAIM of ``CLAIMS_MAX`` locks fits."""
+"""The size limit for a message from a process. It is large enough for a CLAIM of ``CLAIMS_MAX`` locks."""
 UNSENT_BYTES_MAX: Final = 4 << 20
 """The limit on unsent data for a process that is not reading. Above it, the connection is closed."""
 IDENTITY_CHARS_MAX: Final = 64
 KEYS_MAX: Final = 1_000
 """The maximum number of API keys in use at a time. Each has its own router connection."""
 KEY_IDLE_S: Final = 120.0
-"""The time for which a key's router connection stays open after its last process has left.
+"""The time for which an API key's router connection stays open after the last process with that key has left.
 
-It is longer than any lock delay, during which the agent keeps the locks of an exited process.
+This is longer than any lock delay, because the agent keeps the locks of an exited process during the delay.
 """
 WRONG_KEYS_BURST: Final = 5
 WRONG_KEYS_EVERY_S: Final = 20.0
@@ -174,7 +174,8 @@ class AgentServer:
             connection.update_flow_control()
 
     def save(self) -> SavedAgent:
-        """Return the state for the next run. Call :meth:`settle` first. The saved descriptors stay in use here."""
+        """Return the state for the next run. Call :meth:`settle` first. This server keeps using the saved
+        descriptors."""
         keys = [*self._links]
         saved = [link.upstream.save(key, link.welcome) for key, link in self._links.items()]
         upstreams = [link.upstream for link in self._links.values()]
@@ -316,9 +317,10 @@ class AgentServer:
         return key_of_file(file, f"--key-file {uid}")
 
     def _present_key(self, caller: Caller, identity: str) -> str | None:
-        """Return a valid key-file key of a known process: its current key, or one under which it holds locks.
+        """Return a valid API key that a known process already uses: its current key, or one under which it holds locks.
 
-        The file may now be empty or contain a wrong key, and the process must still be able to release its locks.
+        The process's key file may now be empty or contain a wrong key, but the process must still be able to release
+        its locks.
         """
         for tenant in {link.tenant for link in self._links.values()}:
             process = self.agent.processes.get((caller.pid, identity, tenant))
@@ -339,7 +341,8 @@ class AgentServer:
         return keys
 
     def _follow_key_files(self) -> None:
-        """Move connected processes to the key that is in their file now, once the service has accepted that key."""
+        """Switch connected processes to the API key that is now in their key file, once the service has accepted that
+        key."""
         followers = {process: known for process, known in self._known.items() if known.uses_key_file}
         keys = self._keys_in_files({known.caller.uid for known in followers.values()})
         for process, known in followers.items():
@@ -480,7 +483,7 @@ class AgentServer:
         self._disconnect(process)
 
     def _disconnect(self, process: Process) -> None:
-        """Close the connections of a program that is gone. Its children may have copies of its sockets."""
+        """Close the connections of a program that is gone. Its child processes may still have copies of its sockets."""
         for connection in [*process.outlets]:
             cast(ProcessConnection, connection).stream.abort()
 
@@ -576,7 +579,7 @@ class AgentServer:
 
 
 class Door(asyncio.Protocol):
-    """The protocol of a new connection, until its first message shows whether it is a process or a tunnel."""
+    """The asyncio protocol of a new connection, until its first message shows whether it is a process or a tunnel."""
 
     def __init__(self, server: AgentServer) -> None:
         self._server = server

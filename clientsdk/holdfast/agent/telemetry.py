@@ -56,7 +56,10 @@ _LABELLED: Final = (
     ("cache_reads", "result", ("hit", "miss"), "Reads that were looked up in the negative cache"),
     ("losses", "reason", ("expired", "stolen", "forced", "released"), "Locks that processes lost"),
 )
-"""The counters with an extra label: name, label, the values that are exported even while 0, and description."""
+"""The counters that have an extra label.
+
+Each has a name, the label, the label values that are exported even while their count is 0, and a description.
+"""
 
 log = logging.getLogger(SCOPE)
 
@@ -159,8 +162,10 @@ class AgentTracer:
         return AgentSpan(span, context, self._open) if context is not None else None
 
     async def flush(self) -> None:
-        """Export all spans before a reload. End the spans of waiting acquires, or the routers' spans would have no
-        parent."""
+        """Export all spans before a reload.
+
+        The spans of waiting acquires are ended first. Otherwise the routers' spans would have no parent.
+        """
         for span in [*self._open]:
             span.abandon("reloaded")
         thread = threading.Thread(target=self._provider.force_flush, name="otlp", daemon=True)

@@ -20,13 +20,16 @@ from holdfast.protocol.tracing import (
 )
 
 AGE_US_MAX: Final = 1 << 40
-"""The largest accepted age of a hop. It exceeds any wait, and leaves room for the age to grow and still be encoded."""
+"""The largest span age that the agent accepts in a trace context.
+
+It is longer than any wait for a lock, yet small enough that the age can grow further and still be encoded.
+"""
 
 _decode = decoder(Traced)
 
 
 class OpenSpan(Protocol):
-    """The agent's span for one request. Only the first call that ends it has an effect."""
+    """The agent's span for one request. Ending it a second time has no effect."""
 
     context: TraceContext
 
@@ -60,7 +63,9 @@ def context_in(raw: msgspec.Raw, now_ms: float) -> TraceContext | None:
 
 
 def with_hop(context: TraceContext, operation: str) -> TraceContext:
-    """Add a hop, so that the router's console shows an agent that exports no spans. The hop uses the caller's span
-    id."""
+    """Add the agent to the trace context as a hop, reusing the caller's span id.
+
+    This lets the router's console show an agent that exports no spans of its own.
+    """
     _, span_id, _ = parse_traceparent(context.traceparent) or (0, 0, False)
     return replace(context, hops=(*context.hops, Hop("agent", f"agent {operation}", span_id, 0)))

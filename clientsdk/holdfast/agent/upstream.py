@@ -17,10 +17,10 @@ from .key_client import DEFAULTS, Settings, Upstream
 TIMEOUT_S: Final = 5.0
 """The timeout for responses from the service. It equals the SDK's default."""
 GATHER_S: Final = 0.001
-"""The longest time that a flush waits for processes that have just received a response.
+"""The longest time that the agent delays a batch to wait for more requests from processes that just got a response.
 
-Without the wait, the first new request is sent alone and all others wait for its log entry. With eight busy processes,
-the wait raises throughput by a factor of 1.6.
+Without the delay, the first new request is sent alone, and all others have to wait for its Raft log entry. With eight
+busy processes, the delay raises throughput by a factor of 1.6.
 """
 
 
@@ -33,8 +33,10 @@ class Gathering:
         self._clock_ms = clock_ms
         self._loop = asyncio.get_running_loop()
         self._away: dict[object, float] = {}
-        """The connections that got a response and have sent nothing since, with the time of the response, oldest
-        first."""
+        """The connections that have sent nothing since their last response, each with the time of that response.
+
+        The oldest comes first.
+        """
         self._timer: asyncio.TimerHandle | None = None
 
     def answered(self, who: object) -> None:

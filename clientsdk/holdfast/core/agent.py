@@ -40,12 +40,14 @@ from .lock import HELD, LOST
 CLAIMS_PER_MESSAGE: Final = 500
 """The number of holds that always fit into one message, even with the longest names and metadata."""
 EARLY_MAX: Final = 1_000
-"""The maximum number of losses remembered for unknown locks. A loss can be read before another thread reads the
-grant."""
+"""The maximum number of loss notifications remembered for locks that the client does not know yet.
+
+One thread may read a lock's loss notification before another thread has read its grant.
+"""
 EARLY_MS: Final = 5.0
 """The timer expires locks up to this long before their deadlines, so that one pass handles many locks."""
 STALL_MS: Final = 250.0
-"""The timer delay above which the process is assumed to have been stopped, with the agent's responses still unread."""
+"""If the timer fires later than this, the process was probably suspended and has unread responses from the agent."""
 REPEAT_MS: Final = 1_000.0
 """The pause before a background request is retried."""
 REFUSED_MS: Final = 30_000.0
@@ -257,7 +259,7 @@ class AgentCore:
             hold.lose(Reason(lost.reason), lost.text)
 
     def watch(self) -> None:
-        """Start reporting lost locks as soon as they are lost, instead of only when the program checks them."""
+        """Start reporting each lost lock immediately, instead of only when the program checks the lock."""
         if self.closed:
             return
         if not self.is_watched:
@@ -350,7 +352,8 @@ class AgentCore:
         self._wake(due_ms)
 
     async def _refresh(self) -> None:
-        """Request new deadlines from the agent. To save requests, include holds that are halfway to their refresh."""
+        """Request new lease deadlines from the agent. To save requests, include holds whose refresh is only half
+        due."""
         pause_ms = RETRY_MS_MAX
         again_ms = 0.0
         try:
@@ -376,7 +379,10 @@ class AgentCore:
             self._wake(self._refresh_ms)
 
     async def _reclaim(self, connection: Connection, instance: str, until_ms: float) -> None:
-        """Reclaim every lock from a restarted agent. Include locks whose deadlines have passed: the service decides."""
+        """Reclaim every lock from a restarted agent.
+
+        Locks whose deadlines have passed are included, because the service decides whether they are still held.
+        """
         holds = [*self.held.values()]
         for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
             claim = _Reclaim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
@@ -394,7 +400,10 @@ class AgentCore:
 
     @property
     def keeps_alive(self) -> bool:
-        """Whether :meth:`farewell` has work to do. The agent releases all other locks when the process ends."""
+        """Whether there is a lock with ``renew=False``, which :meth:`farewell` must hand over.
+
+        The agent releases all other locks by itself when the process ends.
+        """
         return any(not hold.renews for hold in [*self.held.values()])
 
     async def farewell(self) -> None:
@@ -412,7 +421,8 @@ class AgentCore:
             self.held.pop(key, None)
 
     async def close(self) -> None:
-        """Notify the holders, cancel and release everything within ``timeout``, and disconnect."""
+        """Notify the lock holders, cancel all acquires and release all locks within ``timeout``, and then
+        disconnect."""
         if self.closed:
             return
         self._closed_by_ms = self.clock() + (self.timeout_ms if self.transport.is_there() else 0.0)
@@ -457,7 +467,7 @@ class AgentCore:
 
 
 class _Reclaim:
-    """One CLAIM and its response."""
+    """A CLAIM message, which asks the agent for the deadlines of some holds, and the handling of its response."""
 
     def __init__(self, holds: list[AgentHold], clock: Callable[[], float]) -> None:
         self._holds = holds

@@ -74,8 +74,10 @@ class HoldOwner(Backend, Protocol):
 
 
 class AgentHold:
-    """The :class:`holdfast.core.backend.BackendHold` for locks held through the agent. It also acts as its own
-    lease."""
+    """The :class:`holdfast.core.backend.BackendHold` for locks held through the agent.
+
+    The same object also implements the lease interface.
+    """
 
     __slots__ = (
         "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms",
@@ -112,7 +114,8 @@ class AgentHold:
         self.refreshing_ms = inf
         """The time at which the timer started the pending refresh, or infinity if there is none."""
         self.is_released = False
-        """Whether the agent may have received the release, and so may have granted the lock to another process."""
+        """Whether the agent may have received the release. If so, it may already have granted the lock to another
+        process."""
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
         self._max_hold_ms = 0
@@ -177,10 +180,10 @@ class AgentHold:
             number = self._id = core.new_id()
 
     def _outlasts_cancel(self, error: OutcomeUnknown) -> bool:
-        """Return whether an ACQUIRE that got no response may have an effect that a CANCEL does not undo.
+        """Return whether an ACQUIRE that got no response may have had an effect that a CANCEL cannot undo.
 
-        The request of a killed agent stays in the queue until its lease expires, and a steal may already have revoked
-        the holder's lock.
+        If the agent was killed, its request stays in the lock's queue until the lease expires. An acquire that steals
+        the lock may already have revoked it from its holder.
         """
         if isinstance(error, ConnectionLost):
             return not isinstance(error, NotHeard)
@@ -267,7 +270,7 @@ class AgentHold:
 
     @property
     def expiry_ms(self) -> float:
-        """The time at which a listening program is notified that the lock is lost."""
+        """The time at which the lock is reported as lost to a program that listens for lost locks."""
         if self.refresh_ms == inf or self.refreshing_ms < self.deadline_ms:
             return self.deadline_ms
         # The refresh did not start before the deadline, which happens if the process was stopped.
@@ -318,8 +321,10 @@ class AgentHold:
     async def _look(
         self, renewal: Waiter | None, token: int, limit_ms: float, trace: TraceContext | None = None
     ) -> None:
-        """Request the lock's deadline, which also counts as a sign of life. If ``renewal`` is given, renew the lease
-        first."""
+        """Ask the agent for the lock's deadline. The agent also takes the request as a sign of life.
+
+        If ``renewal`` is given, the lease is renewed first.
+        """
         core = self.core
         core.check_clocks()
         asked_ms = core.clock()
@@ -409,7 +414,8 @@ class AgentHold:
         self.core.start(self._release(waiter, self.token, self.trace))
 
     def leave_to_its_caller(self) -> None:
-        """Stop relying on the lock without releasing it. This program is exiting, and another one has the LockID."""
+        """Stop relying on the lock without releasing it. This program is exiting, and another program has the
+        LockID."""
         self.state, self._listener = IDLE, None
 
     async def _release(self, waiter: Waiter | None, token: int, trace: TraceContext | None) -> None:

@@ -17,7 +17,7 @@ from holdfast.protocol.messages import Msg, decode_welcome
 
 RETRY_MS: Final = 20.0
 RETRY_MS_MAX: Final = 250.0
-"""The first and the longest pause between two attempts to reach the agent."""
+"""The longest pause between two attempts to reach the agent. ``RETRY_MS`` is the first pause."""
 READ_MS: Final = 1.0
 """The minimum time between two checks of a connection for unread loss notifications."""
 IDLE_MS: Final = 10_000.0
@@ -86,7 +86,7 @@ class Dialer(Protocol):
 
 
 class Releasing(Protocol):
-    """A hold whose release is being sent."""
+    """The interface of a hold whose RELEASE is being sent to the agent."""
 
     is_released: bool
 
@@ -131,8 +131,9 @@ class AgentPool:
     ) -> bytes | HoldfastError:
         """Send a request, and return the body of the response or the error.
 
-        Errors are returned, so any exception that is raised is an interruption. If ``body`` is a callable, it is called
-        after connecting, and therefore after any reclaim.
+        Errors are returned, not raised, so an exception from this method always means that it was interrupted. If
+        ``body`` is a callable, it is called after connecting, and therefore after locks have been reclaimed from a
+        restarted agent.
         """
         until_ms = now_ms + limit_ms
         try:

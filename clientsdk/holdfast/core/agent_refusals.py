@@ -18,8 +18,8 @@ def lock_refusal_of(error: HoldfastError) -> LockRefusal:
 
 
 def error_of(refusal: LockRefusal) -> HoldfastError:
-    """Rebuild the exception that the agent caught. If only a newer agent knows its class, use the error code
-    instead."""
+    """Rebuild the exception that the agent caught. If this SDK does not know the class, choose one by the error
+    code."""
     if refusal.exception not in errors.__all__:
         return refusal.error()
     kind = getattr(errors, refusal.exception)

@@ -114,7 +114,7 @@ class BackendHold(Protocol):
 
     @property
     def releasing(self) -> Waiter | None:
-        """The waiter of the release in progress, if there is one."""
+        """The waiter for the lock's pending release, if there is one."""
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         """Request the lock. The waiter completes when the lock is held, or fails if it cannot be acquired."""

@@ -17,7 +17,7 @@ from holdfast.protocol.messages import Refusal
 from .trace import TraceContext
 
 _OPERATION_BYTES: Final = 64
-"""An upper bound for the encoded numeric fields of one operation. Names and options are counted separately."""
+"""An upper bound on the encoded size of one operation's numeric fields. Names and options are counted separately."""
 _OPTIONS_BYTES: Final = 96
 _FULL_BYTES: Final = BATCH_BYTES_MAX - CLAIM_BYTES_MAX - 16_384
 """The size at which a batch is full. It leaves room for the largest possible last operation."""
@@ -31,10 +31,10 @@ class Caller(Protocol):
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
-        """Handle the group's response. ``sent_ms`` is a time just before the first copy of the operation was sent."""
+        """Handle the shard group's response. ``sent_ms`` is a time just before the operation was first sent."""
 
     def failed(self, kind: int, error: HoldfastError) -> None:
-        """Handle an operation that got no response.
+        """Handle an operation that was rejected or timed out.
 
         A rejection means that the operation had no effect and never will. ``OutcomeUnknown`` means that the deadline
         has passed but the operation is still in flight, so a response or a rejection will follow.
@@ -90,14 +90,15 @@ class Batch:
         self.seqs: Sequence[int] = ()
         """The sequence numbers of the operations, in ascending order. They are 0 for reads."""
         self.sent_ms = 0.0
-        """A time just before the first copy was sent, or 0 if the batch has not been sent."""
+        """A time just before the batch was first sent, or 0 if it has not been sent."""
         self.maybe = False
-        """Whether a copy may have been applied without the client receiving the response."""
+        """Whether the batch may have been applied even though the client has received no response."""
         self.attempts = 0
         self.resend_ms = 0.0
-        """The time at which to send the next copy. While a copy is in flight, the time at which it counts as lost."""
+        """The time at which to send the batch again. While the batch is in flight, this is when it will count as
+        lost."""
         self.throttled: Refusal | None = None
-        """The rejection of the last copy, if a tenant quota caused it."""
+        """The error with which the last attempt was rejected, if a tenant quota was the cause."""
 
     def add(
         self,
@@ -147,7 +148,7 @@ class Batch:
     def shrink(self) -> list[int]:
         """Drop the operations that no caller waits for, and return the sequence numbers of the rest.
 
-        Call this only if no copy of the batch can have been applied.
+        Call this only if it is certain that the batch has not been applied.
         """
         return self.keep([at for at, caller in enumerate(self.callers) if caller is not NOBODY])
 

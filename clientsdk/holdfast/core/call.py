@@ -40,11 +40,11 @@ class Nobody:
 class Call:
     """One operation whose waiter receives an :data:`Answer`.
 
-    If no ``group`` is given, the operation goes to the group that owns the name, and follows the name if its slot
-    moves.
+    If no ``group`` is given, the operation goes to the shard group that owns the lock name. If the name's slot moves to
+    another group, the operation follows it.
 
-    To cancel a call, cancel or complete its waiter. A write of an ``ORDERED`` kind is then dropped if no copy of it can
-    have been applied. Otherwise later writes to the same name wait for its response.
+    To cancel a call, cancel or complete its waiter. A write of an ``ORDERED`` kind is then dropped if it has certainly
+    not been applied. Otherwise later writes to the same name wait for its response.
     """
 
     __slots__ = (
@@ -154,7 +154,10 @@ class Call:
 
 
 class CoordinatingCall(Call):
-    """A :class:`Call` that needs cluster level 4. Like an acquire, it retries while its group may get more quota."""
+    """A :class:`Call` that needs cluster level 4.
+
+    Like an acquire, it retries after a quota rejection, as long as its shard group may still get a larger quota share.
+    """
 
     _out_of_share = 0
 

@@ -29,28 +29,37 @@ from .runtime import RETRY_MS_MAX, Runtime
 
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
 _PARKED: Final = bytes([Kind.ACQUIRE, Kind.FINISH, Kind.WITHDRAW])
-"""The kinds of operations that wait for an abandoned write to the same name, because that write could undo them."""
-BATCHES_IN_FLIGHT_MAX: Final = 2
-"""The size of the in-flight window. As in Nagle's algorithm (RFC 896), a second batch is sent only when it is full.
+"""The kinds of operations that must wait until an abandoned write to the same lock name has finished.
 
-Sending it earlier would only produce smaller batches, and each log entry costs the three nodes as much as a hundred
-operations (docs/internals/adr/0008-batching.md).
+Otherwise that write could arrive later and undo them.
+"""
+BATCHES_IN_FLIGHT_MAX: Final = 2
+"""The size of the in-flight window. As in Nagle's algorithm (RFC 896), a second batch is sent only once it is full.
+
+Sending it earlier would only produce smaller batches, and each Raft log entry costs the three nodes as much as a
+hundred operations (docs/internals/adr/0008-batching.md).
 """
 OUT_LONG_MS: Final = 500.0
-"""The time after which a batch in flight may be lost. A second batch then follows, so that keepalives are not
-delayed."""
+"""The time after which a batch in flight is suspected to be lost.
+
+The next batch is then sent without waiting any longer, so that keepalives are not delayed.
+"""
 KEEPALIVE_WAIT_PART: Final = 8
 KEEPALIVE_BATCHES_MAX: Final = 2
-"""A keepalive waits for the window for at most ``1 / KEEPALIVE_WAIT_PART`` of its TTL, because a router may delay the
-batches in flight. Keepalives are then sent in their own batch, and ``KEEPALIVE_BATCHES_MAX`` such batches may exceed
-the window."""
+"""The number of keepalive-only batches that may be in flight beyond the window.
+
+A router may delay the batches in flight. A keepalive therefore waits for room in the window for at most ``1 /
+KEEPALIVE_WAIT_PART`` of its TTL, and is then sent in a keepalive-only batch.
+"""
 TIME_LEFT_MS_MIN: Final = 100.0
 OVERDUE_MS: Final = 2000.0
 """The time past a request's deadline after which the request counts as lost. A router responds by the deadline."""
 RETRY_MS: Final = 10.0
 SHARED_TIME: Final = 8
-"""A queued batch accepts new operations only for ``1 / SHARED_TIME`` of the timeout, because they share its
-deadline."""
+"""A queued batch accepts new operations only during the first ``1 / SHARED_TIME`` of the timeout.
+
+All operations in a batch share its deadline, so later ones would have too little time.
+"""
 THROTTLE_JITTER: Final = 0.25
 """The random fraction added to a retry-after delay, so that throttled clients do not all retry at the same time."""
 THROTTLE_BACKOFF_MS: Final = 5.0
@@ -67,7 +76,7 @@ _FATAL: Final = frozenset(
         Code.FORBIDDEN,
     }
 )
-"""The error codes that a retry of the same batch would get again."""
+"""The error codes for which retrying the same batch is pointless, because it would fail in the same way."""
 _FOR_OTHERS: Final = frozenset({Code.OVERLOADED, Code.UNAVAILABLE})
 """The error codes that may apply to only some operations of a batch."""
 _ELSEWHERE: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP})
@@ -105,7 +114,7 @@ class ReadChannel:
         self.order = WriteOrder()
         self._issuing: str | None = None
         self._parked: dict[str, Batch] = {}
-        """The unsent operations that wait for an abandoned write to the same name, by name."""
+        """The operations that are held back until an abandoned write to the same lock name has finished, by name."""
         self._keepalives_due_ms = inf
         """The time at which queued keepalives stop waiting for the window and are sent in their own batch."""
 
@@ -171,7 +180,7 @@ class ReadChannel:
     # The order of writes to one name.
 
     def issue_in_order(self, name: str) -> None:
-        """Issue the writes to this name that no earlier write can overtake any more."""
+        """Issue the waiting writes to this lock name that can no longer be reordered with an earlier write."""
         if name == self._issuing:
             return  # A write failed while it was being issued. The outer call continues with the next one.
         before, self._issuing = self._issuing, name
@@ -210,7 +219,8 @@ class ReadChannel:
         self._runtime.flush_soon()
 
     def _drop_abandoned(self) -> None:
-        """Drop the ordered writes whose callers have stopped waiting, if no copy of them can have been applied."""
+        """Drop the ordered writes whose callers have stopped waiting, provided that they have certainly not been
+        applied."""
         dropped: list[tuple[Caller, int]] = []
         refused = [batch for batch in self.resend if not batch.maybe and batch.client == self.client]
         for batch in [*refused, *self.queue]:
@@ -329,7 +339,7 @@ class ReadChannel:
         return batch.full or now_ms - next(iter(self._in_flight.values())).sent_ms > OUT_LONG_MS
 
     def _seal(self, batch: Batch, now_ms: float) -> bool:
-        """Number and encode the batch. Return False if the group cannot store its responses yet."""
+        """Assign sequence numbers and encode the batch. Return False if the group has no room for its responses yet."""
         self._encode(batch, now_ms, 0, [0] * len(batch.callers))
         return True
 
@@ -483,9 +493,9 @@ class ReadChannel:
         self._send_at(batch, now_ms + (pause_ms + jitter_ms if pause_ms + jitter_ms < left_ms else pause_ms))
 
     def _part(self, batch: Batch) -> None:
-        """Resend the priority operations of a rejected batch in their own batch, with the same sequence numbers.
+        """Split the priority operations off a rejected batch, and resend them with the same sequence numbers.
 
-        If a copy of the original batch may have been applied, they also stay in that batch, where they have no further
+        If the original batch may have been applied, these operations also stay in it, where they have no further
         effect.
         """
         apart = batch.priority(self._runtime.vouched)
@@ -555,13 +565,14 @@ class ReadChannel:
         self._lost([self._in_flight.pop(request) for request in overdue])
 
     def _give_up(self, batch: Batch) -> None:
-        """Fail a batch whose deadline passed while a copy may be in flight. Reads have no effect, so drop the batch."""
+        """Fail a batch whose deadline has passed while it may still be in flight. Reads have no effect, so it is
+        dropped."""
         self.resend = [other for other in self.resend if other is not batch]
         self._in_flight = {request: other for request, other in self._in_flight.items() if other is not batch}
         self._abandon(batch, self._deadline_error(batch))
 
     def _deadline_error(self, batch: Batch) -> HoldfastError:
-        """Return the error for a batch that reached its deadline without any copy being applied."""
+        """Return the error for a batch that reached its deadline and was certainly not applied."""
         throttle = batch.throttled or (self._throttle if self.free_ms and not batch.sent_ms else None)
         if throttle is None:
             return Unavailable(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
@@ -613,8 +624,8 @@ class ReadChannel:
 
 
 class WriteChannel(ReadChannel):
-    """The channel for writes. It numbers them without gaps, and retries them under the same numbers until they get a
-    response."""
+    """The channel for writes. Writes get consecutive sequence numbers, and are retried with the same numbers until they
+    get a response."""
 
     message: int = Msg.OPS
 
@@ -623,16 +634,21 @@ class WriteChannel(ReadChannel):
         self._on_unregistered = on_unregistered
         self.next_seq = 1
         self._unanswered: dict[int, Batch] = {}
-        """The batches without a response, by first sequence number, ascending. No batch carries a watermark above the
-        first."""
+        """The batches that have no response yet, keyed by their first sequence number, in ascending order.
+
+        The watermark that the client sends never exceeds the lowest key.
+        """
         self._parts: dict[Batch, None] = {}
         """The batches without a response that were split from other batches and kept their sequence numbers."""
         self._pinned: dict[int, None] = {}
-        """The sequence numbers whose CANCEL has no response yet. The watermark must not pass them."""
+        """The sequence numbers of acquires whose CANCEL has no response yet. The watermark must not advance past
+        them."""
 
     def registered(self, client: int) -> None:
-        """Restart sequence numbers under a new client number. Batches of the old number still get a response or a
-        rejection."""
+        """Switch to a new client number and restart the sequence numbers.
+
+        Batches that were sent under the old client number still get a response or a rejection.
+        """
         self.client = client
         self.next_seq = 1
         self._unanswered = {}
@@ -700,7 +716,7 @@ class WriteChannel(ReadChannel):
             self._on_unregistered()
 
     def _give_up(self, batch: Batch) -> None:
-        """Report :class:`OutcomeUnknown` to the callers, but keep retrying the batch until a copy gets a response."""
+        """Report :class:`OutcomeUnknown` to the callers, but keep resending the batch until it gets a response."""
         batch.expired = True
         error = OutcomeUnknown(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):

@@ -1,4 +1,7 @@
-"""A claim in one group: a hold whose lock name is chosen by the grant (``docs/internals/protocol.md``, Claims)."""
+"""A claim acquires any one of several locks in one shard group (``docs/internals/protocol.md``, Claims).
+
+The group chooses the lock, and the grant says which one it is.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ CLAIM: Final = int(Kind.CLAIM)
 
 
 class ClaimHold(Hold):
-    """A single-use hold for one of the names in ``options.cursor``, or for any offered name if the cursor is empty."""
+    """A single-use hold for one of the locks named in ``options.cursor``, or for any offered lock if that is empty."""
 
     __slots__ = ("_deadline_ms", "_home", "_prefix", "unsure")
 
@@ -29,8 +32,10 @@ class ClaimHold(Hold):
         self._prefix = prefix
         self._deadline_ms = core.clock() + core.timeout_ms
         self.unsure: list[str] = []
-        """After a failed attempt, the names held only by an agent or a negative cache. An acquire by name may get
-        them."""
+        """After a failed claim, the locks that were held only by an agent or a negative cache.
+
+        Acquiring one of them directly by its name may still succeed.
+        """
 
     def issue(self, lease: int, wait_ms: int) -> None:
         group = self.group = self._home

@@ -23,12 +23,17 @@ from .runtime import REQUEST_MAX, Driver, Receiver, Runtime, Waiter, Wheel, fail
 from .saved import SavedClient, SavedGroup
 
 LOOK_MS: Final = 1000.0
-"""The longest sleep while a request is pending or a lock is held. Event loop timers do not advance during suspend."""
+"""The longest sleep while a request is pending or a lock is held.
+
+The limit is needed because event loop timers do not advance while the machine is suspended.
+"""
 SILENCE_MS: Final = 1500.0
 """The time after which the client pings a silent router while a response is pending."""
 WAITING_SILENCE_MS: Final = 4000.0
-"""The ping interval while the client only waits for a lock. A NAT would drop an idle connection, and the grant with
-it."""
+"""The ping interval while the client is doing nothing but wait for a lock.
+
+Without pings, a NAT would drop the idle connection, and the grant would never arrive.
+"""
 DEAD_MS: Final = 2000.0
 """The time after which the client drops a connection whose router does not respond to pings."""
 
@@ -68,10 +73,13 @@ class ClientCore(Runtime):
         self.signing_key = b""
         """The tenant's key for LockIDs."""
         self._key: Principal | None = None
-        """The API key's permissions as reported by the router. None before the first report, and for a role that this
-        release does not know. In both cases only the router checks permissions."""
+        """The API key's permissions as reported by the router.
+
+        This is None before the first report, or if this SDK version does not know the key's role. Only the router
+        checks permissions then.
+        """
         self._may_acquire = False
-        """Whether the API key may acquire any name, provided that the acquire has no options."""
+        """Whether the API key may acquire every lock, provided that the acquire has no options."""
         self.table_version = 0
         self.leases: Wheel[Lease] = Wheel(self.wake)
         self.waits: Wheel[AbstractHold] = Wheel(self.wake)
@@ -88,7 +96,7 @@ class ClientCore(Runtime):
         self._statuses: dict[int, Waiter] = {}
         self.watches: dict[RegisteredWatch, None] = {}
         self.watched_names = 0
-        """The number of names that all watches track."""
+        """The total number of lock names that this client's watches track."""
         self._watching: dict[int, Receiver] = {}
         self._received_ms = self.now_ms
         self._listens = False
@@ -357,7 +365,8 @@ class ClientCore(Runtime):
         self.wake(self._next_due_ms(now_ms))
 
     def _listen(self, now_ms: float) -> None:
-        """Ping a silent router and drop it if it stays silent. A stopped router keeps its connections open."""
+        """Ping a silent router, and disconnect if it stays silent. A suspended router process keeps its connections
+        open."""
         groups = self.groups.values()
         busy = bool(self.watches) or any(group.busy for group in groups)
         before, self._listens = self._listens, self.connected and (busy or any(group.tickets for group in groups))

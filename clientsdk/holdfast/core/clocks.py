@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 JUMP_MS: Final = 100.0
-"""The smallest advance of the wall clock over the lease clock that counts as a jump. Slewing is slower than this."""
+"""How far the wall clock must gain on the lease clock to count as a jump. Gradual clock slewing stays below this."""
 
 
 class Clocks:

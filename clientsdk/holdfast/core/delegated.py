@@ -1,11 +1,12 @@
-"""A lock that its group has delegated to this client, together with a range of fencing tokens.
+"""A lock that its shard group has delegated to this client, together with a range of fencing tokens.
 
 The client may grant the lock to one user after another without contacting the group, each time with the next token of
-the range. When another client needs the name, the group recalls the hold. The client then releases the hold if it is
-idle, or settles it, which turns it into an ordinary hold with the token in use.
+the range. When another client needs the lock, the group recalls it. If the lock is idle, the client then releases it.
+Otherwise the client *settles* it, which turns it into an ordinary hold with the token in use.
 
-If the client does not respond to a recall within ``SETTLE_MS_MAX``, a steal or break may take the whole range. The
-right to grant is therefore a short lease of its own, which starts at the last request whose response showed no recall.
+If the client does not respond to a recall within ``SETTLE_MS_MAX``, another client that steals or breaks the lock may
+invalidate the whole range. The right to grant is therefore a short lease of its own. It starts at the last request
+whose response showed no recall.
 """
 
 from __future__ import annotations
@@ -30,13 +31,15 @@ class Delegate(Listener, Protocol):
     """The listener of a :class:`DelegatedHold`."""
 
     def hold_recalled(self) -> None:
-        """Handle a recall: call :meth:`DelegatedHold.release` if the lock is idle, or :meth:`DelegatedHold.settle` if
-        it is in use. The lease is not extended until then."""
+        """Handle the group's recall of the delegated lock.
+
+        Call :meth:`DelegatedHold.release` if the lock is idle, or :meth:`DelegatedHold.settle` if it is in use. The
+        lease is not extended until one of them is called.
+        """
 
 
 class DelegatedHold(Hold):
-    """A :class:`Hold` that requests delegation. The group decides whether it is delegated (see
-    :attr:`is_delegated`)."""
+    """A :class:`Hold` that requests delegation. The group decides whether to delegate (see :attr:`is_delegated`)."""
 
     __slots__ = ("_settling", "_since_ms", "is_recalled", "last_token", "metadata", "tokens")
 
@@ -167,13 +170,14 @@ class DelegatedHold(Hold):
             super()._send_release()
 
     def leave_to_its_caller(self) -> None:
-        """Stop relying on the lock, so that any release of the current token frees the name immediately."""
+        """Stop relying on the lock, so that anyone who releases the current token frees the lock immediately."""
         if self.group.level >= DELEGATING:
             _Settling(self, 0)
         super().leave_to_its_caller()
 
     def leave_to_its_user(self) -> None:
-        """Stop renewing the lock. Its user keeps relying on it, and will take it over through another client."""
+        """Stop renewing the lock. The current user keeps relying on it, and will take it over through another
+        client."""
         if self.group.level >= DELEGATING:
             _Settling(self, LEFT)
         super().leave_to_its_caller()
@@ -201,8 +205,10 @@ class _Settling:
     __slots__ = ("_core", "_hold", "_mark", "_name", "_options", "_token")
 
     def __init__(self, hold: DelegatedHold, mark: int) -> None:
-        """Send the SETTLE. ``mark`` says who keeps relying on the lock: this client, its user (``LEFT``), or neither
-        (0)."""
+        """Send the SETTLE.
+
+        ``mark`` says who keeps relying on the lock: this client, the lock's current user (``LEFT``), or neither (0).
+        """
         self._hold = hold
         self._core, self._name, self._token = hold.core, hold.name, hold.token
         self._options = Options(metadata=hold.metadata) if hold.metadata else None

@@ -1,4 +1,7 @@
-"""Records that work is done and releases its lock: a claim withdraws its offer, and a run uses up its window."""
+"""Records that a piece of work is done, and releases the lock that protected it.
+
+For a claimed item, this withdraws the item's offer. For a scheduled run, it marks the time window as used.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,16 @@ from .trace import TraceContext
 
 
 def mark_ttl_ms(needed_ms: int) -> int:
-    """Return the TTL with which a mark lasts ``needed_ms`` of real time, even if the group's clock runs fast.
+    """Return the TTL that makes a mark last ``needed_ms`` of real time, even if the group's clock runs fast.
 
-    A TTL of 0 means that the mark never expires. It is also returned if the longest allowed TTL would be too short.
+    A TTL of 0 means that the mark never expires. The result is also 0 if the longest allowed TTL would be too short.
     """
     ttl_ms = ceil(needed_ms * (1.0 + DRIFT) + ROUNDING_MS)
     return ttl_ms if needed_ms and ttl_ms <= MARK_TTL_MS_MAX else 0
 
 
 class Record(NamedTuple):
-    """The mark update that records the work as done."""
+    """The change to a lock name's mark (its offer or window) that records the work as done."""
 
     kind: MarkKind
     value: int = 0
@@ -37,9 +40,9 @@ class Record(NamedTuple):
 class Finish:
     """Takes over a held lock, records the work as done and releases the lock.
 
-    At cluster level 5 and above this is one FINISH. Below that, the release is sent only after the response to the
-    record, so that it cannot overtake the record. Both are retried until the lease expires; the lease is no longer
-    renewed.
+    At cluster level 5 and above this is a single FINISH operation. Below that level it takes two operations: the
+    release is sent only after the group has confirmed the record, so that the two cannot be reordered. Both are retried
+    until the lease expires. The lease is no longer renewed.
 
     The waiter succeeds only if the group has recorded the work. It fails with :class:`LockLost` if the token no longer
     held the lock. If there is no response, it fails with the first error, or at the end of the lease if ``patient`` is
@@ -57,7 +60,10 @@ class Finish:
         self._patient = patient
         self._has_timer = False
         self._is_answered = False
-        """Whether the record has its response, so that only the release remains. Used below cluster level 5."""
+        """Whether the operation that records the work got its response, so that only the release remains.
+
+        Used below cluster level 5.
+        """
         self._error: HoldfastError | None = None
         """The reason why the group did not record the work."""
         hold.leave_to_its_caller()
@@ -135,5 +141,5 @@ class Finish:
 
 
 def unrecorded(name: str, token: int, reason: Reason) -> LockLost:
-    """Return the error for work whose lock ended before the work was recorded."""
+    """Return the error to raise when the lock was lost before the work was recorded as done."""
     return LockLost(name, token, reason, "the work is not recorded as done, so it may run again")

@@ -50,8 +50,10 @@ _REGISTER = encode(OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], 
 # Lease validity (``docs/internals/locks.md``). Times are milliseconds on a clock that keeps running during suspend.
 
 DRIFT: Final = 0.01
-"""The fraction of a lease reserved for clock drift. It is more than twice the 0.4 % by which the two clocks may
-differ."""
+"""The fraction of a lease that is reserved for clock drift.
+
+The client's and the group's clock rates may differ by 0.4 %. This allowance is more than twice that.
+"""
 ROUNDING_MS: Final = 2.0
 """The allowance for rounding. The group clock is rounded down to milliseconds at both ends of an interval."""
 
@@ -64,19 +66,24 @@ With 100,000 sessions this halves the cost for the service (docs/internals/adr/0
 _GOLDEN: Final = 0.618
 """The golden ratio's fractional part. Its multiples spread consecutive integers evenly between 0 and 1."""
 _COUNTED: Final = 0xFFFF
-"""The low bits of a client number, which distinguish concurrent clients. Higher bits would only cost float
-precision."""
+"""The mask for the low bits of a client number, which are enough to tell concurrent clients apart.
+
+Including higher bits would only cost floating-point precision.
+"""
 SESSION_RENEWAL_MS_MAX: Final = 20_000.0
-"""The longest renewal interval of a session. A 0.1.0 group remembers a session's lost locks for only 60 s, so the
-session renews three times in that period regardless of its TTL."""
+"""The longest renewal interval of a session, regardless of its TTL.
+
+Servers of version 0.1.0 remember a session's lost locks for only 60 s, so the session renews three times in that
+period.
+"""
 
 
 def valid_until(first_sent_ms: float, deadline_ms: int) -> float:
     """Return the local time until which a lease is valid, given the ``deadline_ms`` that the group reported.
 
-    The group counts the deadline from when it read the operation. ``first_sent_ms`` is a time before the *first* copy
-    was sent, so the group read every copy later. The group clock never runs fast, so the lease ends here before the
-    group can grant the lock to another client.
+    The group counts the deadline from when it read the operation. ``first_sent_ms`` is a time before the operation was
+    *first* sent, so the group read it later than that, even if it was resent. The group clock never runs fast, so the
+    lease ends on this client before the group can grant the lock to another client.
     """
     return first_sent_ms + deadline_ms * (1.0 - DRIFT) - ROUNDING_MS
 
@@ -112,15 +119,15 @@ class AbstractHold:
     bucket: int
 
     def granted(self, token: int, name: str) -> None:
-        """Handle the grant of ``name`` to the waiting ticket. The lease deadline does not change."""
+        """Handle the grant of the lock ``name`` to this queued acquire. The lease deadline does not change."""
         raise NotImplementedError
 
     def ticket_ended(self, reason: Reason) -> None:
-        """Handle a ticket that ended without a grant."""
+        """Handle a queued acquire (a ticket) that ended without a grant."""
         raise NotImplementedError
 
     def query_ticket(self) -> None:
-        """Query the group for the state of the ticket, or of the hold that it became."""
+        """Ask the group whether this queued acquire is still waiting, was granted or has ended."""
         raise NotImplementedError
 
     def refuse(self, error: HoldfastError) -> None:
@@ -128,8 +135,8 @@ class AbstractHold:
         raise NotImplementedError
 
     def limit_outage(self) -> None:
-        """Start a timer for the caller's wait, because the connection is down and may stay down for longer than
-        that."""
+        """Start a local timer for the caller's wait, because the connection is down and may still be down when it
+        ends."""
         raise NotImplementedError
 
     def wait_over(self) -> None:
@@ -140,9 +147,9 @@ class AbstractHold:
 class Lease:
     """The client's view of one lease.
 
-    Only two things extend it: a keepalive response that confirms the client's change number, or a deadline that came
-    with ``CHANGED``, once the holds have been fetched. Other responses do not prove that every hold of the lease still
-    exists.
+    Only two responses extend the lease. One is a keepalive response that confirms the client's change number. The other
+    is a ``CHANGED`` response, whose deadline counts once the client has fetched the lease's holds. Other responses do
+    not prove that every hold of the lease still exists.
     """
 
     __slots__ = (
@@ -160,7 +167,7 @@ class Lease:
         self.doubted = False
         """Whether the lease must be renewed before it counts as valid again."""
         self.change = 0
-        """The change number up to which the client knows the holds and tickets of this lease."""
+        """The number of the latest change to this lease's holds and tickets that the client has caught up with."""
         self.over: Reason = NO_REASON
         """The reason why the lease ended, or ``NONE`` while it is active."""
         self.text = ""
@@ -173,7 +180,8 @@ class Lease:
         self._promise_ms = 0.0
         """The deadline that a keepalive returned with ``CHANGED``. It takes effect once the holds have been fetched."""
         self._redeemable_ms = 0.0
-        """The value of ``_promise_ms`` when the current fetch started. A later promise needs another fetch."""
+        """The value of ``_promise_ms`` when the current fetch of the holds started. A later value needs another
+        fetch."""
         self._waiters: tuple[Waiter, ...] = ()
 
     # Methods that subclasses override.
@@ -193,7 +201,8 @@ class Lease:
         raise NotImplementedError
 
     def give_up(self) -> None:
-        """Release a lock that is renewed, and hand over one that is not. A session releases its own locks."""
+        """Release the lease's lock if it is auto-renewed, and otherwise hand it over. A session releases its own
+        locks."""
 
     def expired_locally(self) -> None:
         """Handle the local expiry of the lease. The group may keep the lease slightly longer."""
@@ -234,7 +243,7 @@ class Lease:
 
     @property
     def is_renewed_rarely(self) -> bool:
-        """Whether the next renewal is too far away to rely on it for detecting missed events."""
+        """Whether the next renewal is so far away that it would reveal missed events too late."""
         return self.renewal_ms > self.group.runtime.clock() + SESSION_RENEWAL_MS_MAX
 
     # Timers.
@@ -438,17 +447,21 @@ class GroupClient:
         self.tickets: dict[int, AbstractHold] = {}
         """The waiting acquires, by sequence number."""
         self.early: dict[int, list[Event]] = {}
-        """The events that arrived before the response to their acquire, by the acquire's sequence number."""
+        """The events that arrived before the response to the acquire that they concern, by the acquire's sequence
+        number."""
         self.level = 0
         """The group's level (``holdfast.protocol.levels``), as last reported by the router."""
         self.led_ms = -inf
-        """The time of the last leader announcement. Events for operations that were sent before it may be lost."""
+        """The time at which the router last announced the group's leader. Events for earlier operations may have been
+        lost."""
         self._queried = NOT_QUERIED
-        """The newest ticket covered by a query of all tickets since the last flush. It prevents duplicate queries."""
+        """The newest ticket at the time of the last :meth:`query_tickets` call. It prevents duplicate queries before a
+        flush."""
         self._registering = 0
         """The number of the registration request in flight, or 0."""
         self._register_ms = 0.0
-        """The time of the next registration attempt. While one is in flight, the time at which it counts as lost."""
+        """The time of the next registration attempt. While an attempt is in flight, this is when it will count as
+        lost."""
 
     @property
     def busy(self) -> bool:

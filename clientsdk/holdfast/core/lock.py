@@ -64,11 +64,13 @@ OK: Final = int(Status.OK)
 QUEUED: Final = int(Status.QUEUED)
 MOVED: Final = int(Status.MOVED)
 NO_TREE_MODES: Final = "mode is 0 to 3"
-"""The message with which a group below level 4 rejects a tree lock. It is part of the state digest, so it never
-changes."""
+"""The message with which a group below level 4 rejects a tree lock.
+
+The text is part of the replicas' state digest, so it must never change.
+"""
 
 TICKET_GRACE_MS: Final = 500.0
-"""The extra time that the client waits after a ticket's timeout, in case the service's notification is lost."""
+"""How long the client waits past a queued acquire's timeout for the service's notification, which may be lost."""
 
 
 class Listener(Protocol):
@@ -161,19 +163,25 @@ class Hold(AbstractHold):
         """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
         self._listener: Listener | None = None
-        """The listener, set only while the lock can be lost. An unused lock object therefore forms no reference cycle
-        with its hold, and is freed without the garbage collector."""
+        """The listener, which is set only while the lock can be lost.
+
+        An unused lock object therefore forms no reference cycle with its hold, and is freed without the garbage
+        collector.
+        """
         self._has_taken = False
-        """Whether this is a steal that has already revoked the holder's lock, even if it has not been granted yet."""
+        """Whether this acquire steals the lock and has already revoked it from its holder, even if not yet granted
+        itself."""
         self._out_of_share = 0
-        """The number of attempts that were rejected because the group's quota share was exhausted."""
+        """The number of attempts that were rejected because the shard group's share of the tenant's quota was used
+        up."""
         self._attempt = 0
         """The number of the current attempt. A timer of an earlier attempt must not affect a later one."""
         self._batch: Batch | None = None
         """The batch that contains the acquire in flight."""
         self._waiter: Waiter | None = None
         self._until_ms = 0.0
-        """The end of the lease, kept during a release to limit its retries."""
+        """The end of the lease. It is kept while the lock is being released, because retries of the release stop
+        then."""
 
     @staticmethod
     def valid_in(core: ClientCore, name: str, token: int) -> list[Hold]:
@@ -294,7 +302,8 @@ class Hold(AbstractHold):
         return self.lease.number if self.session is not None and self.lease is not None else 0
 
     def _retry_for_quota(self, status: int) -> bool:
-        """Schedule a retry if the group may get a larger quota share in time. Return whether a retry was scheduled."""
+        """Schedule a retry if the shard group may get a larger share of the quota in time. Return whether it was
+        scheduled."""
         pause_ms = share_pause_ms(status, self._out_of_share, self.core.rng)
         if pause_ms is None or self.core.clock() + pause_ms >= self._wait_until_ms:
             return False
@@ -330,7 +339,7 @@ class Hold(AbstractHold):
 
     @property
     def _may_be_applied(self) -> bool:
-        """Whether a copy of the acquire has been sent and has no response yet."""
+        """Whether the acquire has been sent and has no response yet."""
         return self._batch is not None and self._batch.sent_ms > 0.0
 
     def _leave(self) -> None:
@@ -343,7 +352,7 @@ class Hold(AbstractHold):
             lease.detach(self)
 
     def _cancel_request(self) -> None:
-        """Detach from the pending acquire, and send a CANCEL if a copy of it has been sent."""
+        """Detach from the pending acquire, and send a CANCEL if the acquire has already been sent."""
         batch, self._batch = self._batch, None
         if batch is None:
             return
@@ -384,10 +393,10 @@ class Hold(AbstractHold):
             self._doubt_answer(seq)
 
     def _doubt_answer(self, seq: int) -> None:
-        """Query the ticket after a response that may belong to an earlier copy of the acquire.
+        """Query the ticket's state after a response that may belong to an earlier transmission of the acquire.
 
-        Events for that copy went along its path and may be lost. Routers also resend requests after a leader
-        announcement.
+        Events for that transmission took the same route as it did, and may have been lost. Routers also resend requests
+        after a leader announcement.
         """
         if self._has_ticket(seq) and (
             self.state is WAITING or (self.lease is not None and self.lease.is_renewed_rarely)
@@ -483,11 +492,13 @@ class Hold(AbstractHold):
             self.retry()
 
     def query_ticket(self) -> None:
-        """Query the group for the state of the ticket, or of the hold that it became, because an event may be lost."""
+        """Ask the group whether this queued acquire is still waiting, was granted or has ended. An event may have been
+        lost."""
         self.group.reads.call(self, TICKETS, self.name, self.lease_number, self.seq)
 
     def _has_ticket(self, seq: int) -> bool:
-        """Return whether the acquire ``seq`` is still waiting or held. Otherwise a response about it is obsolete."""
+        """Return whether the acquire ``seq`` is still waiting or holds the lock. If not, responses about it are
+        obsolete."""
         return self.seq == seq and (self.state is WAITING or self.state is HELD)
 
     def _query_ticket_again(self, seq: int) -> None:
@@ -607,7 +618,7 @@ class Hold(AbstractHold):
             self.refuse(SessionLost(reason, (), text))
 
     def session_closed(self) -> None:
-        """Handle the owner closing the session. Ending the session also releases this lock."""
+        """Update this hold because its owner has closed the session, which also releases the lock."""
         if self.state is HELD:
             self.state = IDLE
             self.reason = Reason.SESSION_ENDED
@@ -622,7 +633,7 @@ class Hold(AbstractHold):
         self._leave()
 
     def hand_over(self) -> None:
-        """Stop relying on the lock without releasing it. A release by its LockID then frees the name at once."""
+        """Stop relying on the lock without releasing it. A release by its LockID then frees the lock at once."""
         if self.group.level >= DELEGATING:
             self.group.hand_over(self.name, self.token)
         self.leave_to_its_caller()
@@ -687,7 +698,7 @@ class Hold(AbstractHold):
         return self.options is not None and bool(self.options.request)
 
     def release_grant(self) -> None:
-        """Release a grant that the caller cannot use, unless a duplicate of the request obtained it."""
+        """Release a grant that the caller cannot use, unless the grant belongs to a duplicate of the request."""
         if self._may_be_duplicate:
             self.group.cancel(self.seq, self.name, self.lease_number)
         else:
@@ -719,7 +730,7 @@ class Hold(AbstractHold):
 
     @property
     def releasing(self) -> Waiter | None:
-        """The waiter of the release in progress, if there is one."""
+        """The waiter for the lock's pending release, if there is one."""
         return self._waiter if self.state is RELEASING else None
 
     def release_by_token(self, waiter: Waiter) -> None:
@@ -757,7 +768,7 @@ class Hold(AbstractHold):
 
 
 class PlainLease(LockLease):
-    """The lease of a single lock or ticket. Its number is the sequence number of the acquire."""
+    """The lease of a single held or awaited lock. The lease number is the sequence number of the acquire."""
 
     __slots__ = ("_hold",)
 

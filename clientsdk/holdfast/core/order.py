@@ -1,8 +1,8 @@
-"""Keeps a client's writes to one name in order.
+"""Keeps a client's writes to one lock name in order.
 
 A rejected or lost batch is sent again, possibly after newer batches. That is harmless for operations that identify a
-grant by its token. Offers, withdrawals, proclaimed values and breaks overwrite each other, so such a write is issued
-only when no earlier write can overtake it.
+grant by its token. But offers, withdrawals, proclaimed values and breaks overwrite each other. Such a write is
+therefore issued only when no earlier write can still be applied after it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from holdfast.protocol.frames import Kind
 
 _REPEATABLE: Final = bytes([Kind.MARK, Kind.WITHDRAW, Kind.UNMARK])
-"""The kinds for which two writes of the same kind have the same effect in either order."""
+"""The operation kinds for which the order of two writes of the same kind does not matter."""
 ORDERED: Final = _REPEATABLE + bytes([Kind.PROCLAIM, Kind.FORCE])
 _MIXED: Final = 0
 
@@ -29,7 +29,7 @@ class Write(Protocol):
 
 
 class _Line:
-    """The writes to one name."""
+    """The pending writes to one lock name."""
 
     __slots__ = ("batch", "issued", "kind", "last", "waiting")
 
@@ -37,7 +37,8 @@ class _Line:
         self.issued: dict[Write, None] = {}
         """The issued writes that may still take effect."""
         self.kind = _MIXED
-        """The kind that all issued writes share if their order does not matter, or ``_MIXED``."""
+        """The kind of the issued writes, if they all have the same kind and their order does not matter. Otherwise
+        ``_MIXED``."""
         self.batch: object = None
         """The batch that contains all issued writes, if there is one."""
         self.last: Write | None = None
@@ -98,11 +99,11 @@ class WriteOrder:
         return line is not None and line.kind == _MIXED and line.last is not write
 
     def issued(self, name: str, caller: object) -> Write | None:
-        """Return the caller of an operation if it is an ordered write to this name."""
+        """Return ``caller`` if it is an issued, ordered write to this lock name, and otherwise None."""
         line = self.lines.get(name)
         return caller if line is not None and caller in line.issued else None
 
     def has_abandoned(self, name: str) -> bool:
-        """Return whether a write to this name may still take effect although its call has ended."""
+        """Return whether a write to this lock name may still take effect although its caller has stopped waiting."""
         line = self.lines.get(name)
         return line is not None and any(write.is_abandoned for write in line.issued)

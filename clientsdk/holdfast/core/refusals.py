@@ -39,10 +39,10 @@ _LIMITS = {
 
 
 SHARE_PAUSES_MS: Final[tuple[float, ...]] = (30.0, 100.0, 300.0)
-"""The pauses between retries when a group's quota share is exhausted.
+"""The pauses between retries when a shard group has used up its share of a tenant's quota.
 
 The group requests unused quota from the other groups as soon as it rejects a request. Moving a share takes up to three
-log entries in each direction.
+Raft log entries in each direction.
 """
 SHARED_OUT: Final = frozenset({Status.QUOTA_HELD, Status.QUOTA_WAITERS, Status.QUOTA_SESSIONS})
 
@@ -74,7 +74,7 @@ def level_refusal(group: GroupClient, deadline_ms: float) -> HoldfastError | Non
 
 
 def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> HoldfastError:
-    """Return the exception for a response that is neither a grant nor a ticket."""
+    """Return the exception for an acquire that was neither granted nor queued."""
     if status in _LIMITS:
         return QuotaExceeded(_LIMITS[Status(status)], detail if isinstance(detail, int) else 0, status in SHARED_OUT)
     match status:

@@ -86,8 +86,10 @@ class Runtime:
         self.on_retry: Callable[[str, int], None] | None = None
         """A callback that receives the reason for a retry and the number of retried operations."""
         self.vouched = False
-        """Whether session ids are known to belong to the callers. A router sets this for its HTTP and gRPC
-        interfaces."""
+        """Whether the callers are known to own the sessions that they name.
+
+        A router sets this for its HTTP and gRPC interfaces.
+        """
         self.unread_bytes = 0
         """An upper bound for the memory used by changes that a router's watchers have not read yet."""
         self._requests: dict[int, Receiver] = {}
@@ -129,8 +131,11 @@ class Runtime:
         self.wake(due_ms)
 
     def repeat_after(self, delay_ms: float, send: Callable[[], None]) -> None:
-        """Retry an operation after a delay, and count it in :attr:`repeats` because a saved client would not include
-        it."""
+        """Retry an operation after a delay.
+
+        The operation is counted in :attr:`repeats` meanwhile, because it would be lost if the client's state were
+        saved.
+        """
         self.repeats += 1
         self.after(delay_ms, partial(self._repeat, send))
 
@@ -144,7 +149,7 @@ class Runtime:
 
 GRAIN_BITS: Final = 4
 GRAIN_MS: Final = 1 << GRAIN_BITS
-"""The width of a bucket. An item fires at most this late, and never early."""
+"""The width of a timer wheel bucket. A timer fires at most this late, and never early."""
 UNTIMED: Final = -1
 
 

@@ -1,4 +1,4 @@
-"""Sessions. A session has one id, and one lease (a *part*) in each group in which it holds or awaits a lock.
+"""Sessions. A session has one id, and one lease (a *part*) in each shard group in which it holds or awaits a lock.
 
 A session survives the loss of the router connection: requests in flight are sent again over the next connection.
 """
@@ -27,7 +27,8 @@ LOST_REMEMBERED_MAX: Final = 1000
 
 class SessionListener(Protocol):
     def session_lost(self, reason: Reason, names: tuple[str, ...], text: str) -> None:
-        """Handle the end of one part of the session. ``names`` are the locks that were lost with it."""
+        """Handle the end of the session's lease in one shard group. ``names`` are the locks that were lost with that
+        lease."""
 
 
 class SessionCore:
@@ -41,7 +42,8 @@ class SessionCore:
         self.metadata = metadata
         self.closed = False
         self.over = Reason.NONE
-        """The reason why a part was lost, or ``NONE``. A session with a lost part cannot acquire new locks."""
+        """The reason why the session lost its lease in a shard group, or ``NONE``. After a loss it cannot acquire new
+        locks."""
         self.text = ""
         self._parts: dict[int, SessionPart] = {}
         self._ending: list[Waiter] = []
@@ -60,9 +62,9 @@ class SessionCore:
         return found
 
     def reopen(self, part: SessionPart, deferred: list[tuple[Hold, int]]) -> None:
-        """Send the acquires that arrived while ``part`` was ending through a new part.
+        """Open a new lease in the shard group for the acquires that arrived while ``part`` was ending.
 
-        The old part cannot be reused, because its state and pending responses refer to the old lease.
+        ``part`` cannot be reused, because its state and pending responses refer to the old lease.
         """
         if self.closed or self.over or self.core.closing:
             for hold, _ in deferred:
@@ -149,8 +151,10 @@ class SessionCore:
 
 
 class SessionPart(LockLease):
-    """A session's lease in one group. Its number is 0 until the group has opened it, and no acquire is sent before
-    that."""
+    """A session's lease in one shard group.
+
+    The lease number is 0 until the group has opened the lease, and no acquire is sent before that.
+    """
 
     __slots__ = (
         "_deferred", "_ending", "_fetched_tokens", "_holds", "_losses", "_opening", "_out_of_share", "_users",
@@ -163,13 +167,16 @@ class SessionPart(LockLease):
         self._holds: dict[int, tuple[Hold, ...]] = {}
         """The holds by token. A token has several holds if the lock is held reentrantly."""
         self._users: dict[Hold, None] = {}
-        """The holds that are requesting, awaiting or holding a lock through this part."""
+        """The holds that are requesting, awaiting or holding a lock under this lease."""
         self._deferred: list[tuple[Hold, int]] = []
-        """The acquires that wait for the part to open, each with its ``wait_ms``."""
+        """The acquires that are waiting for the group to open this lease, each with its ``wait_ms``."""
         self._fetched_tokens: set[int] = set()
         self._losses: dict[int, tuple[int, Reason, str]] = {}
-        """The recent losses by token, each with the next sequence number at the time of the loss. The response to an
-        earlier acquire may still arrive and grant a token that is already lost."""
+        """The recently lost holds by token, each with the client's next sequence number at the time of the loss.
+
+        They are kept because the response to an earlier acquire may still arrive and grant a token that is already
+        lost.
+        """
         self._opening = False
         self._out_of_share = 0
         """The number of OPENs that were rejected because the group's share of the session quota was exhausted."""
@@ -186,7 +193,7 @@ class SessionPart(LockLease):
     # Opening.
 
     def ask(self, hold: Hold, wait_ms: int) -> None:
-        """Send an acquire through this part as soon as the part is open."""
+        """Send an acquire under this lease as soon as the group has opened the lease."""
         session = self.session
         if session.closed or session.over or session.core.closing:
             if not (self._users or self.number or self._opening):
@@ -281,7 +288,7 @@ class SessionPart(LockLease):
             self.group.held.pop(hold.token, None)
 
     def unwanted(self) -> None:
-        """End the part, because it has had no holds or tickets for a third of the TTL."""
+        """End this lease, because no lock has been held or awaited under it for a third of the TTL."""
         self.finish()
 
     # Lease.
@@ -374,7 +381,7 @@ class SessionPart(LockLease):
             self._reconcile_tickets(set(view.waiting))
 
     def _reconcile_tickets(self, waiting: set[int]) -> None:
-        """Query the state of each ticket that the group no longer lists as waiting."""
+        """Query the state of each queued acquire that the group no longer lists as waiting."""
         for seq, hold in list(self.group.tickets.items()):
             if hold in self._users and seq not in waiting:
                 hold.query_ticket()
@@ -393,7 +400,7 @@ class SessionPart(LockLease):
     # Ending.
 
     def finish(self) -> None:
-        """End the part and release all locks that are held through it."""
+        """End this lease and release all locks that are held under it."""
         if self._ending:
             return
         self._ending = True
@@ -418,7 +425,7 @@ class SessionPart(LockLease):
             self.session.drop(self)
 
     def forget(self, hold: Hold) -> None:
-        """Remove a hold that is moving to another part."""
+        """Remove a hold that is moving to another of the session's leases."""
         self._users.pop(hold, None)
 
     def _end_again(self) -> None:

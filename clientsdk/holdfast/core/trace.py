@@ -13,10 +13,10 @@ class TraceContext:
     tracestate: str = ""
     hops: tuple[Hop, ...] = ()
     at_ms: float = 0.0
-    """The time on the client's clock at which the ages of the hops were measured."""
+    """The time on the client's clock at which the ages of the open spans (the hops) were measured."""
 
     def sent(self, position: int, now_ms: float) -> Traced:
-        """Return the wire form of the context, with the ages of the hops updated to ``now_ms``."""
+        """Return the wire form of the context, with the ages of its open spans updated to ``now_ms``."""
         passed_us = max(int((now_ms - self.at_ms) * 1000), 0)
         hops = tuple(Hop(hop.service, hop.name, hop.span_id, hop.age_us + passed_us) for hop in self.hops)
         return Traced(position, self.traceparent, self.tracestate, hops)

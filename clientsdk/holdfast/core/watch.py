@@ -24,7 +24,7 @@ from .refusals import refusal
 from .runtime import RETRY_MS_MAX, Waiter, fail, settle
 
 _AGAIN: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP, Code.OVERLOADED, Code.UNAVAILABLE, Code.THROTTLED})
-"""The error codes that are transient, so that the watch is retried."""
+"""The transient error codes, after which the watch is retried."""
 
 CROWDED_RETRY_MS: Final = 1000
 UNREAD_BYTES_MAX: Final = 64 << 20
@@ -52,9 +52,10 @@ def _end_slowest(core: ClientCore) -> None:
 
 
 def _digest(view: LockView) -> bytes:
-    """Return a digest of the view, for detecting changes. It ignores ages and remaining times, which change constantly.
+    """Return a digest of a lock's state, for detecting changes.
 
-    A watch stores one digest for each name that it has reported.
+    Ages and remaining times are left out, because they change constantly. A watch stores one digest for each lock that
+    it has reported.
     """
     holders = [
         (row.token, row.mode, row.permits, row.session, row.metadata, row.why, row.leaving, row.count, row.delegated)
@@ -85,7 +86,7 @@ class Watch:
         self.prefix = prefix
         self.patient = patient
         self.changed: dict[str, LockView] = {}
-        """The latest view of each name that has changed since it was last reported."""
+        """The latest state of each lock that has changed since it was last reported."""
         self._error: HoldfastError | None = None
         self._waiter: Waiter | None = None
         self._parts: list[_Part] = []
@@ -153,9 +154,11 @@ class _Part:
         self.group = group
         self._request = 0
         self._reported: dict[str, bytes] = {}
-        """The digest of the last reported view of each name. A prefix watch drops names that are free again."""
+        """The digest of the last reported state of each lock. A prefix watch drops a lock from here once it is free
+        again."""
         self._pushed: set[str] = set()
-        """The names that were pushed since the current read started. The read may return older views of them."""
+        """The locks for which a change was pushed since the current read started. The read may return older states for
+        them."""
         self._reading: _Reading | None = None
         self.ask()
 
@@ -173,7 +176,7 @@ class _Part:
         self._forget()
 
     def leave(self) -> None:
-        """Unsubscribe, and forget the names that this part has reported."""
+        """Unsubscribe from this shard group, and forget the locks that were reported from it."""
         self.end()
         self._core.watched_names -= len(self._reported)
         self._reported.clear()
@@ -294,7 +297,7 @@ class _Part:
 
 
 class _Reading:
-    """One read of all names that a part watches. It is the waiter for each of its requests."""
+    """One read of all watched locks in one shard group. This object is the waiter for each request of that read."""
 
     def __init__(self, part: _Part, cursor: str | None) -> None:
         self._part = part
@@ -302,8 +305,11 @@ class _Reading:
         """The cursor of the next page, or None when watching a single name."""
         self.seen: set[str] = set()
         self.held_back: dict[str, LockView] = {}
-        """The latest pushed views that arrived before the first response of the read. Until that response, this router
-        may lag behind the previous one, so reporting them could take the watcher back in time."""
+        """The latest lock states that were pushed before the read got its first response.
+
+        They are not reported yet. Until that response, this router may lag behind the previous router, so the watcher
+        could see an older state after a newer one.
+        """
 
     def done(self) -> bool:
         return False

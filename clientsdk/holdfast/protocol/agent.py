@@ -19,7 +19,8 @@ Struct = msgspec.Struct
 CLAIMS_MAX: Final = 1_000
 """The most holds in one CLAIM. A process with more holds sends several messages."""
 MAX_HOLD_MS_DEFAULT: Final = 24 * 3600 * 1000
-"""The default time for which the agent keeps renewing a lock after the process last showed that it is using it."""
+"""How long, by default, the agent keeps renewing a lock after the process's last sign that it is still using the
+lock."""
 MAX_HOLD_MS_MAX: Final = 365 * 24 * 3600 * 1000
 IDLE_LOCKS: Final = 1_000
 """The default number of released locks that the agent keeps for reuse, per API key."""
@@ -66,7 +67,7 @@ class Acquire(Struct, array_like=True, gc=False):
     wait_ms: int
     """The time to wait for the lock, or 0 to try once."""
     max_hold_ms: int = 0
-    """The time for which the agent renews the lock for a silent process, or 0 for ``MAX_HOLD_MS_DEFAULT``."""
+    """How long the agent renews the lock without a sign of life from the process, or 0 for ``MAX_HOLD_MS_DEFAULT``."""
     options: Options | None = None
     renews: bool = True
     """Whether the agent renews the lease automatically. If false, only a LOOK with ``renew`` does."""
@@ -84,7 +85,8 @@ class Release(Struct, array_like=True, gc=False):
 
 
 class Look(Struct, array_like=True, gc=False):
-    """A request for the remaining validity of a lock. It also shows the agent that the process is still using it."""
+    """A request for the remaining lease time of a lock. It also tells the agent that the process is still using the
+    lock."""
 
     name: str
     token: int
@@ -95,8 +97,10 @@ class Look(Struct, array_like=True, gc=False):
 
 
 class TracedAcquire(Acquire, array_like=True, gc=False):
-    """An :class:`Acquire` as the agent decodes it. The trace context stays raw, so a bad one cannot fail the
-    request."""
+    """An :class:`Acquire` as the agent decodes it.
+
+    The trace context is left undecoded, so that an invalid one cannot fail the request.
+    """
 
     traced: msgspec.Raw = msgspec.Raw()
     """A :class:`holdfast.protocol.tracing.Traced`; empty unless the call is sampled."""
@@ -112,10 +116,12 @@ class TracedLook(Look, array_like=True, gc=False):
 
 class Listen(Struct, array_like=True, gc=False):
     hands_over: bool = False
-    """Whether the process sends HAND_OVER before it exits. Otherwise the agent hands over the locks that are not
-    renewed when the process ends, however it ends."""
+    """Whether the process promises to send HAND_OVER before it exits.
+
+    If not, the agent itself hands over the process's locks with ``renew=False`` when the process ends, even by a crash.
+    """
     reconnects: bool = False
-    """Whether the process connects again before the deadlines of its locks if its connections are closed."""
+    """Whether the process will reconnect before its locks expire if its connections are closed."""
 
 
 class Lost(Struct, array_like=True, gc=False):
@@ -141,22 +147,27 @@ class ClaimedHold(Struct, array_like=True, gc=False):
 
 
 class Claim(Struct, array_like=True, gc=False):
-    """Holds that a process still relies on. A new agent adopts them; the one that has them reports their deadlines."""
+    """The holds that a process still relies on.
+
+    A restarted agent adopts them. An agent that already manages them reports their deadlines.
+    """
 
     instance: str
     """The instance id of the agent that granted the holds, from its WELCOME."""
     holds: list[ClaimedHold]
     """The holds, at most ``CLAIMS_MAX``."""
     passive: bool = False
-    """Whether a timer sent this message rather than the application. It then does not count as activity."""
+    """Whether a timer sent this message rather than the application. If so, the message is not a sign of life."""
     partial: bool = False
     """Whether the agent may respond before the service has confirmed every hold."""
 
 
 class Claimed(Struct, array_like=True, gc=False):
     remaining_ms: int
-    """The validity, as in :class:`Held`. If it is 0, the hold is lost if ``reason`` is set, and unconfirmed
-    otherwise."""
+    """The remaining lease time, as in :class:`Held`.
+
+    A value of 0 means that the hold is lost if ``reason`` is set, and that it is not confirmed yet otherwise.
+    """
     reason: int = 0
     """The :class:`holdfast.protocol.frames.Reason` for which the hold was lost."""
     text: str = ""

@@ -88,10 +88,15 @@ class Note(Struct, frozen=True, tag="note", forbid_unknown_fields=True):
     target: str
     detail: dict[str, str] = {}
     outcome: str = ""
-    """The outcome, or empty before the action. With an outcome, the key is not checked again: it may be revoked by
-    now."""
+    """The outcome of the action, or empty if the action is still to come.
+
+    If an outcome is given, the API key is not checked again, because it may have been revoked in the meantime.
+    """
     under: dict[int, int] = {}
-    """The client number that performs the action in each group. A group applies a client's operation only once."""
+    """For each shard group, the client number under which the action is performed.
+
+    A group applies a client's operation only once.
+    """
     before: dict[str, str] = {}
     """The state of the lock or session just before the action."""
 
@@ -123,10 +128,13 @@ class Changed(Struct, array_like=True, frozen=True):
     code: int = 0
     message: str = ""
     key: str = ""
-    """The id of the created key. On a retry, the router compares it to find out whether its own secret is the valid
-    one."""
+    """The id of the created API key.
+
+    After a retry, the router uses this id to find out whether the secret that it generated is the one that was stored.
+    """
     under: dict[int, int] = {}
-    """The client numbers from the first note with this id. A retry reuses them, so the action happens only once."""
+    """The client numbers from the first :class:`Note` with this id. A retry reuses them, so the action runs only
+    once."""
 
 
 class AuditRecord(Struct, array_like=True, frozen=True):
@@ -151,7 +159,10 @@ class AuditFilter(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
     """The filter of an AUDIT read. Fields that are empty or 0 are ignored. A tenant only ever sees its own records."""
 
     tenant: str = ""
-    """The id of the tenant that the records are about or whose keys were used. The tenant may have been deleted."""
+    """Select the records that are about the tenant with this id, or that were made with its keys.
+
+    The tenant may have been deleted.
+    """
     number: int | None = None
     """The number of the tenant that currently has this id."""
     action: str = ""
@@ -163,7 +174,7 @@ class AuditFilter(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
     since_ms: int = 0
     """The earliest time to include, in Unix milliseconds."""
     until_ms: int = 0
-    """The time before which records are included, in Unix milliseconds."""
+    """The end of the time range (exclusive), in Unix milliseconds."""
 
 
 class AuditPage(Struct, array_like=True, frozen=True):

@@ -1,7 +1,8 @@
 """Determines which Python versions consider a string printable or decimal, independently of the running version.
 
-Below level 5 the meta group checks labels like ``str.isprintable`` and ports like ``str.isdecimal``. Both depend on the
-interpreter's Unicode tables, so replaying such an entry needs the result of the Python that first applied it.
+Below level 5, the meta group validates labels as ``str.isprintable`` does, and ports as ``str.isdecimal`` does. Both
+depend on the interpreter's Unicode tables. Replaying such a Raft log entry must therefore give the same result as in
+the Python version that first applied it.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ def is_disputed(versions: tuple[str, ...]) -> bool:
 
 
 def _versions(text: str, tables: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the versions that accept ``text``. ``tables`` lists what each version adds, then what none accepts."""
+    """Return the Python versions that accept ``text``.
+
+    ``tables`` has one table per version, with the characters that it adds. A last table lists those that none accepts.
+    """
     oldest = 0
     for character in set(text):
         table = _table_of(character, tables)

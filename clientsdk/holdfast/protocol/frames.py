@@ -41,13 +41,13 @@ class Kind(enum.IntEnum):
     RECALL = 15
     """Recall a delegated hold, because another caller needs to know its state (servers only, level 3 and up)."""
     MARK = 16
-    """Set or raise a mark of a name. This and the next four kinds require level 4."""
+    """Set a mark on a lock name, or raise the mark's value. This and the next four kinds require level 4."""
     WITHDRAW = 17
-    """Withdraw the offer of a name."""
+    """Withdraw a lock name's offer, so that claims by prefix no longer find it."""
     UNMARK = 18
-    """Remove all marks of a name unconditionally."""
+    """Remove all marks of a lock name unconditionally."""
     CLAIM = 19
-    """Acquire any one of several names."""
+    """Acquire any one of several locks."""
     PROCLAIM = 20
     """Change the metadata of a hold."""
     METER = 21
@@ -55,7 +55,7 @@ class Kind(enum.IntEnum):
     FINISH = 22
     """Atomically record that the work under a hold is done and release the hold (level 5 and up)."""
     SEAL = 23
-    """Assign an incarnation to a session's part, which later operations must name (level 5 and up)."""
+    """Assign an incarnation to a session's lease in this group. Later operations must include it (level 5 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -103,7 +103,7 @@ class Status(enum.IntEnum):
     QUOTA_SESSIONS = 28
     INVALID = 29
     AGAIN = 30
-    """The group request had no budget left for this read, so the client must retry it."""
+    """The request's read budget was used up before this read, so the client must retry the read."""
     QUOTA_TTL = 31
     QUOTA_METADATA = 32
 
@@ -119,14 +119,15 @@ class Mode(enum.IntEnum):
 
 
 class MarkKind(enum.IntEnum):
-    """A mark is a number that a group keeps with a name. It belongs to no client and needs no keepalive."""
+    """The kinds of marks. A mark is a number stored with a lock name. It belongs to no client and needs no
+    keepalive."""
 
     GATE = 0
     """The highest token that has passed the gate. The same token may pass again."""
     WINDOW = 1
     """The start of the last window in which a job ran. Only a later window passes."""
     OFFER = 2
-    """A flag that makes the name available to claims by prefix."""
+    """A flag that makes the lock available to callers that claim any lock under a prefix."""
 
 
 class Reason(enum.IntEnum):
@@ -159,9 +160,9 @@ class Reason(enum.IntEnum):
 
 class EventKind(enum.IntEnum):
     GRANTED = 1
-    """A ticket became a hold: ``seq``, ``lease``, ``name``, ``token``, ``deadline_ms``, ``change``."""
+    """A queued acquire was granted: ``seq``, ``lease``, ``name``, ``token``, ``deadline_ms``, ``change``."""
     ENDED = 2
-    """A ticket ended without a grant: ``seq``, ``reason``."""
+    """A queued acquire ended without a grant: ``seq``, ``reason``."""
     LOST = 3
     """A hold was or is being revoked: ``lease``, ``name``, ``token``, ``reason``, ``change``."""
     RECALL = 4
@@ -170,15 +171,19 @@ class EventKind(enum.IntEnum):
 
 
 SDK_HELD: Final = 1
-"""A flag in the token column of an ACQUIRE: an SDK object will rely on the hold, so its client must be notified before
-another client can end it. It has no effect at level 1. From level 3 on, ``SDK_HELD + n`` also allows the hold to be
-delegated with ``n`` tokens."""
+"""A flag in the token column of an ACQUIRE, meaning that a lock object in an SDK will rely on the hold.
+
+That SDK must then be notified before another client can end the hold. The flag has no effect at level 1. From level 3
+on, ``SDK_HELD + n`` also allows the hold to be delegated with ``n`` tokens.
+"""
 BELIEVED: Final = SDK_HELD
 """The name of ``SDK_HELD`` in earlier releases."""
 
 LEFT: Final = 2
-"""A flag in the lease column of a SETTLE: the client gives up a hold whose user will take it over through another
-client. That client sends SETTLE with ``SDK_HELD``."""
+"""A flag in the lease column of a SETTLE, meaning that this client gives up the hold but its user still relies on it.
+
+The user will take the hold over through another client, which sends SETTLE with ``SDK_HELD``.
+"""
 
 BY_HOLDER: Final = 1
 """A flag in the lease column of a RELEASE (level 5 and up): the sender has proof that the holder has stopped. The lock
@@ -264,7 +269,10 @@ class Attributed(Stamped, array_like=True, gc=False, forbid_unknown_fields=True)
 
 
 EACH_CALLER: Final = "*"
-"""The caller of a batch that a router builds itself. Each acquire then names its caller in ``Options.change``."""
+"""The placeholder caller of a batch that a router builds itself.
+
+Each acquire in such a batch names its real caller in ``Options.change``.
+"""
 
 
 class StampedRaw(Struct, array_like=True, gc=False):
@@ -278,9 +286,9 @@ class StampedRaw(Struct, array_like=True, gc=False):
 class Answers(Struct, array_like=True, gc=False):
     """The responses to one batch, in the order of its operations.
 
-    ``tokens`` contains the token of each grant, or 0. ``deadlines`` contains each lease's deadline, in milliseconds
-    after the clock reading of the entry that carried the operation, or 0. ``details`` contains extra results by
-    position.
+    ``tokens`` contains the token of each grant, or 0. ``deadlines`` contains each lease's deadline, or 0. A deadline is
+    in milliseconds after the clock reading in the Raft log entry that carried the operation. ``details`` contains extra
+    results by position.
     """
 
     statuses: bytes
@@ -326,7 +334,7 @@ class HolderView(Struct, array_like=True, gc=False):
     """The :class:`Reason` for which the hold is being revoked, or 0."""
     count: int = 1
     delegated: bool = False
-    """Whether the hold is delegated. It may then be unused, or in use under any token from ``token`` on."""
+    """Whether the hold is delegated. If so, the lock may be idle, or in use with ``token`` or any later token."""
     caller: str = ""
     """The caller in the format of :class:`Attributed`, or empty if unknown."""
     tree: bool = False
@@ -430,7 +438,7 @@ class HeldRow(Struct, array_like=True, gc=False):
     seq: int
     """The sequence number of the acquire that was granted."""
     deadline_ms: int
-    """The lease deadline, in milliseconds after the clock reading of that acquire's entry."""
+    """The lease deadline, in milliseconds after the clock reading in the Raft log entry that carried the acquire."""
     leaving: int
     last_token: int = 0
     """The last token of a delegated hold's range, which starts at ``token``. It is 0 for other holds."""
@@ -464,10 +472,13 @@ class HoldsView(Struct, array_like=True, gc=False):
     """The name, token and reason of each hold that the lease lost in the last 60 s."""
     text: str = ""
     opened_by: tuple[int, int] | None = None
-    """The client and lease that opened the session. Unlike a session id, the pair is never reused. Older nodes omit
-    it."""
+    """The client number and lease number with which the session was opened.
+
+    Unlike a session id, this pair is never reused. Older nodes omit the field.
+    """
     forgotten: int | None = None
-    """The change number of the latest loss that ``lost`` no longer lists, or 0. Groups below level 5 do not know it."""
+    """The change number of the latest loss that has been dropped from ``lost``, or 0. Groups below level 5 do not track
+    it."""
 
 
 WITHOUT_ROWS: Final = 1
@@ -502,8 +513,8 @@ T = TypeVar("T")
 UNREADABLE: Final = (DecodeError, UnicodeDecodeError, RecursionError)
 """The exceptions that decoders raise for malformed input.
 
-The last two occur for invalid UTF-8, and for a skipped field that is nested too deeply. Batches forbid unknown fields
-so that nothing is skipped, because the maximum depth may differ between replicas.
+The last two are raised for invalid UTF-8, and for an unknown field that is nested too deeply to be skipped. The maximum
+depth may differ between replicas, so batches forbid unknown fields altogether.
 """
 
 
@@ -538,13 +549,16 @@ only if the router has verified that the session belongs to the caller (``vouche
 
 
 REFUSABLE: Final = 1
-"""A flag in the lease column of a WITHDRAW without a token: the client treats it as an ordinary operation, so a router
-may reject the batch. SDK 0.4.0 does not set it, and would not resend the keepalives of a rejected batch separately.
-Groups ignore it."""
+"""A flag in the lease column of a WITHDRAW without a token, meaning that a router may reject the batch.
+
+A client sets it to show that it treats the WITHDRAW as an ordinary operation, without priority. SDK 0.4.0 does not set
+it, and would not resend the keepalives of a rejected batch separately. Groups ignore the flag.
+"""
 
 
 def is_priority(kind: int, options: Options | None, *, token: int | None = None, vouched: bool = False) -> bool:
-    """Return whether one operation has priority. A withdrawal with the token 0 has none: no holder needs it."""
+    """Return whether an operation has priority. A WITHDRAW with token 0 does not, because no lock holder depends on
+    it."""
     if token == 0 and kind == Kind.WITHDRAW:
         return False
     return kind in PRIORITY and (vouched or not (kind == Kind.END and options is not None and options.session))

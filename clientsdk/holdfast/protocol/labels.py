@@ -11,7 +11,7 @@ from .levels import HARDENED
 def check_undisputed(action: Action) -> None:
     """Raise :class:`InvalidArgument` if versions of Python disagree on whether a label of ``action`` is printable.
 
-    Such a change must stay out of a log below level 5, where replicas could apply it differently.
+    Below level 5, such a change must not enter the Raft log, because replicas could apply it differently.
     """
     for label in _labels_of(action):
         if is_disputed(printable_in(label)):

@@ -1,7 +1,7 @@
-"""Levels, which determine how a group applies its log entries and in which format it writes its state.
+"""Feature levels, which determine how a group applies its Raft log entries and in which format it writes its state.
 
-Only an entry in a group's own log raises its level, so replicas that run different releases agree on the effect of
-every entry. This release supports all levels from ``OLDEST`` to ``NEWEST`` (``docs/operations/upgrading.md``).
+A group's level is raised only by an entry in its own log, so replicas that run different releases agree on the effect
+of every entry. This release supports all levels from ``OLDEST`` to ``NEWEST`` (``docs/operations/upgrading.md``).
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ from __future__ import annotations
 from typing import Final
 
 OLDEST: Final = 1
-"""The level of the first release, whose entries and snapshots do not mention levels."""
+"""The level of Holdfast's first release, whose log entries and snapshots do not mention levels."""
 REVOKING: Final = 2
-"""The level that adds token floors and the revocation of ``SDK_HELD`` holds, and that keeps lost holds, cleanup
-work and audit records separately for each tenant."""
+"""The level that adds token floors and the revocation of ``SDK_HELD`` holds.
+
+It also keeps lost holds, cleanup work and audit records separately for each tenant.
+"""
 DELEGATING: Final = 3
 """The level that adds delegated holds."""
 COORDINATING: Final = 4
@@ -25,17 +27,18 @@ NEWEST: Final = HARDENED
 KNOWN: Final = (OLDEST, NEWEST)
 
 EPOCH_S: Final = 1_577_836_800
-"""The Unix time from which stamps count seconds: the start of 2020."""
+"""The start of 2020 in Unix time. A *stamp* is a number of seconds since then."""
 STAMP_MIN: Final = 219_715_200
-"""The earliest valid stamp. Level 2 did not exist before 18 December 2026, so an earlier one means a wrong clock."""
+"""The earliest valid stamp: 18 December 2026. Level 2 did not exist before, so an earlier stamp means a wrong clock."""
 STAMP_MAX: Final = (1 << 32) - 1
-"""The latest valid stamp. Tokens based on a later one would not fit below 2^53."""
+"""The latest valid stamp. Fencing tokens derived from a later stamp would not stay below 2^53."""
 TOKENS_PER_SECOND_BITS: Final = 20
 CLIENTS_PER_SECOND_BITS: Final = 14
-"""The bits by which a stamp is shifted to get the floor for client numbers (``TOKENS_PER_SECOND_BITS``: for tokens).
+"""A stamp is shifted left by this many bits to get the floor for new client numbers.
 
-A group never issues that many per second to one tenant, so everything issued before a stamp is below its floor. Client
-numbers grow more slowly, because SDKs of the first release multiply them as floats.
+``TOKENS_PER_SECOND_BITS`` does the same for fencing tokens. A group never issues ``2**bits`` of either per second to
+one tenant, so everything issued before a stamp is below that stamp's floor. Client numbers use fewer bits, because SDKs
+of the first release multiply them as floats.
 """
 
 
@@ -46,5 +49,5 @@ def stamp_of(unix_s: float) -> int:
 
 
 def is_lifted(token: int) -> bool:
-    """Return whether a token was issued at level 2 or later. A counter that started at 1 never gets this high."""
+    """Return whether a token was issued at level 2 or later. Level 1 counts tokens from 1 and never gets that high."""
     return token >= STAMP_MIN << TOKENS_PER_SECOND_BITS

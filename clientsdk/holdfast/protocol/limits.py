@@ -16,12 +16,14 @@ LOCK_ID_CHARACTERS_MAX: Final = 1024
 """The longest string that is parsed as a LockID. Real LockIDs have at most about 750 characters."""
 
 INCARNATION_BYTES: Final = 8
-"""The size of the value that follows the id of a sealed session and distinguishes it from others with that id."""
+"""The size of a sealed session's incarnation, which follows the session id and tells sessions with the same id
+apart."""
 SESSION_ID_BYTES: Final = 16
 REQUEST_ID_MS: Final = 600_000
-"""The time for which a group remembers a request id after its hold has ended or its steal has taken effect."""
+"""How long a group remembers an acquire's request id after the hold has ended, or after the acquire has stolen a
+lock."""
 REQUEST_IDS_MAX: Final = 4096
-"""The most request ids that a group remembers per tenant, counted separately for steals and other acquires."""
+"""The most request ids that a group remembers per tenant. Acquires that steal a lock are counted separately."""
 REQUEST_ID_BYTES: Final = 16
 
 TTL_MS_MIN: Final = 100
@@ -38,25 +40,31 @@ DELEGATED_TOKENS_MAX: Final = 4096
 DELEGATED_HOLDS_MAX: Final = 10_000
 """The most delegated holds per tenant in one group. Further holds are granted as ordinary ones."""
 SETTLE_MS_MAX: Final = 2_000
-"""The time that other callers wait for the response to a recall. After that, the hold's user counts as unknown."""
+"""How long other callers wait for an agent to respond when its delegated lock is recalled.
+
+After that, the service assumes that it cannot know who is using the lock.
+"""
 
 MARK_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
 """The longest TTL of a mark that expires. It allows for a window of one year."""
 CLAIM_NAMES_MAX: Final = 256
 CLAIM_BYTES_MAX: Final = 16_384
-"""The most bytes in the names of one claim, including a newline between names."""
+"""The largest total size of the lock names in one claim, including the newlines between them."""
 CLAIM_NAMES_PER_BATCH_MAX: Final = 4096
-"""The most names that the claims of one batch may examine. Further claims must be retried."""
+"""The most lock names that the claims of one batch may examine. Further claims must be retried."""
 POOLS_MAX: Final = 1024
 """The most distinct prefixes and name sets that a tenant's claims may wait for in one group."""
 DEPTH_MAX: Final = 32
-"""The most folders above the name of a tree lock or an offer."""
+"""The most ancestor folders that the name of a tree lock or of an offered lock may have."""
 WAITERS_SHOWN_MAX: Final = 256
 """The most waiters of one lock that a read returns."""
 
 HISTORY_MAX: Final = 512
-"""The most ended holds that a group remembers per tenant in each of four classes: lost, and released within a second,
-within a minute or later. Separate classes keep busy locks from evicting the history of rare, long or lost holds."""
+"""The most ended holds that a group remembers per tenant in each of four classes.
+
+The classes are: lost, released within a second, released within a minute, and released later. Separate classes keep
+busy locks from evicting the history of rare, long or lost holds.
+"""
 CONTENTION_MAX: Final = 1024
 CONTENTION_MS: Final = 60_000
 """The time for which a replica remembers a tenant's waits and failed tries, up to ``CONTENTION_MAX`` of them."""
@@ -71,10 +79,13 @@ HOLDERS_PER_LOCK_MAX: Final = 10_000
 LOCKS_PER_SESSION_MAX: Final = 100_000
 LEASES_PER_CLIENT_MAX: Final = 1_000_000
 ANSWERS_PER_CLIENT_MAX: Final = 4096
-"""The most pending and remembered operations of a client. At this limit it must wait for its watermark to rise."""
+"""The most operations of one client that may be pending or have a remembered response.
+
+At this limit, the client must wait until its acknowledgement watermark has advanced.
+"""
 
 CLIENT_IDLE_MS: Final = 600_000
-"""The time for which a group keeps a client's row after its last lease has ended."""
+"""How long a group keeps a client registered after the client's last lease has ended."""
 ENDED_REASON_MS: Final = 60_000
 """The time for which a group remembers why a lease ended."""
 
@@ -85,9 +96,12 @@ BATCHES_PER_GROUP_REQUEST_MAX: Final = 1024
 OPERATIONS_PER_GROUP_REQUEST_MAX: Final = 16_384
 """The most operations in one group request. A response takes at most about 300 bytes, so all fit in one message."""
 GROUP_REQUEST_BYTES_MAX: Final = (1 << 20) + (1 << 16)
-"""The largest group request that a router sends to a node: one full batch with its stamps, or many small ones."""
+"""The largest group request that a router sends to a node.
+
+It fits one full batch with the tenant and slot data that the router adds, or many small batches.
+"""
 ENTRY_BYTES_MAX: Final = 4 << 20
-"""The largest log entry. An entry contains the group requests that a leader proposes together."""
+"""The largest Raft log entry. An entry contains the group requests that a leader proposes together."""
 MESSAGE_BYTES_MAX: Final = 16 << 20
 """The largest message body on any stream. A header that announces more closes the connection."""
 HELLO_BYTES_MAX: Final = 4096
@@ -100,7 +114,10 @@ CLOSING_S: Final = 5.0
 READ_ROWS_PER_GROUP_REQUEST_MAX: Final = 20_000
 """The most rows and slots that the reads of one group request may scan. Further reads get ``AGAIN`` or a short page."""
 READ_BYTES_PER_GROUP_REQUEST_MAX: Final = 4 << 20
-"""The most bytes that those reads may return. The read that reaches the limit still completes, with at most 6 MiB."""
+"""The most bytes that the reads of one group request may return.
+
+The read that reaches the limit still completes, with at most 6 MiB.
+"""
 HOLDERS_SHOWN_MAX: Final = 256
 """The most holders of one lock that a read returns. The total count is always included."""
 
@@ -139,7 +156,10 @@ FAILED_LOGINS_EVERY_S: Final = 2.0
 ADDRESSES_KNOWN_MAX: Final = 65_536
 """The most addresses whose failed logins are remembered."""
 UNSENT_BYTES_MAX: Final = 16 << 20
-"""The most data buffered for an SDK that is not reading before it is disconnected. The two largest responses fit."""
+"""The most data buffered for an SDK that is not reading. Beyond that, the SDK is disconnected.
+
+The limit leaves room for two responses of the largest size.
+"""
 STALLED_S: Final = 20.0
 """The time after which a client that reads none of its buffered data is disconnected."""
 UNFINISHED_S: Final = 30.0
@@ -154,7 +174,10 @@ LIST_PAGE_MAX: Final = 1000
 WATCHES_PER_TENANT_MAX: Final = 10_000
 """The most watches of one tenant at one router, including watches of the same name."""
 WATCHED_NAMES_MAX: Final = 1_000_000
-"""The most names that one client's prefix watches track, counted per watch. A router is one client per tenant."""
+"""The most lock names that one client's prefix watches may track. A name counts once for each watch that tracks it.
+
+A router counts as one client for each tenant.
+"""
 WATCHES_PER_GROUP_MAX: Final = 100_000
 """The most distinct names and prefixes that all routers together may watch at a group's leader."""
 WATCHED_CHANGES_MAX: Final = 100_000
@@ -162,15 +185,19 @@ WATCHED_CHANGES_MAX: Final = 100_000
 HOLDS_PAGE_MAX: Final = 10_000
 
 FREED_PER_ENTRY_MAX = 1000  # Not Final, because mypyc would inline it and tests could not lower it.
-"""The most holds of expired leases that one entry frees. The rest wait for the next entry."""
+"""The most holds of expired leases that one Raft log entry frees. The rest wait for the next entry."""
 STEPS_PER_ENTRY_MAX = 1000  # Not Final, for the same reason.
-"""The most steps that one entry spends on deadlines, queued grants, refusals, recalls and removals (level 5)."""
+"""The most steps that applying one Raft log entry may spend on deadlines, queued grants, refusals, recalls and removals
+(level 5)."""
 
 TOKEN_MAX: Final = (1 << 53) - 1
 """The largest token. It fits in a JSON number and in an SQL BIGINT."""
 
 DEADLINE_MS_MAX: Final = 60_000
-"""The longest time that a router keeps a request in flight. A wait for a lock is a ticket and can last longer."""
+"""The longest time that a router keeps a request in flight.
+
+A wait for a lock can last longer, because a queued acquire is a ticket and not a request in flight.
+"""
 
 TENANTS_MAX: Final = 10_000
 KEYS_MAX: Final = 30_000
@@ -190,12 +217,14 @@ CHANGES_REMEMBERED_MAX: Final = 4096
 """The number of recent changes per tenant for which a retry gets the original result. Level 1 counts all tenants
 together."""
 CHANGES_REMEMBERED_ALL_MAX: Final = 32_768
-"""The most changes remembered for all tenants. Beyond that, the tenant with the most loses its oldest."""
+"""The most changes remembered across all tenants. Beyond that, the tenant with the most changes loses its oldest
+one."""
 AUDIT_TAIL_MAX: Final = 4096
 """The most audit records per acting tenant that can be queried. Level 1 counts all tenants together. The file
 ``audit.jsonl`` on each meta node has every record that the node applied."""
 AUDIT_ALL_MAX: Final = 32_768
-"""The most audit records kept for all tenants. Beyond that, the tenant with the most loses its oldest."""
+"""The most audit records kept across all tenants. Beyond that, the tenant with the most records loses its oldest
+one."""
 AUDIT_PAGE_MAX: Final = 500
 AUDIT_LOOKED_MAX: Final = 1024
 """The most audit records scanned for one page, so that a filter with few matches does not block the meta group."""

@@ -59,10 +59,15 @@ class Msg(enum.IntEnum):
     WATCHED = 19
     """The updates of a watch, sent with the watch's request id whenever something changes: :class:`Watched`."""
     REQUIRE = 21
-    """Router to node: the level that every server in the cluster must support from now on. The response has the same
-    kind, with None once the level is on the node's disk, or with a :class:`Refusal`."""
+    """Router to node: the level that every server in the cluster must support from now on.
+
+    The response is also a REQUIRE. Its body is None once the node has stored the level on disk, or a :class:`Refusal`.
+    """
     RISE = 22
-    """Router to a group's leader: the level to raise the group to. The response, once applied, is as for REQUIRE."""
+    """Router to a group's leader: the level to raise the group to.
+
+    The response has the same form as for REQUIRE, and is sent once the new level has been applied.
+    """
     TIMES = 23
     """Leader to router, before ANSWERS to a traced group request: :class:`holdfast.protocol.tracing.LeaderTimes`."""
     TENANT_IDS = 24
@@ -193,7 +198,7 @@ class MetaRecord(Struct, array_like=True, frozen=True):
 
 
 class MetaDelta(Struct, array_like=True, frozen=True):
-    """The changes that update a meta record of version ``base``, or any later one, to ``version``."""
+    """The changes that bring a meta record up to ``version``. They apply to a record of version ``base`` or later."""
 
     base: int
     version: int

@@ -1,6 +1,6 @@
 """Validates lock names, and derives their tags, slots and folders.
 
-The state machine returns the messages about invalid names, so they are part of its digest and must not change.
+The error messages for invalid names must not change. The state machine returns them, so they are part of its digest.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ def check_name(name: str) -> None:
 
 
 def has_control_character(text: str) -> bool:
-    """Return whether ``text`` has a character that names and labels must not have. Unicode never adds to these."""
+    """Return whether ``text`` contains a control character, which lock names and labels must not contain.
+
+    The set of control characters is the same in every Unicode version.
+    """
     return _CONTROL.search(text) is not None
 
 

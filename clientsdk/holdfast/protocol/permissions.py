@@ -33,7 +33,7 @@ def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
 
 
 def kinds_allowed(key: Principal) -> bytes:
-    """Return the kinds of operations that the key may perform on any name, provided that they have no options."""
+    """Return the kinds of operations that the API key may perform on every lock, provided that they have no options."""
     return b"" if key.prefix or key.tenant == OPERATOR else _ALLOWED[key.role]
 
 

@@ -23,9 +23,9 @@ class GroupStatus(msgspec.Struct):
     """Whether this replica is the leader and is serving requests."""
     epoch: int = 0
     commit: int = 0
-    """The index of the last committed entry."""
+    """The index of the last committed Raft log entry."""
     applied: int = 0
-    """The index of the last applied entry."""
+    """The index of the last applied Raft log entry."""
     last: int = 0
     digest: str = ""
     """The digest of the state at ``digest_index``."""
@@ -41,11 +41,11 @@ class GroupStatus(msgspec.Struct):
     leader_changes: int | None = None
     """The number of leader changes since the node started."""
     checkpoints: list[tuple[int, str]] = []
-    """Earlier log indexes with the digest at each."""
+    """Earlier log indexes, each with the digest of the state at that index."""
     members_away: list[int] = []
     """The other members of the group that are not connected to this node."""
     members_diverged: list[int] = []
-    """The nodes that have lost entries that they had acknowledged to this leader."""
+    """The nodes that have lost Raft log entries after acknowledging them to this leader."""
 
 
 class NodeStatus(msgspec.Struct):

@@ -176,11 +176,14 @@ class TurnEnd:
         self.is_scheduled = False
         self._work: list[Callable[[], None]] = []
         self.flushes: list[Callable[[], None]] = []
-        """The callbacks that run after all work of this turn. Code that adds one must make sure the end is
-        scheduled."""
+        """The callbacks that run after all other work of this event loop turn. After adding one, call
+        :meth:`schedule`."""
 
     def put_off(self, work: Callable[[], None]) -> None:
-        """Run ``work`` after this turn's input has been handled. Work deferred by such work runs in the next turn."""
+        """Run ``work`` after the input of this event loop turn has been handled.
+
+        If ``work`` itself defers more work, that runs in the next turn.
+        """
         self._work.append(work)
         if not self.is_scheduled:
             self.is_scheduled = True
@@ -214,7 +217,10 @@ class TurnEnd:
 
 
 _ENDS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ref[TurnEnd]]] = WeakKeyDictionary()
-"""The instance for each loop. Both are held weakly, because connections that were left open refer to both."""
+"""The :class:`TurnEnd` of each event loop.
+
+Both the loop and the instance are referenced weakly, because connections that were left open refer to both.
+"""
 
 
 def turn_end() -> TurnEnd:
@@ -263,11 +269,15 @@ class Connection(asyncio.Protocol):
         self._on_flow = on_flow
         self._patient = patient
         self._written = self._taken = 0
-        """The bytes passed to the transport, and how many of them it had sent at the last check for a stalled peer."""
+        """The number of bytes passed to the transport, and the number that it had sent at the last check for a stalled
+        peer."""
         self._messages = 0
         self.receivers: dict[int, Callable[[int, int, bytes], None]] = {}
-        """Handlers by message kind that replace ``on_message`` and take ``(group, request, body)``. A decoding error in
-        one closes the connection."""
+        """Handlers for specific message kinds, which are called with ``(group, request, body)`` instead of
+        ``on_message``.
+
+        A decoding error in a handler closes the connection.
+        """
         self._unfinished_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._outbox: list[bytes] = []
@@ -394,8 +404,8 @@ class Connection(asyncio.Protocol):
             self._stall_timer = self._loop.call_later(STALLED_S, self._look_for_progress)
 
     def _expect_end_of_message(self) -> None:
-        """Start the deadline for the current incomplete message. One timer covers all messages that arrive
-        meanwhile."""
+        """Start the deadline for receiving the rest of the current message. Later incomplete messages reuse the same
+        timer."""
         self._unfinished_timer = self._loop.call_later(UNFINISHED_S, self._look_for_end_of_message, self._messages)
 
     def _look_for_end_of_message(self, messages: int) -> None:

@@ -95,7 +95,8 @@ class Tenant(Struct, array_like=True, frozen=True):
     created_ms: int
     changed_ms: int
     version: int
-    """The number of changes to the tenant. At level 1, the version of the meta record in which it last changed."""
+    """The number of changes made to the tenant. At level 1, it is instead the meta record's version at the last
+    change."""
 
 
 class Principal(Struct, frozen=True):

@@ -133,9 +133,9 @@ class Certificates:
         self.dialling = dialling_context(files) if files.authority is not None else None
 
     def refresh(self) -> bool:
-        """Reload the files if any of them has changed, and return whether one had.
+        """Reload the files if any of them has changed, and return whether there was a change.
 
-        Raises :class:`TlsUnusable` once for each unusable state of the files.
+        Raises :class:`TlsUnusable` if the files are unusable, but only once until they change again.
         """
         state = self._state()
         if state == self._seen:
@@ -166,7 +166,8 @@ class Certificates:
 
 @dataclass(frozen=True, slots=True)
 class LinkTls:
-    """The TLS settings for one connection to a server, whose certificate must be for ``name`` at any address."""
+    """The TLS settings for one connection to a server. Its certificate must be issued for ``name``, whatever its
+    address."""
 
     context: ssl.SSLContext
     name: str

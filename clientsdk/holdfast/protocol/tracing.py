@@ -52,7 +52,8 @@ class Traced(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class TracedRequest(Request, array_like=True, gc=False):
-    """A request as a router decodes it. The trace contexts stay raw, so that a bad one cannot fail the batch."""
+    """A request as a router decodes it. Trace contexts are left undecoded, so that an invalid one cannot fail the
+    batch."""
 
     traced: msgspec.Raw = msgspec.Raw()
     """The encoded ``list[Traced]``, or empty if no operation is traced."""
@@ -71,7 +72,7 @@ class LeaderTimes(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     term: int
     index: int
-    """The index of the entry that carried the request, or that a read waited for."""
+    """The index of the Raft log entry that carried the request, or that a read waited for."""
     proposed_us: int
     committed_us: int
     applied_us: int

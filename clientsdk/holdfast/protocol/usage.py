@@ -16,7 +16,7 @@ ADDRESSES_MAX: Final = 8
 REVOKED_KEYS_MAX: Final = 8
 """The number of revoked keys per tenant whose usage is kept. The most recently used ones are kept."""
 REPORTERS_MAX: Final = 1024
-"""The most routers whose last report the meta group remembers."""
+"""The maximum number of routers for which the meta group remembers the last usage report."""
 TENANTS_PER_READ_MAX: Final = 100
 
 ROUTER_REFUSALS: Final = ("rate", "in_flight", "administration", "overloaded", "forbidden")
